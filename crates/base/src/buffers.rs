@@ -9,14 +9,15 @@ use std::{mem, thread};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Allocators reuse smaller blocks well. This is where glibc starts to map pages.
+/// Smaller buffers are not pooled, because allocators reuse them well. At this size, glibc starts to map fresh pages.
 const MIN_POOLED_BYTES: usize = 128 << 10;
 
-/// While the pool holds more, each new buffer replaces unused ones. So the pool adds at most this much to a process's
-/// peak, which is enough to keep a buffer for each of a few photos.
+/// Before a new buffer is allocated, the pool frees unused ones until the new one fits within this limit, or within the
+/// pool's current size if that is larger. The pool therefore adds at most this much to a process's peak memory, which
+/// is enough to keep a buffer for each of a few photos.
 const MAX_SPARE_BYTES: usize = 32 << 20;
 
-/// An unused buffer is freed after one or two of these.
+/// The time between checks for unused buffers. A buffer is freed once it has been unused for a whole interval.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Unused buffers, least recently used first.
@@ -24,7 +25,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct FreeList {
     buffers: Vec<Vec<u8>>,
     bytes: usize,
-    /// This many have not been used since the last call of `expire`.
+    /// The number of buffers, at the front of the list, that have not been used since the last call of `expire`.
     idle: usize,
 }
 
@@ -43,7 +44,8 @@ impl FreeList {
         self.buffers.push(buffer);
     }
 
-    /// Takes the most recently used buffer with a capacity in this range. It may still be in the cache, and surplus ones expire.
+    /// Takes the most recently used buffer with a capacity in this range. That buffer may still be in the CPU cache,
+    /// and preferring it leaves surplus buffers unused, so that they expire.
     pub fn take(&mut self, min: usize, max: usize) -> Option<Vec<u8>> {
         let index = self.buffers.iter().rposition(|buffer| min <= buffer.capacity() && buffer.capacity() <= max)?;
         Some(self.remove(index))
@@ -56,36 +58,53 @@ impl FreeList {
 
     /// Removes the least recently used buffers, until at most `bytes` are left.
     pub fn shrink_to(&mut self, bytes: usize) -> Vec<Vec<u8>> {
-        std::iter::from_fn(|| (self.bytes > bytes).then(|| self.remove(0))).collect()
+        let mut removed = Vec::new();
+        while self.bytes > bytes {
+            removed.push(self.remove(0));
+        }
+        removed
     }
 
     /// Removes the buffers that have not been used since the last call.
     fn expire(&mut self) -> Vec<Vec<u8>> {
-        let expired = (0..self.idle).map(|_| self.remove(0)).collect();
+        let mut expired = Vec::with_capacity(self.idle);
+        for _ in 0..self.idle {
+            expired.push(self.remove(0));
+        }
         self.idle = self.buffers.len();
         expired
     }
 
     fn remove(&mut self, index: usize) -> Vec<u8> {
-        self.idle -= usize::from(index < self.idle);
+        if index < self.idle {
+            self.idle -= 1;
+        }
         self.bytes -= self.buffers[index].capacity();
         self.buffers.remove(index)
     }
 }
 
-/// Exists only while the thread that empties it is running.
+/// The process's pool. It is `Some` only while a thread runs [`free_idle_buffers`].
 static POOL: Mutex<Option<FreeList>> = Mutex::new(None);
 
-/// Returns a used buffer with room for `length` bytes, and an unspecified length and contents. Otherwise, makes room for
-/// a new one.
+/// Returns a used buffer with room for `length` bytes, and an unspecified length and contents. If there is none, frees
+/// unused buffers to make room for the one that the caller will allocate.
 pub fn take(length: usize) -> Option<Vec<u8>> {
-    let mut guard = (length >= MIN_POOLED_BYTES).then(|| POOL.lock())?;
+    if length < MIN_POOLED_BYTES {
+        return None;
+    }
+    let mut guard = POOL.lock();
     let pool = guard.as_mut()?;
-    // Half of the excess that `max_capacity` allows is left for output that is shorter than expected.
-    let buffer = pool.take(length, length.midpoint(max_capacity(length as u64) as usize));
+    // `freeze` copies a buffer that exceeds `max_capacity`. Accept only half of the allowed excess, so that output that
+    // is a little shorter than expected needs no copy.
+    let largest_accepted = length.midpoint(max_capacity(length as u64) as usize);
+    let buffer = pool.take(length, largest_accepted);
     if buffer.is_none() {
-        let replaced = pool.shrink_to(pool.bytes.max(MAX_SPARE_BYTES).saturating_sub(length));
-        drop((guard, replaced));
+        let budget = pool.bytes.max(MAX_SPARE_BYTES);
+        let evicted = pool.shrink_to(budget.saturating_sub(length));
+        // Freeing is slow, so release the lock first.
+        drop(guard);
+        drop(evicted);
     }
     buffer
 }
@@ -97,18 +116,29 @@ pub fn with_capacity(length: usize) -> Vec<u8> {
     buffer
 }
 
+/// Returns a buffer to the pool, or frees it if it is too small to pool.
 pub fn recycle(buffer: Vec<u8>) {
-    if buffer.capacity() >= MIN_POOLED_BYTES {
-        let mut pool = POOL.lock();
-        if pool.is_some() || thread::Builder::new().name("buffers".into()).spawn(free_idle_buffers).is_ok() {
-            pool.get_or_insert_default().put(buffer);
+    if buffer.capacity() < MIN_POOLED_BYTES {
+        return;
+    }
+    let mut pool = POOL.lock();
+    if pool.is_none() {
+        let cleaner = thread::Builder::new().name("buffers".into()).spawn(free_idle_buffers);
+        if cleaner.is_err() {
+            return;
         }
     }
+    pool.get_or_insert_default().put(buffer);
 }
 
-/// Unmapping hundreds of megabytes takes long, so it has its own thread, and does not hold the lock.
+/// Frees expired buffers until the pool is empty, and then removes the pool. Unmapping hundreds of megabytes is slow,
+/// so this runs on its own thread and frees the buffers without holding the lock.
 fn free_idle_buffers() {
-    while POOL.lock().take_if(|pool| pool.bytes == 0).is_none() {
+    loop {
+        let empty_pool = POOL.lock().take_if(|pool| pool.bytes == 0);
+        if empty_pool.is_some() {
+            return;
+        }
         thread::sleep(IDLE_INTERVAL);
         let expired = POOL.lock().as_mut().map(FreeList::expire);
         drop(expired);
@@ -128,11 +158,13 @@ pub fn freeze(mut buffer: Vec<u8>) -> Bytes {
     if buffer.capacity() as u64 > max_capacity(buffer.len() as u64) {
         let mut fitting = with_capacity(buffer.len());
         fitting.extend_from_slice(&buffer);
-        recycle(mem::replace(&mut buffer, fitting));
+        recycle(buffer);
+        buffer = fitting;
     }
     Bytes::from_owner(Pooled(buffer))
 }
 
+/// A buffer that returns to the pool when it is dropped.
 struct Pooled(Vec<u8>);
 
 impl AsRef<[u8]> for Pooled {

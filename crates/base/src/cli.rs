@@ -5,7 +5,7 @@ mod shell_syntax;
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Command, FromArgMatches, Subcommand};
@@ -33,7 +33,8 @@ pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     if exit_code == ExitCode::SUCCESS { ExitCode::FAILURE } else { exit_code }
 }
 
-/// Prints help, a version or a usage error, and exits. Unlike `clap::Error::exit`, it fails if the help is lost.
+/// Prints help, a version or a usage error, and exits. Unlike `clap::Error::exit`, it exits with code 1 if the
+/// help cannot be written.
 pub fn exit_with_parser_message(message: &clap::Error) -> ! {
     print_parser_message(message);
     if let Some(error) = deferred_error() {
@@ -70,7 +71,10 @@ pub fn fit_terminal(text: &str) -> String {
 
 /// Wraps text between words, if both output streams are a terminal.
 pub fn wrap_for_terminal(text: &str) -> String {
-    let Some(columns) = terminal_width().filter(|_| io::stderr().is_terminal()) else { return text.to_owned() };
+    let Some(columns) = terminal_width() else { return text.to_owned() };
+    if !io::stderr().is_terminal() {
+        return text.to_owned();
+    }
     text.split('\n').map(|line| wrap_text("", line, columns.into())).collect::<Vec<_>>().join("\n")
 }
 
@@ -89,13 +93,19 @@ pub fn with_short_help(command: Command, arguments: &[OsString], text: &str) -> 
     command.override_help(format!("{about}\n\n{text}"))
 }
 
-/// Lists the options under `headings`, each of which has the long names of its options, separated by spaces.
-pub fn with_headings(command: Command, headings: &[(&'static str, &str)]) -> Command {
-    let options = headings.iter().flat_map(|(heading, names)| names.split(' ').map(move |name| (*heading, name)));
-    // Changing an option moves it to the end, which also orders the headings.
-    options.enumerate().fold(command, |command, (order, (heading, name))| {
-        command.mut_arg(name.replace('-', "_"), |option| option.help_heading(heading).display_order(order))
-    })
+/// Groups the options in the help. Each entry of `headings` is a heading and the long names of its options, separated
+/// by spaces.
+pub fn with_headings(mut command: Command, headings: &[(&'static str, &str)]) -> Command {
+    let mut order = 0;
+    for &(heading, names) in headings {
+        for name in names.split(' ') {
+            let id = name.replace('-', "_");
+            // `mut_arg` moves the option to the end, so the headings also appear in the given order.
+            command = command.mut_arg(id, |option| option.help_heading(heading).display_order(order));
+            order += 1;
+        }
+    }
+    command
 }
 
 /// Subcommands that generate files from a binary's own argument definitions.
@@ -116,7 +126,8 @@ enum GeneratorSubcommand {
 
 /// Adds the `completions` and `manpages` subcommands, which [`run_generator`] runs.
 pub fn with_generators(command: Command) -> Command {
-    command.subcommands(GeneratorSubcommand::augment_subcommands(Command::default()).get_subcommands().cloned())
+    let generators = GeneratorSubcommand::augment_subcommands(Command::default());
+    command.subcommands(generators.get_subcommands().cloned())
 }
 
 /// Runs `completions` or `manpages` if it is the first argument of this process. Call it before parsing the arguments.
@@ -129,28 +140,34 @@ pub fn run_generator(build_command: impl FnOnce() -> Command) -> Option<ExitCode
     }
     let mut command = build_command();
     let parsed = command.clone().try_get_matches().and_then(|matches| GeneratorSubcommand::from_arg_matches(&matches));
-    let result = match parsed.unwrap_or_else(|error| exit_with_parser_message(&error)) {
-        GeneratorSubcommand::Completions { shell } => {
-            // Buffered, because the generator panics on write errors.
-            let (name, mut script) = (command.get_name().to_owned(), Vec::new());
-            clap_complete::aot::generate(shell, &mut command, &name, &mut script);
-            // For a name with a hyphen, clap_complete spells the case labels of its Bash script in two different ways.
-            let script =
-                String::from_utf8_lossy(&script).replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
-            print_result(&script);
-            Ok(())
+    match parsed {
+        Ok(GeneratorSubcommand::Completions { shell }) => print_completions(&mut command, shell),
+        Ok(GeneratorSubcommand::Manpages { directory }) => {
+            if let Err(error) = write_man_pages(command, &directory) {
+                print_error(format!("cannot write man pages to {}: {error}", directory.display()));
+                return Some(ExitCode::FAILURE);
+            }
         }
-        GeneratorSubcommand::Manpages { directory } => std::fs::create_dir_all(&directory)
-            .and_then(|()| clap_mangen::generate_to(command, &directory))
-            .map_err(|error| format!("cannot write man pages to {}: {error}", directory.display())),
-    };
-    Some(result.map_or_else(
-        |message| {
-            print_error(message);
-            ExitCode::FAILURE
-        },
-        |()| ExitCode::SUCCESS,
-    ))
+        Err(error) => exit_with_parser_message(&error),
+    }
+    Some(ExitCode::SUCCESS)
+}
+
+fn print_completions(command: &mut Command, shell: Shell) {
+    let name = command.get_name().to_owned();
+    // The script is buffered, because the generator panics on write errors.
+    let mut script = Vec::new();
+    clap_complete::aot::generate(shell, command, &name, &mut script);
+
+    // For a name with a hyphen, clap_complete spells the case labels of its Bash script in two different ways.
+    let wrong_label = name.replace('-', "__subcmd__");
+    let correct_label = name.replace('-', "__");
+    print_result(&String::from_utf8_lossy(&script).replace(&wrong_label, &correct_label));
+}
+
+fn write_man_pages(command: Command, directory: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    clap_mangen::generate_to(command, directory)
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@
 //! completion = max(alone, (open jobs + 1) × max(upload, download, service / workers))
 //! ```
 //!
-//! Open jobs count in proportion to their sizes. All times are in seconds.
+//! Open jobs are those that are queued or running, and they count in proportion to their sizes. The *mean job* is a job
+//! of the mean size that the nodes have measured. All times are in seconds.
 //!
-//! A node that seems slower gets no jobs, so its measurements stop improving. A difference therefore decides only once
-//! noise cannot explain it. Until then, nodes take turns.
+//! A node that seems slower gets no jobs, so a wrong measurement would not be corrected. One node is therefore preferred
+//! only if the difference is too large to be noise. Otherwise the nodes take turns: the least recently used one is next.
 
 use std::ops::Range;
 
@@ -23,22 +24,31 @@ use crate::time::MonotonicTime;
 /// The time that a job is assumed to take until a node has measured one.
 const DEFAULT_JOB_TIME: f64 = 0.01;
 
-/// How far measurements of equal nodes differ: a fraction of the job's time, and a fixed scheduling delay.
-const PRECISION: (f64, f64) = (0.1, 0.002);
+/// The fraction of a job's time by which measurements of equally fast nodes may differ.
+const RELATIVE_NOISE: f64 = 0.1;
 
-/// A node warms up until it has worked for this long, so that three nodes in turn are measured within 3 s, including
-/// their transfers. Its first jobs fill caches, and take up to a hundred times as long as later ones.
+/// The time by which scheduling delays may change a measurement, whatever the job's size.
+const SCHEDULING_NOISE: f64 = 0.002;
+
+/// A slow node's measurements expire after this many job times, but no sooner than [`MIN_EXPIRY`].
+const EXPIRY_JOB_TIMES: f64 = 10.0;
+const MIN_EXPIRY: f64 = 5.0;
+
+/// A node is *warming up* until it has worked for this long. Its first jobs fill caches, and take up to a hundred times
+/// as long as later ones. With this value, three nodes that take turns are measured within 3 s, including transfers.
 const WARM_UP_TIME: f64 = 0.8;
 
-/// The warm-up also ends after this many jobs, which is the most that a node averages.
+/// The warm-up also ends after this many jobs, because a node's mean service time covers no more than these.
 const WARM_UP_JOBS: u64 = 64;
 
-/// The fewest jobs among which one outlier is a minority. An idle node gets this many however slow it seems, and a longer
-/// backlog counts even during the warm-up.
-const FEW_JOBS: u64 = 3;
+/// The minimum number of jobs in a warm-up, however slow they are. Among three jobs, one outlier is a minority.
+const MIN_WARM_UP_JOBS: u64 = 3;
 
-/// A smaller difference in extra load is noise, in hundredths. As CPU starvation, it is 5% of a node's time, which is
-/// half of [`PRECISION`].
+/// A node with more open jobs than this is treated as busy rather than as warming up.
+const MAX_WARM_UP_BACKLOG: u64 = 3;
+
+/// Differences in extra load below this many hundredths are noise. Such a difference corresponds to being starved
+/// of CPU for another 5% of the time, which is half of [`RELATIVE_NOISE`].
 const LOAD_PRECISION: u32 = 25;
 
 /// The size of a job, for the workers and for the network.
@@ -58,13 +68,13 @@ impl JobSize {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Candidate {
     pub workers: u32,
-    /// The jobs that the node completes first, and its speed. A node of unknown speed counts as the fastest.
+    /// The node's open jobs, and its speed. A node of unknown speed counts as the fastest.
     pub backlog: WorkReport,
     /// Load that is not caused by jobs. It counts as that many jobs of mean size per worker.
     pub extra_load: NodeLoad,
     pub link: LinkEstimate,
     pub last_used_at: MonotonicTime,
-    /// The jobs since the node started, on which its speed is based.
+    /// The number of jobs that have ended since the node started. Its speed is based on them.
     pub jobs_ended: u64,
 }
 
@@ -72,17 +82,21 @@ impl Candidate {
     /// Whether the node's times and backlog may still be due to slow first jobs.
     pub fn is_warming_up(&self) -> bool {
         let Some(time) = self.backlog.service_time else { return false };
-        // A lower bound means that a job is running, even if its client has given up.
-        let open = u64::from(self.backlog.jobs).max(time.is_lower_bound.into());
-        let is_brief = |jobs: u64| jobs as f64 * time.mean_micros as f64 / 1e6 < WARM_UP_TIME;
-        let has_few_samples =
-            self.jobs_ended < FEW_JOBS || (self.jobs_ended < WARM_UP_JOBS && is_brief(self.jobs_ended));
-        let has_short_backlog = open <= FEW_JOBS && is_brief(open);
+        let mut open_jobs = u64::from(self.backlog.jobs);
+        if time.is_lower_bound {
+            // A node reports a lower bound only while a job is running, even if that job's client has given up.
+            open_jobs = open_jobs.max(1);
+        }
+        let time_for = |jobs: u64| jobs as f64 * time.mean_micros as f64 / 1e6;
+        let has_worked_briefly = self.jobs_ended < WARM_UP_JOBS && time_for(self.jobs_ended) < WARM_UP_TIME;
+        let has_few_samples = self.jobs_ended < MIN_WARM_UP_JOBS || has_worked_briefly;
+        let has_short_backlog = open_jobs <= MAX_WARM_UP_BACKLOG && time_for(open_jobs) < WARM_UP_TIME;
         has_few_samples && has_short_backlog
     }
 
-    /// A node that is warming up counts as the fastest, and its workers count as free when it `has_turn`. The backlog
-    /// keeps its size, which still occupies the link.
+    /// Makes optimistic assumptions about a node that is warming up, so that it gets jobs to measure. The node counts as
+    /// the fastest, and its workers count as free if it `has_turn`. The size of its backlog is unchanged, because those
+    /// bytes still occupy the network link.
     fn with_warm_up(mut self, has_turn: bool) -> Candidate {
         if self.is_warming_up() {
             self.backlog.service_time = None;
@@ -93,16 +107,19 @@ impl Candidate {
         self
     }
 
-    /// Hundredths of a job per worker.
+    /// Returns the total load, in hundredths of a job per worker.
     fn load(&self) -> u64 {
-        u64::from(self.backlog.jobs) * 100 / u64::from(self.workers.max(1)) + u64::from(self.extra_load.hundredths())
+        let job_load = u64::from(self.backlog.jobs) * 100 / u64::from(self.workers.max(1));
+        job_load + u64::from(self.extra_load.hundredths())
     }
 }
 
+/// The predicted times of one job on one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Prediction {
     /// The time that the job would take if the node had no other jobs.
     pub alone: f64,
+    /// The time until the job is complete, given the node's backlog.
     pub completion: f64,
     /// The time in the node's job queue, which excludes waiting for the link.
     pub worker_wait: f64,
@@ -170,9 +187,14 @@ impl CompletionModel {
             variable_share: mean(|time| f64::from(time.variable_percent.min(100)) / 100.0),
             best_time: DEFAULT_JOB_TIME,
         };
-        // Lower bounds show only which node started first.
-        let unmeasured = || times.map(|time| model.time_range(time).end).fold(DEFAULT_JOB_TIME, f64::max);
-        let best_time = measured.map(|time| model.time_range(time).end).reduce(f64::min).unwrap_or_else(unmeasured);
+
+        let upper_estimate = |time| model.time_range(time).end;
+        let best_time = match measured.map(upper_estimate).reduce(f64::min) {
+            Some(fastest) => fastest,
+            // There are only lower bounds, which show when each node started its first job and not how fast it is.
+            // Taking the largest makes all nodes count as equally fast.
+            None => times.map(upper_estimate).fold(DEFAULT_JOB_TIME, f64::max),
+        };
         CompletionModel { best_time, ..model }
     }
 
@@ -189,27 +211,32 @@ impl CompletionModel {
     /// The age at which the measurements of a slow node expire, in seconds. A recovered node must get its share within
     /// the longer of 10 s and 20 job times, and this leaves half of that to measure it again.
     pub fn expiry(&self) -> f64 {
-        (10.0 * self.best_time).max(5.0)
+        (EXPIRY_JOB_TIMES * self.best_time).max(MIN_EXPIRY)
     }
 
+    /// Predicts the times of `job` on `node`. The upload and the download are assumed to take equally long.
     pub fn predict(&self, node: &Candidate, job: JobSize) -> Prediction {
         let job_time = self.mean_job_time(node.backlog.service_time);
         let work = job.work.0.max(1) as f64;
         let service = job_time * self.cost(1.0, work);
         let transfer = node.link.transfer_time(job.bytes);
         let alone = node.link.round_trip() + 2.0 * transfer + service;
+
         let worker_wait = job_time * self.queue_cost(node);
-        let through_link = transfer * (node.backlog.work.0 as f64 / work + 1.0);
-        Prediction { alone, completion: alone.max(worker_wait + service).max(through_link), worker_wait }
+        let through_workers = worker_wait + service;
+        let transfers_ahead = node.backlog.work.0 as f64 / work;
+        let through_link = transfer * (transfers_ahead + 1.0);
+        let completion = alone.max(through_workers).max(through_link);
+        Prediction { alone, completion, worker_wait }
     }
 
     /// Returns the node for a new job: the earliest one, unless a node that is warming up has its turn.
     pub fn choose<K: Copy + Eq>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
-        let (next, _) = nodes.iter().min_by_key(|(_, node)| node.last_used_at)?;
-        let assumed = nodes.iter().map(|(key, node)| node.with_warm_up(key == next));
-        let (index, mut reason) = self.rank(assumed, job)?;
+        let (next_in_turn, _) = nodes.iter().min_by_key(|(_, node)| node.last_used_at)?;
+        let optimistic = nodes.iter().map(|(key, node)| node.with_warm_up(key == next_in_turn));
+        let (index, mut reason) = self.rank(optimistic, job)?;
         let (key, node) = &nodes[index];
-        // The node may only have been assumed to be better.
+        // If the node won only because of the optimistic assumptions, do not report it as faster or less loaded.
         if node.is_warming_up() && self.earliest(nodes, job)?.node != *key {
             reason = PlacementReason::Turn;
         }
@@ -223,13 +250,15 @@ impl CompletionModel {
         Some(Choice { node: *key, prediction: self.predict(node, job), reason })
     }
 
-    /// Keeps the earliest nodes, then the least loaded, and then the least recently used, which is likely to be free first.
+    /// Returns the index of the best node and the rule that selected it. Three rules narrow down the nodes until one is
+    /// left: earliest completion, least load, and least recent use (that node is likely to be free first).
     fn rank(&self, nodes: impl Iterator<Item = Candidate>, job: JobSize) -> Option<(usize, PlacementReason)> {
         let mut nodes: Vec<_> = nodes.enumerate().collect();
         if let [(index, _)] = nodes[..] {
             return Some((index, PlacementReason::OnlyCandidate));
         }
 
+        // Treat extra loads that are within noise of the lowest as equal.
         let least_extra_load = nodes.iter().map(|(_, node)| node.extra_load).min()?;
         for (_, node) in &mut nodes {
             if node.extra_load.hundredths() - least_extra_load.hundredths() < LOAD_PRECISION {
@@ -237,6 +266,7 @@ impl CompletionModel {
             }
         }
 
+        // Keep the nodes whose completion time is within noise of the earliest.
         let times = nodes.iter().map(|(_, node)| self.predict(node, job));
         let limit = times.map(|time| time.completion + imprecision(time.alone)).reduce(f64::min)?;
         nodes.retain(|(_, node)| self.predict(node, job).completion <= limit);
@@ -266,26 +296,32 @@ impl CompletionModel {
         measured.min(scaled)..measured.max(scaled)
     }
 
-    /// Takes the lower bound. Slow nodes receive the smallest jobs, so an error in the scaling could otherwise keep an
-    /// equal node slow forever.
+    /// Returns a node's time for the mean job. It uses the low end of [`Self::time_range`]: nodes that seem slow receive
+    /// the smallest jobs, so an error in the scaling could otherwise make an equally fast node seem slow forever.
     fn mean_job_time(&self, time: Option<ServiceTime>) -> f64 {
-        time.map_or(self.best_time, |time| self.time_range(time).start.max(self.best_time))
+        match time {
+            Some(time) => self.time_range(time).start.max(self.best_time),
+            None => self.best_time,
+        }
     }
 
     /// The time that a new job would wait for a worker, in mean jobs.
     fn queue_cost(&self, node: &Candidate) -> f64 {
         let workers = f64::from(node.workers.max(1));
-        let (real_jobs, extra_jobs) = (f64::from(node.backlog.jobs), f64::from(node.extra_load) * workers);
+        let real_jobs = f64::from(node.backlog.jobs);
+        let extra_jobs = f64::from(node.extra_load) * workers;
         let backlog = self.cost(real_jobs, node.backlog.work.0 as f64) + extra_jobs;
         let jobs = real_jobs + extra_jobs;
         // A worker becomes free when all but `workers - 1` jobs are complete.
         let jobs_ahead = (jobs - (workers - 1.0)).max(0.0);
-        backlog * jobs_ahead / jobs.max(1.0) / workers
+        let cost_ahead = backlog * jobs_ahead / jobs.max(1.0);
+        cost_ahead / workers
     }
 }
 
+/// Returns the largest difference from `time` that noise can explain.
 fn imprecision(time: f64) -> f64 {
-    PRECISION.0 * time + PRECISION.1
+    RELATIVE_NOISE * time + SCHEDULING_NOISE
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 
 use crate::protocol::address::HostAndPort;
 
-/// A working resolver responds sooner, and even the shortest connect timeout leaves time for a handshake after it.
+/// How long to wait for a lookup before using the previous result. A working resolver responds sooner, and even the
+/// shortest connect timeout still leaves time for a handshake.
 const FRESH_RESULT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A failed DNS lookup.
@@ -24,6 +25,8 @@ pub struct DnsLookupError {
 }
 
 type DnsLookupResult = Result<Vec<SocketAddr>, DnsLookupError>;
+
+/// The running lookup and the last completed lookup of one address.
 #[derive(Default)]
 struct Lookups {
     /// Concurrent lookups share this one, so a hung resolver ties up one thread per name rather than one per attempt.
@@ -54,23 +57,40 @@ pub async fn resolve(address: &HostAndPort) -> DnsLookupResult {
 
 async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLookupResult) -> DnsLookupResult {
     let mut receiver = start_lookup(address, look_up).map_err(|error| resolve_error(address, &error))?;
-    let previous = async {
+    let fallback = async {
         tokio::time::sleep(FRESH_RESULT_TIMEOUT).await;
-        LOOKUPS.lock().get(address)?.previous.clone()?.ok()
+        previous_addresses(address)
     };
-    let result = tokio::select! {
+    tokio::select! {
         biased;
-        result = receiver.wait_for(Option::is_some) => result.ok().and_then(|result| result.clone()),
-        Some(previous) = previous => Some(Ok(previous)),
-    };
-    result.unwrap_or_else(|| Err(resolve_error(address, &io::ErrorKind::Interrupted.into())))
+        received = receiver.wait_for(Option::is_some) => match received.as_deref() {
+            Ok(Some(result)) => result.clone(),
+            // The resolver thread exited without a result.
+            _ => Err(resolve_error(address, &io::ErrorKind::Interrupted.into())),
+        },
+        // Without previous addresses, this branch is disabled and the wait for the lookup continues.
+        Some(addresses) = fallback => Ok(addresses),
+    }
+}
+
+/// Returns the result of the last completed lookup, if it succeeded.
+fn previous_addresses(address: &HostAndPort) -> Option<Vec<SocketAddr>> {
+    let previous = LOOKUPS.lock().get(address)?.previous.clone()?;
+    previous.ok()
 }
 
 /// Returns an error if a connection to `address` is waiting for a lookup. Used to attribute a connect timeout to DNS.
 pub fn pending_lookup_error(address: &HostAndPort) -> Option<DnsLookupError> {
-    let previous = LOOKUPS.lock().get(address).filter(|lookups| lookups.pending.is_some())?.previous.clone();
-    let pending = || DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() };
-    previous.map_or_else(|| Some(pending()), Result::err)
+    let previous = match LOOKUPS.lock().get(address) {
+        Some(lookups) if lookups.pending.is_some() => lookups.previous.clone(),
+        _ => return None,
+    };
+    match previous {
+        // The connection uses the previous addresses instead of waiting.
+        Some(Ok(_)) => None,
+        Some(Err(error)) => Some(error),
+        None => Some(DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() }),
+    }
 }
 
 /// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
@@ -91,7 +111,8 @@ fn start_lookup(
         LOOKUPS.lock().insert(query, Lookups { pending: None, previous: Some(result.clone()) });
         sender.send_replace(Some(result));
     })?;
-    Ok(pending.insert(receiver).clone())
+    *pending = Some(receiver.clone());
+    Ok(receiver)
 }
 
 fn resolve_error(address: &HostAndPort, error: &io::Error) -> DnsLookupError {

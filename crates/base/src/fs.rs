@@ -12,8 +12,9 @@ use crate::platform::fs::{
     restrict_directory, sync_directory, sync_file,
 };
 
-/// The directories whose entries in their parents this process has synced, by canonical path.
+/// The canonical paths of directories that are known to be durable, because this process has synced their parents.
 static DURABLE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+/// The directories passed to [`mark_temporary`].
 static TEMPORARY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Declares that nothing in `directory` is needed after a power failure, so that this module skips its syncs there.
@@ -32,7 +33,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 
 fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     if !path.exists() {
-        // A directory that was removed needs a new entry.
+        // Forget directories that were removed, so that their parents are synced again when they are recreated.
         DURABLE.lock().retain(|directory| directory.exists());
     }
     create_private_directories(path)?;
@@ -42,18 +43,27 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
         return Ok(());
     }
     // Sync the ancestors even if this call created none, since the process that created them may have been killed
-    // before syncing. An ancestor that is on another device, unreadable or read-only must have existed already. On
-    // macOS, the read-only system volume has the same device number as the data volume.
+    // before syncing.
+    sync_ancestors(path, sync)
+}
+
+/// Syncs the ancestors of `path`, from its parent upward.
+///
+/// Stops at an ancestor that is on another device, unreadable or read-only, because it must have existed already. The
+/// device alone is not enough: on macOS, the read-only system volume has the same device number as the data volume.
+fn sync_ancestors(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     // Some virtual drives on Windows have no canonical paths.
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
     let device = file_id(&path)?.device;
-    for (directory, ancestor) in path.ancestors().zip(path.ancestors().skip(1)) {
+    for directory in path.ancestors() {
+        let Some(parent) = directory.parent() else { break };
         if DURABLE.lock().contains(directory) {
             continue;
         }
-        let result = match file_id(ancestor) {
+        let result = match file_id(parent) {
             Ok(id) if id.device != device => break,
-            id => id.and_then(|_| sync(ancestor)),
+            Ok(_) => sync(parent),
+            Err(error) => Err(error),
         };
         match result {
             Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => break,
@@ -92,7 +102,7 @@ pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
 /// node's data, where a failed sync is a disk fault.
 pub fn sync_parent_of_user_output(path: &Path) -> io::Result<()> {
     match sync_parent_directory(path) {
-        // A drop folder accepts files, but cannot be opened.
+        // A write-only directory (a drop folder) accepts files, but cannot be opened.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         result => result,
     }
@@ -121,11 +131,12 @@ impl Staging {
     }
 
     fn create(self, path: &Path) -> io::Result<File> {
-        match remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ if self == Staging::Private => create_private_file(path),
-            _ => File::create_new(path),
+        if let Err(error) = remove_file(path)
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error);
         }
+        if self == Staging::Private { create_private_file(path) } else { File::create_new(path) }
     }
 }
 
@@ -144,10 +155,19 @@ pub fn replace_file_with(
 ) -> io::Result<()> {
     let temporary = staging.path(path);
     let mut file = staging.create(&temporary)?;
-    let written = write(&mut file).and_then(|()| if is_temporary(path) { Ok(()) } else { sync_file(&file) });
+    let mut result = write(&mut file);
+    if result.is_ok() && !is_temporary(path) {
+        result = sync_file(&file);
+    }
     // On Windows, readers cannot open the file before it is closed.
     drop(file);
-    written.and_then(|()| rename(&temporary, path)).inspect_err(|_| _ = fs::remove_file(&temporary))
+    if result.is_ok() {
+        result = rename(&temporary, path);
+    }
+    if result.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    result
 }
 
 #[cfg(test)]

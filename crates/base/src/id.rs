@@ -50,8 +50,10 @@ impl FromStr for Incarnation {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let is_valid_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = u64::from_str_radix(text, 16).ok().filter(|_| is_valid_hex);
-        number.map(Incarnation).ok_or_else(|| format!("\"{}\" is not a valid incarnation", text.escape_debug()))
+        match u64::from_str_radix(text, 16) {
+            Ok(number) if is_valid_hex => Ok(Incarnation(number)),
+            _ => Err(format!("\"{}\" is not a valid incarnation", text.escape_debug())),
+        }
     }
 }
 
@@ -183,11 +185,15 @@ macro_rules! hexadecimal_id {
             type Err = String;
 
             fn from_str(text: &str) -> Result<Self, String> {
-                let parse_error = || format!("\"{}\" is not {} (expected {} hexadecimal digits)", text.escape_debug(), $description, 2 * $length);
+                let digit_count = 2 * $length;
+                let parse_error = || {
+                    let escaped = text.escape_debug();
+                    format!("\"{escaped}\" is not {} (expected {digit_count} hexadecimal digits)", $description)
+                };
                 let digits = text;
                 $(let digits = &*$normalize(digits);)?
                 let mut bytes = [0; $length];
-                if digits.len() != 2 * $length {
+                if digits.len() != digit_count {
                     return Err(parse_error());
                 }
                 let hexadecimal = data_encoding::HEXLOWER_PERMISSIVE;
@@ -250,9 +256,9 @@ hexadecimal_id!(
 /// specification quotes the value.
 fn normalize_request_id(text: &str) -> Cow<'_, str> {
     let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
-    let is_dash_position = |index| matches!(index, 8 | 13 | 18 | 23);
-    let is_uuid = unquoted.len() == 36
-        && unquoted.bytes().enumerate().all(|(index, byte)| (byte == b'-') == is_dash_position(index));
+    // A UUID has five groups of digits, separated by dashes.
+    let group_lengths = unquoted.split('-').map(str::len);
+    let is_uuid = group_lengths.eq([8, 4, 4, 4, 12]);
     if is_uuid { unquoted.replace('-', "").into() } else { unquoted.into() }
 }
 

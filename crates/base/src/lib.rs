@@ -20,9 +20,14 @@ macro_rules! verbose {
     };
 }
 
-/// Declares methods that keep their released names and call the renamed ones, as in
-/// `async fn old(self: &Self, id: u64) -> bool => new.await;`. They are deprecated, unless the list starts with
-/// `hidden:`.
+/// Keeps the old names of renamed methods working. Each entry declares a public method that calls the new one:
+///
+/// ```text
+/// async fn old(self: &Self, id: u64) -> bool => new.await;
+/// ```
+///
+/// The methods are deprecated. If the list starts with `hidden:`, they are hidden from the documentation instead.
+// `$head` matches the words before the parameters (`async fn old`), and `$await` matches the optional `await`.
 #[macro_export]
 macro_rules! forward {
     (hidden: $($($head:ident)+ ($($name:ident: $type:ty),*) $(-> $output:ty)? => $new:ident $(.$await:tt)?;)*) => {$(

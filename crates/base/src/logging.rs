@@ -1,5 +1,8 @@
 //! Log filters that all binaries share. A bare level in `RUST_LOG`, such as `debug`, applies to Image Cloud only.
 //! Libraries log at most warnings unless `RUST_LOG` names them, as in `debug,reqwest=trace`.
+//!
+//! Filters have the syntax of `env_logger`: comma-separated directives (`LEVEL`, `TARGET` or `TARGET=LEVEL`), optionally
+//! followed by a `/PATTERN` that messages must match.
 
 mod queue;
 
@@ -33,30 +36,56 @@ fn split_off_invalid(filters: &str) -> (String, Vec<&str>) {
     if filters.matches('/').count() > 1 {
         return (String::new(), vec![filters]);
     }
-    let (directives, pattern) = filters.split_at(filters.find('/').unwrap_or(filters.len()));
-    let (valid, invalid): (Vec<&str>, Vec<&str>) = directives.split(',').partition(|directive| {
-        let level = directive.split_once('=').map_or("", |(_, level)| level.trim());
-        level.is_empty() || level.parse::<LevelFilter>().is_ok()
-    });
+    let (directives, pattern) = split_off_pattern(filters);
+    let (valid, invalid): (Vec<&str>, Vec<&str>) =
+        directives.split(',').partition(|directive| is_valid_directive(directive));
     (valid.join(",") + pattern, invalid)
 }
 
 /// Rewrites `env_logger` filters so that a bare level does not make libraries verbose.
 pub fn quiet_libraries(filters: &str) -> String {
-    let (directives, pattern) = filters.split_at(filters.find('/').unwrap_or(filters.len()));
-    let directives = directives.split(',').map(str::trim).filter(|directive| !directive.is_empty());
-    let bare_level = |directive: &str| directive.parse::<LevelFilter>().ok();
-    let Some(level) = directives.clone().filter_map(bare_level).next_back() else { return filters.to_owned() };
-    let named: Vec<&str> = directives.filter(|directive| bare_level(directive).is_none()).collect();
-    let is_named = |target: &str| named.iter().any(|name| target.starts_with(name.split('=').next().unwrap_or(name)));
-    let own = OWN_TARGETS.map(|target| (target, level));
-    let silenced = SILENCED_TARGETS.map(|target| (target, LevelFilter::Off));
-    let defaults = own.into_iter().chain(silenced).filter(|(target, _)| !is_named(target));
+    let (directives, pattern) = split_off_pattern(filters);
+    let mut bare_level = None;
+    let mut target_directives = Vec::new();
+    for directive in directives.split(',').map(str::trim) {
+        if let Ok(level) = directive.parse::<LevelFilter>() {
+            bare_level = Some(level);
+        } else if !directive.is_empty() {
+            target_directives.push(directive);
+        }
+    }
+    let Some(own_level) = bare_level else { return filters.to_owned() };
 
-    let mut rewritten = vec![level.min(LevelFilter::Warn).to_string()];
-    rewritten.extend(defaults.map(|(target, level)| format!("{target}={level}")));
-    rewritten.extend(named.iter().map(|&directive| directive.to_owned()));
+    let library_level = own_level.min(LevelFilter::Warn);
+    let mut rewritten = vec![library_level.to_string()];
+    let own = OWN_TARGETS.map(|target| (target, own_level));
+    let silenced = SILENCED_TARGETS.map(|target| (target, LevelFilter::Off));
+    for (target, level) in own.into_iter().chain(silenced) {
+        let is_overridden = target_directives.iter().any(|directive| applies_to(directive, target));
+        if !is_overridden {
+            rewritten.push(format!("{target}={level}"));
+        }
+    }
+    rewritten.extend(target_directives.into_iter().map(str::to_owned));
     rewritten.join(",") + pattern
+}
+
+/// Returns the directives, and the pattern with its leading slash. The pattern is empty if there is none.
+fn split_off_pattern(filters: &str) -> (&str, &str) {
+    let pattern_start = filters.find('/').unwrap_or(filters.len());
+    filters.split_at(pattern_start)
+}
+
+fn is_valid_directive(directive: &str) -> bool {
+    let Some((_, level)) = directive.split_once('=') else { return true };
+    let level = level.trim();
+    level.is_empty() || level.parse::<LevelFilter>().is_ok()
+}
+
+/// Whether the directive names `target` or a prefix of it.
+fn applies_to(directive: &str, target: &str) -> bool {
+    let prefix = directive.split('=').next().unwrap_or(directive);
+    target.starts_with(prefix)
 }
 
 #[cfg(test)]

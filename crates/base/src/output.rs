@@ -79,9 +79,10 @@ pub fn print_parser_message(message: &clap::Error) {
     }
 }
 
+/// Saves the first write failure, to be reported when the process exits. A closed pipe is not a failure.
 fn defer(error: StdoutError) {
     if matches!(error, StdoutError::Failed(_)) {
-        DEFERRED_ERROR.get_or_init(|| error);
+        let _ = DEFERRED_ERROR.set(error);
     }
 }
 
@@ -99,7 +100,9 @@ fn write_stderr(record: Vec<u8>) {
     match STDERR_QUEUE.get() {
         Some(queue) => enqueue(queue, record),
         // There is nowhere to report a failure.
-        None => _ = io::stderr().write_all(&record),
+        None => {
+            let _ = io::stderr().write_all(&record);
+        }
     }
 }
 
@@ -109,7 +112,8 @@ pub fn log_to_stdout(line: &str) {
     enqueue(queue, format!("{line}\n").into_bytes());
 }
 
-/// Waits briefly for queued output. Call it before `std::process::exit`, which drops no [`NonBlockingOutput`].
+/// Waits briefly for queued output. Call it before `std::process::exit`, which skips the destructor of
+/// [`NonBlockingOutput`].
 pub fn flush_queues() {
     for queue in [STDOUT_QUEUE.get(), STDERR_QUEUE.get()].into_iter().flatten() {
         queue.flush(FLUSH_TIMEOUT);
@@ -134,7 +138,7 @@ fn start_queue(stream: impl Write + Send + 'static) -> LogQueue {
 
 fn enqueue(queue: &LogQueue, record: Vec<u8>) {
     queue.push(record);
-    // Without a guard, the process may exit at any moment.
+    // Without a `NonBlockingOutput` guard, nothing would flush the queue before the process exits.
     if GUARDS.load(Ordering::Relaxed) == 0 {
         queue.flush(FLUSH_TIMEOUT);
     }
@@ -159,7 +163,7 @@ pub struct NonBlockingOutput(());
 
 impl NonBlockingOutput {
     pub fn begin() -> NonBlockingOutput {
-        // Diagnostics use the queue once it has started.
+        // Start the queue now, because diagnostics bypass it until it exists.
         stderr_queue();
         GUARDS.fetch_add(1, Ordering::Relaxed);
         NonBlockingOutput(())

@@ -21,7 +21,7 @@ pub enum ShutdownSignal {
 }
 
 impl ShutdownSignal {
-    /// Returns the exit code for a process interrupted by this signal.
+    /// Returns the exit code for a process interrupted by this signal: by convention, 128 plus the signal's number.
     pub const fn exit_code(self) -> u8 {
         match self {
             ShutdownSignal::Interrupted => 130,
@@ -44,7 +44,8 @@ impl ShutdownSignalListener {
     /// # Errors
     /// Fails if a handler cannot be registered.
     pub fn listen() -> std::io::Result<ShutdownSignalListener> {
-        let (interrupt, terminate) = (Signal::listen(SignalKind::Interrupt)?, Signal::listen(SignalKind::Terminate)?);
+        let interrupt = Signal::listen(SignalKind::Interrupt)?;
+        let terminate = Signal::listen(SignalKind::Terminate)?;
         Ok(ShutdownSignalListener { interrupt, terminate, last_signal_at: None })
     }
 
@@ -55,7 +56,8 @@ impl ShutdownSignalListener {
                 _ = self.interrupt.recv() => ShutdownSignal::Interrupted,
                 _ = self.terminate.recv() => ShutdownSignal::Terminated,
             };
-            if debounce(&mut self.last_signal_at, now()) {
+            let is_new = debounce(&mut self.last_signal_at, now());
+            if is_new {
                 return received;
             }
         }

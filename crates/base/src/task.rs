@@ -22,7 +22,11 @@ where
     F: FnOnce() -> T + Send + 'static,
 {
     let task = spawn_blocking_boxed(Box::new(|| Box::new(work())));
-    async { Ok(*task.await?.downcast().expect("the task returns the result of `work`")) }
+    async {
+        let erased = task.await?;
+        let result: Box<T> = erased.downcast().expect("the task returns the result of `work`");
+        Ok(*result)
+    }
 }
 
 fn spawn_boxed(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> JoinHandle<()> {

@@ -18,15 +18,27 @@ pub fn escape_for(stream: &impl IsTerminal, text: &str) -> String {
     if stream.is_terminal() { escape(text) } else { text.to_owned() }
 }
 
-/// Each replacement is one column wide, so a table that is already laid out stays aligned.
+/// Replaces control characters with visible ones. Each replacement is one column wide, so a table that is already laid
+/// out stays aligned.
 fn escape(text: &str) -> String {
-    let to_visible = |(offset, character): (usize, char)| match character {
-        '\n' | '\t' => Some(character),
-        '\r' if text[offset..].starts_with("\r\n") => Some(character),
-        '\0'..' ' => char::from_u32(u32::from('␀') + u32::from(character)),
-        _ => (!character.is_control()).then_some(character),
-    };
-    text.char_indices().map(|item| to_visible(item).unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+    let mut escaped = String::with_capacity(text.len());
+    for (offset, character) in text.char_indices() {
+        let visible = match character {
+            '\n' | '\t' => character,
+            '\r' if text[offset..].starts_with("\r\n") => character,
+            '\0'..' ' => control_picture(character),
+            _ if character.is_control() => char::REPLACEMENT_CHARACTER,
+            _ => character,
+        };
+        escaped.push(visible);
+    }
+    escaped
+}
+
+/// Returns the symbol for an ASCII control character, e.g. `␛`. Unicode lists these symbols in ASCII order from `␀`.
+fn control_picture(control: char) -> char {
+    let code_point = u32::from('␀') + u32::from(control);
+    char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER)
 }
 
 #[cfg(test)]

@@ -29,7 +29,9 @@ impl MonotonicTime {
 
     /// Returns the first later time that is a whole number of periods after the origin.
     pub fn next_multiple_of(self, period: Duration) -> MonotonicTime {
-        MonotonicTime((self.0 + 1).next_multiple_of((period.as_micros() as u64).max(1)))
+        let period_micros = (period.as_micros() as u64).max(1);
+        let earliest_micros = self.0 + 1;
+        MonotonicTime(earliest_micros.next_multiple_of(period_micros))
     }
 
     pub(crate) fn to_instant(self) -> Instant {
@@ -97,7 +99,7 @@ impl ClockReading {
     }
 }
 
-/// Reads the clocks that count sleep, which [`now`] may not.
+/// Reads the clocks that keep running while the computer sleeps. The clock of [`now`] may stop during sleep.
 pub fn now_with_sleep() -> ClockReading {
     let uptime = clock::uptime().unwrap_or_else(|| ORIGIN.elapsed());
     ClockReading::new(uptime, unix_millis())
@@ -136,10 +138,10 @@ fn local_zone() -> TimeZone {
 
 fn format_timestamp(unix_ms: u64, pattern: &str, zone: TimeZone) -> String {
     let timestamp = i64::try_from(unix_ms).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok());
-    timestamp.map_or_else(
-        || "beyond the year 9999".to_owned(),
-        |timestamp| timestamp.to_zoned(zone).strftime(pattern).to_string(),
-    )
+    match timestamp {
+        Some(timestamp) => timestamp.to_zoned(zone).strftime(pattern).to_string(),
+        None => "beyond the year 9999".to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Timers on the [monotonic clock](crate::time::now).
+//!
+//! On some systems, timeouts are *coarse*: Windows fires them only every 15.6 ms. `thread::sleep` is precise even
+//! there, so [`sleep_precisely_until`] leaves the end of a sleep to a helper thread, the *pacer*.
 
 use std::sync::{LazyLock, mpsc};
 use std::thread;
@@ -8,13 +11,14 @@ use tokio::sync::oneshot;
 
 use crate::time::{MonotonicTime, now};
 
-/// Timeouts that take this long at best are coarse, like the 15.6 ms of Windows.
+/// The system's timeouts are coarse if even the shortest one takes this long.
 const MIN_COARSE_RESOLUTION: Duration = Duration::from_millis(8);
 /// How long before its deadline a precise sleep stops relying on a coarse timer.
 const PRECISE_WINDOW: Duration = Duration::from_millis(20);
+/// How often the pacer checks the deadlines.
 const PRECISE_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// The only periodic timer. It skips the ticks that it has missed, e.g. during a suspend. It fires at multiples of its
+/// A periodic timer that, unlike Tokio's, skips missed ticks, e.g. after a suspend. It fires at multiples of its
 /// period, so timers whose periods divide each other share their wakeups.
 #[derive(Debug)]
 pub struct Ticker {
@@ -40,16 +44,18 @@ pub async fn sleep_until(time: MonotonicTime) {
     tokio::time::sleep_until(time.to_instant().into()).await;
 }
 
-/// Sleeps until within a millisecond or two of `time`, on any system. Does not yield if it has passed.
+/// Sleeps until within a millisecond or two of `time`, on any system. Does not yield if `time` has passed.
 pub async fn sleep_precisely_until(time: MonotonicTime) {
     let coarse_end = if PACER.is_some() { time - PRECISE_WINDOW } else { time };
     if coarse_end > now() {
         tokio::time::sleep(coarse_end.since(now())).await;
     }
-    if let Some(pacer) = PACER.as_ref().filter(|_| time > now()) {
+    if let Some(pacer) = PACER.as_ref()
+        && time > now()
+    {
         let (waker, woken) = oneshot::channel();
         // The pacer never exits, and wakes a task by dropping its sender.
-        let _ = pacer.send((time, waker));
+        let _ = pacer.send(Sleeper { deadline: time, _waker: waker });
         let _ = woken.await;
     }
 }
@@ -59,33 +65,56 @@ pub fn calibrate() {
     LazyLock::force(&PACER);
 }
 
-type Sleeper = (MonotonicTime, oneshot::Sender<()>);
+/// A task that waits for the pacer.
+struct Sleeper {
+    deadline: MonotonicTime,
+    /// Dropping this sender wakes the task.
+    _waker: oneshot::Sender<()>,
+}
 
-/// A thread that wakes tasks on time, if timeouts are coarse. `thread::sleep` is precise even then.
-static PACER: LazyLock<Option<mpsc::Sender<Sleeper>>> = LazyLock::new(|| {
-    let (sender, requests) = mpsc::channel::<Sleeper>();
-    let measure = || {
-        let start = now();
-        let _ = requests.recv_timeout(PRECISE_RESOLUTION);
-        now().since(start)
-    };
-    // The first timeout may start just before a tick of the system's timer.
-    measure();
-    if (0..3).any(|_| measure() < MIN_COARSE_RESOLUTION) {
+/// The channel to the pacer thread, or `None` if the thread is not needed or could not be started.
+static PACER: LazyLock<Option<mpsc::Sender<Sleeper>>> = LazyLock::new(start_pacer);
+
+fn start_pacer() -> Option<mpsc::Sender<Sleeper>> {
+    let (sender, requests) = mpsc::channel();
+    if !are_timeouts_coarse(&requests) {
         return None;
     }
-    let pace = move || {
-        for first in &requests {
-            let mut sleepers = vec![first];
-            while !sleepers.is_empty() {
-                thread::sleep(PRECISE_RESOLUTION);
-                sleepers.extend(requests.try_iter());
-                sleepers.retain(|(time, _)| *time > now());
-            }
+    thread::Builder::new().name("pacer".to_owned()).spawn(move || run_pacer(&requests)).ok()?;
+    Some(sender)
+}
+
+fn are_timeouts_coarse(empty_channel: &mpsc::Receiver<Sleeper>) -> bool {
+    const MEASUREMENTS: usize = 3;
+
+    // Discard the first measurement. It may start just before a tick of the system's timer, and seem precise.
+    measure_short_timeout(empty_channel);
+    for _ in 0..MEASUREMENTS {
+        if measure_short_timeout(empty_channel) < MIN_COARSE_RESOLUTION {
+            return false;
         }
-    };
-    thread::Builder::new().name("pacer".to_owned()).spawn(pace).ok().map(|_| sender)
-});
+    }
+    true
+}
+
+/// Returns how long a timeout of [`PRECISE_RESOLUTION`] actually takes.
+fn measure_short_timeout(empty_channel: &mpsc::Receiver<Sleeper>) -> Duration {
+    let start = now();
+    let _ = empty_channel.recv_timeout(PRECISE_RESOLUTION);
+    now().since(start)
+}
+
+/// Wakes each sleeper at its deadline by dropping it. Blocks on the channel while there are no sleepers.
+fn run_pacer(requests: &mpsc::Receiver<Sleeper>) {
+    for first in requests {
+        let mut sleepers = vec![first];
+        while !sleepers.is_empty() {
+            thread::sleep(PRECISE_RESOLUTION);
+            sleepers.extend(requests.try_iter());
+            sleepers.retain(|sleeper| sleeper.deadline > now());
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,7 @@
 //! Splits and quotes command lines the way the user's shell does.
 
 use std::borrow::Cow;
+use std::iter::Peekable;
 
 use crate::platform::console::HAS_POSIX_SHELL;
 
@@ -31,14 +32,14 @@ impl ShellSyntax {
     pub fn quote(self, word: &str) -> Cow<'_, str> {
         let punctuation = if self == ShellSyntax::Posix { "._-/=," } else { r"._-/=:\" };
         let is_plain = |character: char| character.is_alphanumeric() || punctuation.contains(character);
+        if !word.is_empty() && word.chars().all(is_plain) {
+            return word.into();
+        }
         match self {
-            _ if !word.is_empty() && word.chars().all(is_plain) => word.into(),
             ShellSyntax::Posix => format!("'{}'", word.replace('\'', r"'\''")).into(),
             // PowerShell would evaluate these characters inside double quotes.
             ShellSyntax::Windows if word.contains(['$', '`', '“', '”', '„']) => {
-                let is_quote = |character: char| "'‘’‚‛".contains(character);
-                let doubled = word.chars().flat_map(|next| std::iter::repeat_n(next, 1 + usize::from(is_quote(next))));
-                format!("'{}'", doubled.collect::<String>()).into()
+                format!("'{}'", escape_powershell_single_quotes(word)).into()
             }
             ShellSyntax::Windows => format!("\"{}\"", word.replace('"', "\"\"")).into(),
         }
@@ -53,10 +54,24 @@ impl ShellSyntax {
     }
 }
 
+/// Escapes each single quote by doubling it. PowerShell treats the typographic forms as quotes too.
+fn escape_powershell_single_quotes(word: &str) -> String {
+    let mut escaped = String::new();
+    for character in word.chars() {
+        escaped.push(character);
+        if "'‘’‚‛".contains(character) {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Splits a line by the rules of [`ShellSyntax::Windows`].
 fn split_windows(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut bytes = line.iter().copied().peekable();
     loop {
+        // Skip the whitespace before the next word.
         while bytes.next_if(u8::is_ascii_whitespace).is_some() {}
         let first = match bytes.peek() {
             None | Some(b'#') => return Some(words),
@@ -64,19 +79,34 @@ fn split_windows(line: &[u8]) -> Option<Vec<Vec<u8>>> {
         };
         let mut word = Vec::new();
         while let Some(byte) = bytes.next_if(|byte| !byte.is_ascii_whitespace()) {
-            let allows_single_quote = first == b'\'' || (first == b'-' && word.ends_with(b"="));
-            if byte != b'"' && !(byte == b'\'' && allows_single_quote) {
+            let starts_flag_value = first == b'-' && word.ends_with(b"=");
+            let opens_quote = match byte {
+                b'"' => true,
+                b'\'' => first == b'\'' || starts_flag_value,
+                _ => false,
+            };
+            if opens_quote {
+                read_quoted(&mut bytes, byte, &mut word)?;
+            } else {
                 word.push(byte);
-                continue;
-            }
-            loop {
-                match bytes.next()? {
-                    quoted if quoted == byte && bytes.next_if_eq(&byte).is_none() => break,
-                    quoted => word.push(quoted),
-                }
             }
         }
         words.push(word);
+    }
+}
+
+/// Appends the bytes before the closing `quote` to `word`. Returns `None` if the line ends first.
+fn read_quoted(bytes: &mut Peekable<impl Iterator<Item = u8>>, quote: u8, word: &mut Vec<u8>) -> Option<()> {
+    loop {
+        let byte = bytes.next()?;
+        if byte == quote {
+            if bytes.peek() != Some(&quote) {
+                return Some(());
+            }
+            // A doubled quote stands for one literal quote, so skip the second.
+            bytes.next();
+        }
+        word.push(byte);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads the files that settings name. A mistyped path may lead to a video or a device.
+//! Reads files with a size limit, because a mistyped path in a setting may lead to a video or a device.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -15,7 +15,9 @@ pub(super) const MAX_TEXT_FILE_BYTES: u64 = 1 << 20;
 /// Fails if the file is unreadable or larger.
 pub fn read_bounded(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if File::open(path)?.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes)? as u64 > max_bytes {
+    // One extra byte is enough to detect an oversized file.
+    File::open(path)?.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_bytes {
         let message = format!("the file is larger than {}", format_size(max_bytes));
         return Err(io::Error::new(ErrorKind::FileTooLarge, message));
     }

@@ -22,18 +22,15 @@ impl FromStr for BucketUrl {
     fn from_str(text: &str) -> Result<BucketUrl, Self::Err> {
         let path = text.strip_prefix("s3://").ok_or("unsupported URL; hint: use s3://BUCKET/PREFIX")?;
         let mut names = path.trim_end_matches('/').split('/');
-        let is_name = |name: &str| {
-            !matches!(name, "" | "." | "..")
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-        };
-        if !names.clone().all(is_name) || path.len() > MAX_PREFIX_BYTES {
+        if !names.clone().all(is_valid_name) || path.len() > MAX_PREFIX_BYTES {
             return Err(
                 "invalid bucket or prefix; hint: use s3://BUCKET/PREFIX, with at most 900 letters, digits, `-`, \
                  `_`, `.` and single slashes",
             );
         }
         let bucket = names.next().unwrap_or_default().to_owned();
-        // The cluster in the parent prefix would take these blobs for its own.
+        // A cluster keeps quarantined blobs under `PREFIX/quarantine`. One that uses the parent prefix would therefore
+        // mistake this cluster's blobs for its own.
         if names.clone().next_back() == Some("quarantine") {
             return Err("the name `quarantine` is reserved; hint: choose another prefix");
         }
@@ -45,6 +42,12 @@ impl fmt::Display for BucketUrl {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(format!("s3://{}/{}", self.bucket, self.prefix).trim_end_matches('/'))
     }
+}
+
+/// Whether `name` is allowed as a bucket name or as one segment of a prefix.
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    !matches!(name, "" | "." | "..") && name.bytes().all(is_allowed)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! The lock on a computer's data directory, which a command takes before it waits or writes.
+//! The lock on a computer's data directory, which keeps one command from deleting data that another is using.
+//! A command takes the lock before it starts to wait for anything or to write.
 //!
 //! Nodes, and commands that use the cluster in the directory, share the lock. A command that may replace or delete that
-//! cluster holds it alone. Each node also locks its own subdirectory, which is all that releases before 0.6.0 do.
+//! cluster holds it exclusively. Each node also locks its own subdirectory; releases before 0.6.0 take only that lock.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use std::time::Duration;
 use crate::platform::fs::{create_private_directories, open_directory_lock};
 use crate::time::now;
 
-/// A runner exits up to this long after `cloud-node down` has returned.
+/// How long to wait for the lock. `cloud-node up` may still hold it this long after `cloud-node down` has returned.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -25,22 +26,27 @@ pub struct DataInUseError {
     pub path: PathBuf,
 }
 
-/// Released on drop. A directory that was created only for the lock is then removed.
+/// A held lock, released on drop. A directory that was created only for the lock is then removed.
 #[derive(Debug)]
 #[must_use]
 pub struct DataLock {
     /// `None` if the directory is inaccessible. The command then fails at its own first access, with a better message.
     file: Option<File>,
+    /// The directory, if it had to be created for this lock.
     created: Option<PathBuf>,
 }
 
 impl DataLock {
+    /// Takes the lock in order to use the cluster in `data`.
+    ///
     /// # Errors
-    /// Fails if a command holds the lock alone.
+    /// Fails if a command holds the lock exclusively.
     pub fn shared(data: &Path) -> Result<DataLock, DataInUseError> {
         DataLock::acquire(data, File::try_lock_shared)
     }
 
+    /// Takes the lock in order to replace or delete the cluster in `data`.
+    ///
     /// # Errors
     /// Fails if any node or command holds the lock.
     pub fn exclusive(data: &Path) -> Result<DataLock, DataInUseError> {
@@ -50,8 +56,7 @@ impl DataLock {
     fn acquire(data: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<DataLock, DataInUseError> {
         let deadline = now() + RELEASE_TIMEOUT;
         while now() < deadline {
-            // Whoever creates a subdirectory also syncs this one.
-            let created = (!data.exists() && create_private_directories(data).is_ok()).then(|| data.to_owned());
+            let created = create_if_missing(data);
             let file = open_directory_lock(data).ok();
             match file.as_ref().map(try_lock) {
                 Some(Err(TryLockError::WouldBlock)) => std::thread::sleep(POLL_INTERVAL),
@@ -64,12 +69,25 @@ impl DataLock {
 
 impl Drop for DataLock {
     fn drop(&mut self) {
-        if let (Some(file), Some(created)) = (&self.file, &self.created)
-            && file.unlock().is_ok()
-            && file.try_lock().is_ok()
-        {
+        let Some(file) = &self.file else { return };
+        let Some(created) = &self.created else { return };
+        if file.unlock().is_err() {
+            return;
+        }
+        // An exclusive lock proves that no other process is using the directory.
+        if file.try_lock().is_ok() {
             // This fails unless the directory is empty.
             let _ = fs::remove_dir(created);
         }
     }
+}
+
+/// Returns the directory's path if this call created it. No fsync is needed yet, because creating a subdirectory for
+/// data also syncs its ancestors.
+fn create_if_missing(directory: &Path) -> Option<PathBuf> {
+    if directory.exists() {
+        return None;
+    }
+    create_private_directories(directory).ok()?;
+    Some(directory.to_owned())
 }

@@ -16,6 +16,7 @@ pub struct TextEncodingError {
 /// # Errors
 /// Fails for any other encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
+    // `decode` switches to UTF-16 if it finds that byte-order mark.
     let (text, _, has_errors) = UTF_8.decode(bytes);
     if has_errors {
         let valid_prefix = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();

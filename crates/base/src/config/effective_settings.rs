@@ -26,6 +26,40 @@ impl ClusterConfig {
     /// # Errors
     /// Fails if TOML cannot represent a value.
     pub fn settings(&self) -> Result<SettingsByKey, ConfigError> {
+        let printable = self.with_utf8_paths();
+        let table = Table::try_from(&printable).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
+
+        let mut settings = SettingsByKey::new();
+        // The table omits optional settings that are unset. Those that are set replace these entries below.
+        for key in ["secrets", "kept", "jobs.cover", "links.address", "links.listen"] {
+            self.add_setting(&mut settings, key.to_owned(), None);
+        }
+        for (name, entry) in table {
+            match entry {
+                Value::Table(section) => {
+                    for (key, value) in section {
+                        self.add_setting(&mut settings, format!("{name}.{key}"), Some(value));
+                    }
+                }
+                // The only top-level array is the node list.
+                Value::Array(values) => {
+                    for (node, value) in self.nodes.iter().zip(values) {
+                        self.add_setting(&mut settings, format!("{name}.{}", node.id), Some(value));
+                    }
+                }
+                value => self.add_setting(&mut settings, name, Some(value)),
+            }
+        }
+        Ok(settings)
+    }
+
+    fn add_setting(&self, settings: &mut SettingsByKey, key: String, value: Option<Value>) {
+        let origin = self.origins.get(&key).to_owned();
+        settings.insert(key, SettingWithOrigin { value, origin });
+    }
+
+    /// Returns a copy whose paths are valid UTF-8, as TOML requires.
+    fn with_utf8_paths(&self) -> ClusterConfig {
         let mut printable = self.clone();
         let paths = [
             Some(&mut printable.data),
@@ -36,39 +70,22 @@ impl ClusterConfig {
         for path in paths.into_iter().flatten() {
             *path = path.display().to_string().into();
         }
-        let table = Table::try_from(&printable).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
-        let mut values = BTreeMap::from(
-            ["secrets", "kept", "jobs.cover", "links.address", "links.listen"].map(|key| (key.to_owned(), None)),
-        );
-        for (name, value) in table {
-            match value {
-                Value::Table(section) => {
-                    values.extend(section.into_iter().map(|(key, value)| (format!("{name}.{key}"), Some(value))));
-                }
-                Value::Array(nodes) => {
-                    let keys = self.nodes.iter().map(|node| format!("{name}.{}", node.id));
-                    values.extend(keys.zip(nodes.into_iter().map(Some)));
-                }
-                value => _ = values.insert(name, Some(value)),
-            }
-        }
-        let to_setting = |(key, value): (String, Option<Value>)| {
-            let origin = self.origins.get(&key).to_owned();
-            (key, SettingWithOrigin { value, origin })
-        };
-        Ok(values.into_iter().map(to_setting).collect())
+        printable
     }
 }
 
 /// Formats the settings as a valid `cluster.toml`, with each setting's origin in a trailing comment.
 pub fn format_settings(settings: &SettingsByKey) -> String {
-    let (mut text, mut in_nodes_array) = (String::new(), false);
+    let mut text = String::new();
+    let mut in_nodes_array = false;
     for (key, SettingWithOrigin { value, origin }) in settings {
         let is_node = key.starts_with("nodes.");
-        if is_node != in_nodes_array {
-            text += if is_node { "nodes = [\n" } else { "]\n" };
-            in_nodes_array = is_node;
+        if is_node && !in_nodes_array {
+            text += "nodes = [\n";
+        } else if !is_node && in_nodes_array {
+            text += "]\n";
         }
+        in_nodes_array = is_node;
         let line = match value {
             Some(node) if is_node => format!("    {node},"),
             Some(value) => format!("{key} = {value}"),

@@ -32,13 +32,26 @@ const TIMING_VARS: [(&str, &str); 3] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EnvOverrides(BTreeMap<&'static str, String>);
 
+/// An HTTP port for this node that takes precedence over the node list.
+struct PortOverride {
+    port: u16,
+    /// The flag or variable that set the port.
+    source: String,
+}
+
 impl EnvOverrides {
     /// Reads each variable with `read`, treating empty values as unset. Returns `None` without `NODE_ID`, because many
     /// environments set `PORT` for other programs.
     pub fn new(read: impl Fn(&str) -> Option<String>) -> Option<EnvOverrides> {
         let names = [NODE_ID, PORT, PEERS_JSON, LOG_LEVEL].into_iter().chain(TIMING_VARS.map(|(name, _)| name));
-        let values = names.filter_map(|name| Some((name, read(name)?.replace(char::is_control, " "))));
-        let values: BTreeMap<_, _> = values.filter(|(_, text)| !text.trim().is_empty()).collect();
+        let mut values = BTreeMap::new();
+        for name in names {
+            let Some(raw) = read(name) else { continue };
+            let text = raw.replace(char::is_control, " ");
+            if !text.trim().is_empty() {
+                values.insert(name, text);
+            }
+        }
         values.contains_key(NODE_ID).then_some(EnvOverrides(values))
     }
 
@@ -74,39 +87,25 @@ impl EnvOverrides {
     pub fn apply(&self, config: &mut ClusterConfig, listen: Option<(u16, String)>) -> Result<(), ConfigError> {
         self.apply_timings(config)?;
         let id = self.node()?;
-        let port = match listen {
-            None => self.parse_var(PORT, integer_parser(1..=u16::MAX))?.map(|port| (port, PORT.to_owned())),
-            from_flag => from_flag,
+        let port_override = match listen {
+            Some((port, source)) => Some(PortOverride { port, source }),
+            None => {
+                let port = self.parse_var(PORT, integer_parser(1..=u16::MAX))?;
+                port.map(|port| PortOverride { port, source: PORT.to_owned() })
+            }
         };
+
         if let Some(nodes) = self.parse_var(PEERS_JSON, parse_peers_json)? {
             config.nodes = nodes;
             config.origins.record("nodes", PEERS_JSON);
-            match (config.node(id).ok().map(|node_config| node_config.http.port()), &port) {
-                (Some(listed_port), Some((port, source))) if listed_port != *port => {
-                    log::warn!(
-                        "node {id}: ignoring port {listed_port} from {PEERS_JSON} because {source} specifies {port}"
-                    );
-                }
-                (Some(_), _) => {}
-                (None, Some((port, _))) => {
-                    let http = SocketAddr::from((Ipv4Addr::LOCALHOST, *port)).into();
-                    config.nodes.push(ConfiguredNode { id, http, peer: None });
-                }
-                (None, None) => {
-                    return Err(variable_error(PORT, "not set; hint: set this node's HTTP port, e.g. PORT=8001"));
-                }
-            }
+            ensure_listed(config, id, port_override.as_ref())?;
             config.nodes.sort_by_key(|node| node.id);
-            let is_local = |node: &ConfiguredNode| node.http.is_loopback();
-            if config.node(id).is_ok_and(is_local) && !config.nodes.iter().all(is_local) {
-                let message = format!(
-                    "node {id} has no address that other machines can reach; hint: add one, e.g. \
-                     \"{id}\":\"https://10.0.0.1:8001\""
-                );
-                return Err(variable_error(PEERS_JSON, &message));
-            }
+            check_reachable(config, id)?;
         }
-        if let (Some((port, source)), Some(node_config)) = (port, config.nodes.iter_mut().find(|node| node.id == id)) {
+
+        if let Some(PortOverride { port, source }) = port_override
+            && let Some(node_config) = config.nodes.iter_mut().find(|node| node.id == id)
+        {
             node_config.http = node_config.http.with_port(port);
             config.origins.record(&format!("nodes.{id}"), source);
         }
@@ -125,8 +124,10 @@ impl EnvOverrides {
                 config.origins.record(key, name);
             }
         }
-        let [heartbeat, election_min, election_max] =
-            [election.raft_heartbeat_ms, election.raft_election_min_ms, election.raft_election_max_ms];
+
+        let heartbeat = election.raft_heartbeat_ms;
+        let election_min = election.raft_election_min_ms;
+        let election_max = election.raft_election_max_ms;
         if heartbeat < election_min && election_min < election_max {
             return Ok(());
         }
@@ -137,8 +138,9 @@ impl EnvOverrides {
     }
 
     fn parse_var<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
-        let text = self.0.get(name).map(|text| text.trim());
-        text.map(parse).transpose().map_err(|reason| variable_error(name, &reason))
+        let Some(text) = self.0.get(name) else { return Ok(None) };
+        let value = parse(text.trim()).map_err(|reason| variable_error(name, &reason))?;
+        Ok(Some(value))
     }
 }
 
@@ -148,6 +150,43 @@ impl fmt::Display for EnvOverrides {
         let pairs: Vec<String> = self.0.iter().map(|(name, text)| format!("{name}={text}")).collect();
         formatter.write_str(&pairs.join(", "))
     }
+}
+
+/// Adds this node at a loopback address if `PEERS_JSON` omits it. Warns if the node is listed with another port.
+fn ensure_listed(
+    config: &mut ClusterConfig,
+    id: NodeId,
+    port_override: Option<&PortOverride>,
+) -> Result<(), ConfigError> {
+    if let Ok(listed) = config.node(id) {
+        let listed_port = listed.http.port();
+        if let Some(PortOverride { port, source }) = port_override
+            && listed_port != *port
+        {
+            log::warn!("node {id}: ignoring port {listed_port} from {PEERS_JSON} because {source} specifies {port}");
+        }
+        return Ok(());
+    }
+
+    let Some(port_override) = port_override else {
+        return Err(variable_error(PORT, "not set; hint: set this node's HTTP port, e.g. PORT=8001"));
+    };
+    let http = SocketAddr::from((Ipv4Addr::LOCALHOST, port_override.port)).into();
+    config.nodes.push(ConfiguredNode { id, http, peer: None });
+    Ok(())
+}
+
+/// Rejects a loopback address for this node if any of its peers is on another machine.
+fn check_reachable(config: &ClusterConfig, id: NodeId) -> Result<(), ConfigError> {
+    let is_local = |node: &ConfiguredNode| node.http.is_loopback();
+    if config.node(id).is_ok_and(is_local) && !config.nodes.iter().all(is_local) {
+        let message = format!(
+            "node {id} has no address that other machines can reach; hint: add one, e.g. \
+             \"{id}\":\"https://10.0.0.1:8001\""
+        );
+        return Err(variable_error(PEERS_JSON, &message));
+    }
+    Ok(())
 }
 
 fn variable_error(name: &str, reason: &str) -> ConfigError {
@@ -165,12 +204,13 @@ fn parse_peers_json(text: &str) -> Result<Vec<ConfiguredNode>, String> {
     if urls.len() < text.matches("://").count() {
         return Err("a node is listed twice; hint: give each node a unique ID".to_owned());
     }
-    let parse_node = |(id, url): (&String, &String)| {
+    let mut nodes = Vec::new();
+    for (id, url) in &urls {
         let id: NodeId = id.parse()?;
         let http = parse_node_url(url).map_err(|reason| format!("node {id}: {reason}"))?;
-        Ok(ConfiguredNode { id, http, peer: None })
-    };
-    urls.iter().map(parse_node).collect()
+        nodes.push(ConfiguredNode { id, http, peer: None });
+    }
+    Ok(nodes)
 }
 
 /// Parses a URL such as `http://localhost:8002` or `https://10.0.0.2:8001`.
@@ -184,15 +224,17 @@ fn parse_node_url(url: &str) -> Result<HostAndPort, String> {
     let address: HostAndPort = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
     // Normalize `localhost` to 127.0.0.1, so that both spellings compare equal.
     let address = address.to_socket_addr().map_or(address, HostAndPort::from);
-    match address.is_loopback() {
-        true if is_tls => Err(format!("nodes on the same machine use plain HTTP; hint: use http://{address}")),
-        false if !is_tls => Err(format!(
+    if address.is_loopback() && is_tls {
+        return Err(format!("nodes on the same machine use plain HTTP; hint: use http://{address}"));
+    }
+    if !address.is_loopback() && !is_tls {
+        return Err(format!(
             "http://{address} is not a loopback address, and nodes on different machines require TLS; hint: list all \
              nodes in config/cluster.toml, run `cloud-node init --out secrets`, start each node with its own bundle \
              (--secrets), and use https://{address}"
-        )),
-        _ => Ok(address),
+        ));
     }
+    Ok(address)
 }
 
 #[cfg(test)]

@@ -150,19 +150,14 @@ impl ConfiguredNode {
     /// Returns the listen address for peers. If the default port would exceed 65535, returns the HTTP address, which
     /// [`ClusterConfig::validate`] rejects.
     pub fn peer_address(&self) -> HostAndPort {
-        let default_peer =
-            || MemberAddresses::from_http(&self.http).map_or_else(|| self.http.clone(), |addresses| addresses.peer);
-        self.peer.clone().unwrap_or_else(default_peer)
+        if let Some(peer) = &self.peer {
+            return peer.clone();
+        }
+        match MemberAddresses::from_http(&self.http) {
+            Some(addresses) => addresses.peer,
+            None => self.http.clone(),
+        }
     }
-}
-
-/// Returns the explicit path if given, otherwise the first of the two default paths that exists.
-fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
-    explicit_path.or_else(|| [DEFAULT_CONFIG, BUNDLE_CONFIG].map(Path::new).into_iter().find(|path| path.exists()))
-}
-
-fn read_config_file(path: &Path) -> Result<Vec<u8>, ConfigError> {
-    read_bounded(path, MAX_TEXT_FILE_BYTES).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
 }
 
 impl ClusterConfig {
@@ -173,20 +168,23 @@ impl ClusterConfig {
     /// Fails if the given file is missing, a key is unknown, or the values are inconsistent.
     pub fn load(explicit_path: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
         let Some(path) = resolve_config_path(explicit_path) else { return Ok(ClusterConfig::default()) };
-        let file = read_config_file(path)?;
+        let bytes = read_config_file(path)?;
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
-        let text = decode_text_file::decode(&file).map_err(|error| invalid(error.to_string()))?;
+        let text = decode_text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
         let file: toml::Table =
             toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
-        let value_error_message = |error| invalid(toml_errors::value_error_message(&text, &error));
-        // Deserialize the text before the table of overrides, because only errors from the text have line numbers.
-        toml::from_str::<ClusterConfig>(&text).map_err(value_error_message)?;
-        let overrides = legacy_defaults::migrate_legacy_timings(file.clone());
-        let origins = SettingOrigins::from_file(path, &overrides);
-        let mut config: ClusterConfig = overrides.try_into().map_err(value_error_message)?;
+        let invalid_value = |error| invalid(toml_errors::value_error_message(&text, &error));
+        // Check the values in the text first, because errors from the migrated table have no line numbers.
+        toml::from_str::<ClusterConfig>(&text).map_err(invalid_value)?;
+
+        let migrated = legacy_defaults::migrate_legacy_timings(file.clone());
+        let origins = SettingOrigins::from_file(path, &migrated);
+        let mut config: ClusterConfig = migrated.try_into().map_err(invalid_value)?;
         config.origins = origins;
-        config.origins.warning =
-            legacy_defaults::replaced_timings_warning(&file, &config).map(|text| format!("{}: {text}", path.display()));
+        if let Some(warning) = legacy_defaults::replaced_timings_warning(&file, &config) {
+            config.origins.warning = Some(format!("{}: {warning}", path.display()));
+        }
+
         config.data = expand_tilde(config.data);
         config.secrets = config.secrets.map(expand_tilde);
         config.kept = config.kept.map(expand_tilde);
@@ -200,6 +198,7 @@ impl ClusterConfig {
     /// # Errors
     /// See [`load`](Self::load).
     pub fn text_with_nodes(explicit_path: Option<&Path>, count: u16) -> Result<String, ConfigError> {
+        // Loading reports any error in the file, so the parsing below need not.
         ClusterConfig::load(explicit_path)?;
         let mut table = match resolve_config_path(explicit_path) {
             None => toml::Table::new(),
@@ -252,17 +251,27 @@ impl ClusterConfig {
     /// # Errors
     /// Fails if the URL is invalid.
     pub fn blob_bucket(&self) -> Result<Option<BucketUrl>, ConfigError> {
+        let Some(location) = self.kept.as_deref().and_then(Path::to_str) else { return Ok(None) };
         // A scheme of one letter is a Windows drive.
-        let is_url = |text: &&str| text.starts_with("s3:") || text.find("://").is_some_and(|scheme| scheme > 1);
-        let url = self.kept.as_deref().and_then(Path::to_str).filter(is_url).map(str::parse).transpose();
-        url.map_err(|reason| ConfigError::Contradiction(format!("kept: {reason}")))
+        let has_scheme = location.find("://").is_some_and(|scheme_length| scheme_length > 1);
+        let is_url = has_scheme || location.starts_with("s3:");
+        if !is_url {
+            return Ok(None);
+        }
+        let url = location.parse().map_err(|reason| ConfigError::Contradiction(format!("kept: {reason}")))?;
+        Ok(Some(url))
     }
 
-    /// The directory in which this machine's nodes store blobs. With a bucket, it is the default one, which they only
-    /// read.
+    /// The directory in which this machine's nodes store blobs. If `kept` is a bucket URL, this is the default
+    /// directory, and the nodes only read from it.
     pub fn blob_directory(&self) -> PathBuf {
+        let is_local = matches!(self.blob_bucket(), Ok(None));
+        let parent = match &self.kept {
+            Some(directory) if is_local => directory,
+            _ => &self.data,
+        };
         // Use a dedicated subdirectory, because the configured directory may be shared with other files and users.
-        self.kept.as_ref().filter(|_| matches!(self.blob_bucket(), Ok(None))).unwrap_or(&self.data).join("kept")
+        parent.join("kept")
     }
 
     /// The directory that holds the secrets of this machine's nodes.
@@ -295,10 +304,30 @@ impl ClusterConfig {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
             entries => entries?,
         };
-        // `cloud-node rescue` also keeps old directories here. Their suffix after `node-` is not a node ID, so they are
-        // skipped.
-        let parse_entry =
-            |path: PathBuf| Some((path.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()?, path));
-        Ok(entries.flatten().filter_map(|entry| parse_entry(entry.path())).collect())
+        let mut directories = BTreeMap::new();
+        for entry in entries.flatten() {
+            let path = entry.path();
+            if let Some(id) = node_id_of_directory(&path) {
+                directories.insert(id, path);
+            }
+        }
+        Ok(directories)
     }
+}
+
+/// Returns the explicit path if given, otherwise the first of the two default paths that exists.
+fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
+    let default_paths = [Path::new(DEFAULT_CONFIG), Path::new(BUNDLE_CONFIG)];
+    explicit_path.or_else(|| default_paths.into_iter().find(|path| path.exists()))
+}
+
+fn read_config_file(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    read_bounded(path, MAX_TEXT_FILE_BYTES).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
+}
+
+/// Parses a directory name of the form `node-ID`. The old directories that `cloud-node rescue` keeps do not match,
+/// because their suffix after `node-` is not a node ID.
+fn node_id_of_directory(path: &Path) -> Option<NodeId> {
+    let name = path.file_name()?.to_str()?;
+    name.strip_prefix("node-")?.parse().ok()
 }

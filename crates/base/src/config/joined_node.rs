@@ -15,10 +15,10 @@ const FILE: &str = "joined.toml";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinedNode {
     pub stage: JoinStage,
-    /// Whether `--address` restricts the node to its preferred address. Releases before 0.5.0 did not record that, so
-    /// their nodes follow the computer, but use one address at a time.
+    /// Whether `--address` restricts the node to its preferred address. `None` in records from before release
+    /// 0.5.0: such a node changes its address when the computer's changes, but uses only one address at a time.
     pub has_one_address: Option<bool>,
-    /// This node, at the address that it uses whenever its computer has it.
+    /// This node's ID and preferred address. The node uses that address whenever it is assigned to the computer.
     pub preferred: ConfiguredNode,
     /// The last known addresses of the members and of this node, for commands on this computer.
     pub nodes: Vec<ConfiguredNode>,
@@ -30,7 +30,9 @@ pub struct JoinedNode {
 pub enum JoinStage {
     /// The node forms the cluster. In any other stage, a node that has lost its data must not form a second one.
     Create,
+    /// The node must be added as a new member.
     Add,
+    /// The node must replace the member that has the same ID.
     Replace,
     /// The node has been a voter.
     Done,
@@ -41,7 +43,7 @@ impl JoinedNode {
         config.secrets_directory().join(FILE)
     }
 
-    /// Whether the data directory holds such a node.
+    /// Whether the data directory holds a node that was set up with `cloud-node create` or `join`.
     pub fn exists(config: &ClusterConfig) -> bool {
         JoinedNode::path(config).exists()
     }

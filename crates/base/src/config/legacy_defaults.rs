@@ -24,35 +24,27 @@ const LEGACY_TIMINGS: [(&str, &str, i64); 11] = [
     ("recovery", "answer_limit_ms", 200),
 ];
 
+/// The number of Raft timings at the start of [`LEGACY_TIMINGS`].
+const RAFT_TIMING_COUNT: usize = 3;
+
 /// Removes timings copied from the first release: all of them if all match, otherwise the three Raft timings if those
 /// match.
 ///
 /// If the file still sets some Raft timings that conflict with the current defaults for the rest, the rest fall back to
 /// their legacy values.
 pub fn migrate_legacy_timings(mut file: Table) -> Table {
-    let is_legacy_default = |(section, key, legacy_value): &(&str, &str, i64)| {
-        let value = file.get(*section).and_then(|section| section.get(*key));
-        value.is_none_or(|value| value.as_integer() == Some(*legacy_value))
-    };
-    let raft_timings = &LEGACY_TIMINGS[..3];
-    let stale_timings =
-        [&LEGACY_TIMINGS[..], raft_timings].into_iter().find(|timings| timings.iter().all(is_legacy_default));
-    for (section, key, _) in stale_timings.unwrap_or_default() {
-        if let Some(Value::Table(section)) = file.get_mut(*section) {
-            section.remove(*key);
-        }
+    let raft_timings = &LEGACY_TIMINGS[..RAFT_TIMING_COUNT];
+    if are_unchanged(&file, &LEGACY_TIMINGS) {
+        remove_timings(&mut file, &LEGACY_TIMINGS);
+    } else if are_unchanged(&file, raft_timings) {
+        remove_timings(&mut file, raft_timings);
     }
-    if let Some(Value::Table(election)) = file.get_mut("election") {
-        let defaults = ElectionConfig::default();
-        let defaults = [defaults.raft_heartbeat_ms, defaults.raft_election_min_ms, defaults.raft_election_max_ms];
-        let effective_value = |((_, key, _), default): (&(&str, &str, i64), u64)| match election.get(*key) {
-            Some(configured) => configured.as_integer(),
-            None => i64::try_from(default).ok(),
-        };
-        if !raft_timings.iter().zip(defaults).map(effective_value).is_sorted_by(|previous, next| previous < next) {
-            for (_, key, legacy_value) in raft_timings {
-                election.entry(*key).or_insert(Value::Integer(*legacy_value));
-            }
+
+    if let Some(Value::Table(election)) = file.get_mut("election")
+        && !are_raft_timings_increasing(election)
+    {
+        for (_, key, legacy_value) in raft_timings {
+            election.entry(*key).or_insert(Value::Integer(*legacy_value));
         }
     }
     file
@@ -61,22 +53,55 @@ pub fn migrate_legacy_timings(mut file: Table) -> Table {
 /// Returns a warning that lists the timings in `file` that `config`, its migrated form, replaced with other values.
 pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<String> {
     let effective = Table::try_from(config).ok()?;
-    let replaced: Vec<(&str, i64, i64)> = LEGACY_TIMINGS
-        .iter()
-        .filter_map(|(section, key, _)| {
-            let read = |table: &Table| table.get(*section)?.get(*key)?.as_integer();
-            Some((*key, read(file)?, read(&effective)?)).filter(|(_, written, used)| written != used)
-        })
-        .collect();
-    let (first_key, first_value, _) = replaced.first()?;
-    let settings: Vec<String> =
-        replaced.iter().map(|(key, written, used)| format!("{key} = {written} (replaced by {used})")).collect();
+    let mut settings = Vec::new();
+    let mut first_replaced = None;
+    for (section, key, _) in LEGACY_TIMINGS {
+        let Some(written) = setting(file, section, key).and_then(Value::as_integer) else { continue };
+        let Some(used) = setting(&effective, section, key).and_then(Value::as_integer) else { continue };
+        if written != used {
+            settings.push(format!("{key} = {written} (replaced by {used})"));
+            first_replaced.get_or_insert((key, written));
+        }
+    }
+
+    // The hint suggests changing one value by 1 ms, so that the file no longer matches the first release's.
+    let (first_key, first_value) = first_replaced?;
     Some(format!(
         "ignoring {}, because the first release's default timings fail on high-latency networks; hint: remove these \
          settings, or set {first_key} = {} to use the file's values",
         format_list(&settings),
         first_value + 1
     ))
+}
+
+/// Whether each of `timings` is absent from `file` or has its legacy value.
+fn are_unchanged(file: &Table, timings: &[(&str, &str, i64)]) -> bool {
+    timings.iter().all(|&(section, key, legacy_value)| {
+        setting(file, section, key).is_none_or(|value| value.as_integer() == Some(legacy_value))
+    })
+}
+
+fn remove_timings(file: &mut Table, timings: &[(&str, &str, i64)]) {
+    for &(section, key, _) in timings {
+        if let Some(Value::Table(settings)) = file.get_mut(section) {
+            settings.remove(key);
+        }
+    }
+}
+
+/// Whether the Raft timings are in the required order if the current defaults fill in those that `election` omits.
+/// `ClusterConfig::load` has already rejected values that are not unsigned integers.
+fn are_raft_timings_increasing(election: &Table) -> bool {
+    let defaults = ElectionConfig::default();
+    let value_or = |key: &str, default: u64| election.get(key).and_then(Value::as_integer).unwrap_or(default as i64);
+    let heartbeat = value_or("raft_heartbeat_ms", defaults.raft_heartbeat_ms);
+    let election_min = value_or("raft_election_min_ms", defaults.raft_election_min_ms);
+    let election_max = value_or("raft_election_max_ms", defaults.raft_election_max_ms);
+    heartbeat < election_min && election_min < election_max
+}
+
+fn setting<'a>(file: &'a Table, section: &str, key: &str) -> Option<&'a Value> {
+    file.get(section)?.get(key)
 }
 
 #[cfg(test)]

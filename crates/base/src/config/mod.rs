@@ -1,6 +1,6 @@
 //! Cluster configuration: nodes, settings and their origins, and node secrets.
 //!
-//! Also contains helpers shared by the CLIs: `--version`, tilde expansion and terminal width.
+//! Also contains helpers shared by the CLIs: `--version` and tilde expansion.
 
 mod bounded_file;
 mod bucket_url;

@@ -31,7 +31,9 @@ impl SettingOrigins {
         for (name, value) in table {
             match value {
                 Value::Table(section) => {
-                    section.keys().for_each(|key| origins.record(&format!("{name}.{key}"), path.display()));
+                    for key in section.keys() {
+                        origins.record(&format!("{name}.{key}"), path.display());
+                    }
                 }
                 _ => origins.record(name, path.display()),
             }
@@ -57,6 +59,7 @@ impl SettingOrigins {
     /// Returns the origin of a setting. A node entry falls back to the origin of the `nodes` list.
     pub fn get(&self, key: &str) -> &str {
         let parent_key = key.split('.').next().unwrap_or_default();
-        self.by_key.get(key).or_else(|| self.by_key.get(parent_key)).map_or(DEFAULT_ORIGIN, String::as_str)
+        let origin = self.by_key.get(key).or_else(|| self.by_key.get(parent_key));
+        origin.map_or(DEFAULT_ORIGIN, String::as_str)
     }
 }

@@ -2,7 +2,6 @@
 //! `--data=~/cloud`.
 
 use std::any::TypeId;
-use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
@@ -13,17 +12,21 @@ use crate::cli::exit_with_parser_message;
 
 /// Replaces a leading `~` with the home directory.
 pub fn expand_tilde(path: PathBuf) -> PathBuf {
+    let Ok(relative) = path.strip_prefix("~") else { return path };
     // Earlier releases treated `~` as a literal directory name. Keep using such a directory if it exists.
-    let relative = path.strip_prefix("~").ok().filter(|_| !path.exists());
-    match (relative, std::env::home_dir()) {
-        (Some(rest), Some(home)) => home.join(rest),
-        _ => path,
+    if path.exists() {
+        return path;
+    }
+    match std::env::home_dir() {
+        Some(home) => home.join(relative),
+        None => path,
     }
 }
 
 /// Parses the command-line arguments, expanding `~` in every path.
 pub fn parse_arguments<A: Parser>() -> A {
-    parse_with_command(A::command()).0
+    let (arguments, _) = parse_with_command(A::command());
+    arguments
 }
 
 /// Like [`parse_arguments`], for a customized version of `A`'s command. Also returns the matches, which record the
@@ -31,22 +34,27 @@ pub fn parse_arguments<A: Parser>() -> A {
 pub fn parse_with_command<A: Parser>(command: Command) -> (A, ArgMatches) {
     let command = with_build_id(with_tilde_expansion(command));
     let matches = command.try_get_matches().unwrap_or_else(|error| exit_with_parser_message(&error));
-    let arguments = A::from_arg_matches(&matches);
-    (arguments.unwrap_or_else(|error| exit_with_parser_message(&error.format(&mut A::command()))), matches)
+    match A::from_arg_matches(&matches) {
+        Ok(arguments) => (arguments, matches),
+        Err(error) => exit_with_parser_message(&error.format(&mut A::command())),
+    }
 }
 
 /// Applies [`expand_tilde`] to every path argument, and treats empty environment variables as unset.
 pub fn with_tilde_expansion(command: Command) -> Command {
-    let is_path = |argument: &Arg| argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
-    let is_empty = |variable: &OsStr| std::env::var_os(variable).is_some_and(|value| value.is_empty());
-    let configure = |argument: Arg| {
-        let argument = if argument.get_env().is_some_and(is_empty) { argument.env(None::<&str>) } else { argument };
-        match is_path(&argument) {
-            true => argument.value_parser(PathBufValueParser::new().map(expand_tilde)),
-            false => argument,
-        }
-    };
-    command.mut_args(configure).mut_subcommands(with_tilde_expansion)
+    command.mut_args(configure_argument).mut_subcommands(with_tilde_expansion)
+}
+
+fn configure_argument(mut argument: Arg) -> Arg {
+    let env_value = argument.get_env().and_then(std::env::var_os);
+    if env_value.is_some_and(|value| value.is_empty()) {
+        argument = argument.env(None::<&str>);
+    }
+    let is_path = argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
+    if is_path {
+        argument = argument.value_parser(PathBufValueParser::new().map(expand_tilde));
+    }
+    argument
 }
 
 #[cfg(test)]

@@ -5,12 +5,50 @@ use toml::{Table, Value};
 
 use super::ClusterConfig;
 
+const QUOTES: [char; 2] = ['"', '\''];
+
 /// Formats a syntax error. Also detects invalid characters that look correct on screen, such as typographic quotation
 /// marks.
 pub fn syntax_error_message(text: &str, error: &Error) -> String {
     let (line, line_number) = find_error_line(text, error);
     let without_comment = line.split('#').next().unwrap_or_default();
-    let diagnosis = without_comment.chars().find_map(|ch| match ch {
+    let diagnosis = without_comment
+        .chars()
+        .find_map(|ch| diagnose_character(ch, without_comment))
+        .or_else(|| diagnose_duplicate(without_comment.trim(), error))
+        .or_else(|| Assignment::find(text, error)?.diagnose());
+    format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
+}
+
+/// Formats the error for well-formed TOML that has an unknown key or an invalid value.
+pub fn value_error_message(text: &str, error: &Error) -> String {
+    let (_, line_number) = find_error_line(text, error);
+    let has_wrong_type = error.message().starts_with("invalid type");
+    let diagnosis = match Assignment::find(text, error) {
+        Some(assignment) if has_wrong_type => assignment.diagnose(),
+        _ => None,
+    };
+    format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
+}
+
+/// Returns the line that contains the error, and its line number.
+fn find_error_line<'a>(text: &'a str, error: &Error) -> (&'a str, usize) {
+    let error_offset = error.span().map_or(0, |span| span.start.min(text.len()));
+    let before_error = &text[..error_offset];
+    let line_start = before_error.rfind('\n').map_or(0, |newline| newline + 1);
+    let line = text[line_start..].lines().next().unwrap_or_default();
+    let line_number = before_error.matches('\n').count() + 1;
+    (line, line_number)
+}
+
+/// Returns the parser's message, joined into a single line.
+fn single_line_message(error: &Error) -> String {
+    error.message().replace('\n', " ")
+}
+
+/// Explains `ch` if it is a likely cause of the syntax error in `line`.
+fn diagnose_character(ch: char, line: &str) -> Option<String> {
+    match ch {
         '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '‛' | '«' | '»' => {
             Some(format!("{ch} is a typographic quotation mark; hint: replace it with \""))
         }
@@ -21,46 +59,26 @@ pub fn syntax_error_message(text: &str, error: &Error) -> String {
         _ if ch.is_whitespace() && !ch.is_ascii() => {
             Some(format!("found a non-ASCII space (U+{:04X}); hint: replace it with a regular space", u32::from(ch)))
         }
-        '\\' if !without_comment.contains('\'') => {
+        '\\' if !line.contains('\'') => {
             Some("invalid escape sequence; hint: put the value in single quotes, e.g. 'C:\\data'".to_owned())
         }
         _ => None,
-    });
-    let diagnosis = diagnosis
-        .or_else(|| diagnose_duplicate(without_comment.trim(), error))
-        .or_else(|| Assignment::find(text, error)?.diagnose());
-    format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
-}
-
-/// Formats the error for well-formed TOML that has an unknown key or an invalid value.
-pub fn value_error_message(text: &str, error: &Error) -> String {
-    let (_, line_number) = find_error_line(text, error);
-    let has_wrong_type = error.message().starts_with("invalid type");
-    let diagnosis = Assignment::find(text, error).filter(|_| has_wrong_type).and_then(|line| line.diagnose());
-    format!("line {line_number}: {}", diagnosis.unwrap_or_else(|| single_line_message(error)))
-}
-
-/// Returns the line that contains the error, and its line number.
-fn find_error_line<'a>(text: &'a str, error: &Error) -> (&'a str, usize) {
-    let prefix = &text[..error.span().map_or(0, |span| span.start.min(text.len()))];
-    let start = prefix.rfind('\n').map_or(0, |end| end + 1);
-    (text[start..].lines().next().unwrap_or_default(), prefix.matches('\n').count() + 1)
-}
-
-/// Returns the parser's message, joined into a single line.
-fn single_line_message(error: &Error) -> String {
-    error.message().replace('\n', " ")
+    }
 }
 
 /// Explains a repeated section or key, which usually comes from pasting a snippet into an existing file.
 fn diagnose_duplicate(line: &str, error: &Error) -> Option<String> {
-    error.message().contains("duplicate key").then(|| match line.split_once('=') {
+    if !error.message().contains("duplicate key") {
+        return None;
+    }
+    Some(match line.split_once('=') {
         Some((key, _)) => format!("{} is defined twice; hint: remove one definition", key.trim()),
         None => format!("section {line} is defined twice; hint: put all of its settings under a single {line} header"),
     })
 }
 
-/// A rejected `key = value` line. Every suggested value is first parsed as that setting, so it has the right type.
+/// A rejected `key = value` line. The setting's type is found by trial: if the line parses with the value `true`, the
+/// setting is a boolean, and so on. Suggested values therefore have the right type.
 struct Assignment<'a> {
     /// The header of the enclosing section, or empty at the top level.
     header: &'a str,
@@ -73,22 +91,25 @@ impl<'a> Assignment<'a> {
     fn find(text: &'a str, error: &Error) -> Option<Assignment<'a>> {
         let (line, line_number) = find_error_line(text, error);
         let (key, value) = line.split('#').next()?.split_once('=')?;
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
         let is_plain_key = key.chars().all(|ch| ch.is_ascii_alphanumeric() || "_.".contains(ch));
-        let headers = text.lines().take(line_number - 1).filter(|line| line.trim_start().starts_with('['));
-        (is_plain_key && !value.is_empty() && !value.starts_with(['[', '{'])).then(|| Assignment {
-            header: headers.last().unwrap_or_default(),
-            key,
-            value,
-        })
+        let is_scalar = !value.is_empty() && !value.starts_with(['[', '{']);
+        if !is_plain_key || !is_scalar {
+            return None;
+        }
+        let earlier_lines = text.lines().take(line_number - 1);
+        let header = earlier_lines.filter(|line| line.trim_start().starts_with('[')).last().unwrap_or_default();
+        Some(Assignment { header, key, value })
     }
 
     /// Parses the assignment on its own, with another value.
     fn parse_with(&self, value: &str) -> Result<(), Error> {
         match toml::from_str::<ClusterConfig>(&format!("{}\n{} = {value}", self.header, self.key)) {
             // The other fields of a `[[nodes]]` table are on other lines.
-            Err(error) if !error.message().starts_with("missing field") => Err(error),
-            _ => Ok(()),
+            Err(error) if error.message().starts_with("missing field") => Ok(()),
+            Err(error) => Err(error),
+            Ok(_) => Ok(()),
         }
     }
 
@@ -100,38 +121,53 @@ impl<'a> Assignment<'a> {
     fn diagnose(&self) -> Option<String> {
         let Assignment { key, value, .. } = *self;
         let is_valid_toml = toml::from_str::<Table>(&format!("key = {value}")).is_ok();
-        let has_quotes = value.contains(['"', '\'']);
-        if self.accepts(value) || !is_valid_toml && value.starts_with(['"', '\'']) {
+        let is_malformed_string = !is_valid_toml && value.starts_with(QUOTES);
+        if self.accepts(value) || is_malformed_string {
             return None;
         }
-        let unquoted = value.trim_matches(['"', '\'']);
-        let quote = |text: &str| Value::from(text).to_string();
+
+        let unquoted = value.trim_matches(QUOTES);
         if self.accepts("true") {
-            let replacement = match unquoted.to_lowercase().as_str() {
-                "true" | "yes" | "on" | "1" => "true".to_owned(),
-                "false" | "no" | "off" | "0" => "false".to_owned(),
-                _ => format!("true or {key} = false"),
-            };
-            return Some(format!("{value} is not a boolean; hint: write {key} = {replacement}"));
+            return Some(self.diagnose_boolean(unquoted));
         }
         if self.accepts("1") {
             return Some(self.diagnose_number(unquoted));
         }
-        let items: Vec<String> = unquoted.split(',').map(|item| quote(item.trim())).collect();
-        let lists = [unquoted.to_owned(), items.join(", ")].map(|items| format!("[{items}]"));
-        if let Some(list) = lists.iter().find(|list| self.accepts(list)) {
+        if let Some(list) = self.suggest_list(unquoted) {
             return Some(format!("expected a list; hint: write {key} = {list}"));
         }
-        if has_quotes && is_valid_toml {
+
+        let is_already_quoted = is_valid_toml && value.contains(QUOTES);
+        if is_already_quoted {
             return None;
         }
         let strings = [quote(unquoted), quote(&unquoted.to_lowercase())];
-        match strings.iter().find(|string| self.accepts(string)) {
-            Some(string) => Some(format!("strings must be quoted; hint: write {key} = {string}")),
-            None if is_valid_toml => None,
-            // Quotes would only reveal the next error, such as an unknown key or variant, so report that one.
-            None => self.parse_with(&strings[0]).err().map(|error| single_line_message(&error)),
+        if let Some(string) = strings.iter().find(|string| self.accepts(string)) {
+            return Some(format!("strings must be quoted; hint: write {key} = {string}"));
         }
+        if is_valid_toml {
+            return None;
+        }
+        // Adding quotes would only reveal the next error, such as an unknown key or variant, so report that one.
+        let next_error = self.parse_with(&quote(unquoted)).err()?;
+        Some(single_line_message(&next_error))
+    }
+
+    /// Rewrites comma-separated items as a list that the setting accepts, quoting the items if necessary.
+    fn suggest_list(&self, unquoted: &str) -> Option<String> {
+        let quoted_items: Vec<String> = unquoted.split(',').map(|item| quote(item.trim())).collect();
+        let lists = [format!("[{unquoted}]"), format!("[{}]", quoted_items.join(", "))];
+        lists.into_iter().find(|list| self.accepts(list))
+    }
+
+    fn diagnose_boolean(&self, unquoted: &str) -> String {
+        let Assignment { key, value, .. } = *self;
+        let replacement = match unquoted.to_lowercase().as_str() {
+            "true" | "yes" | "on" | "1" => "true".to_owned(),
+            "false" | "no" | "off" | "0" => "false".to_owned(),
+            _ => format!("true or {key} = false"),
+        };
+        format!("{value} is not a boolean; hint: write {key} = {replacement}")
     }
 
     fn diagnose_number(&self, unquoted: &str) -> String {
@@ -139,17 +175,17 @@ impl<'a> Assignment<'a> {
         if self.accepts(unquoted) {
             return format!("numbers must not be quoted; hint: write {key} = {unquoted}");
         }
-        // An exponent avoids the rounding error of dividing by 100.
-        let fraction =
-            unquoted.strip_suffix('%').and_then(|percent| format!("{}e-2", percent.trim()).parse::<f64>().ok());
         if key.ends_with("probability") || key.ends_with("hand_over_cost") {
-            let example = fraction.filter(|fraction| (0.0..=1.0).contains(fraction)).unwrap_or(0.2);
+            let example =
+                percentage_as_fraction(unquoted).filter(|fraction| (0.0..=1.0).contains(fraction)).unwrap_or(0.2);
             return format!("{unquoted} is not a number from 0 to 1; hint: write {key} = {example}");
         }
-        let unit = match key {
-            _ if key.ends_with("_ms") => " of milliseconds",
-            _ if key.ends_with("_s") => " of seconds",
-            _ => "",
+        let unit = if key.ends_with("_ms") {
+            " of milliseconds"
+        } else if key.ends_with("_s") {
+            " of seconds"
+        } else {
+            ""
         };
         if self.accepts("0.5") {
             format!("{unquoted} is not a number{unit}; hint: use digits only, with a period as the decimal separator")
@@ -157,4 +193,16 @@ impl<'a> Assignment<'a> {
             format!("{unquoted} is not a whole number{unit}; hint: use digits only")
         }
     }
+}
+
+/// Formats `text` as a TOML string.
+fn quote(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+/// Parses a percentage, e.g. `20%` as 0.2.
+fn percentage_as_fraction(text: &str) -> Option<f64> {
+    let percent = text.strip_suffix('%')?.trim();
+    // An exponent avoids the rounding error of dividing by 100.
+    format!("{percent}e-2").parse().ok()
 }

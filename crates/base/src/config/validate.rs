@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
 use super::sections::{ElectionConfig, ElectionStrategyName, FailureConfig};
 use crate::id::NodeId;
+use crate::protocol::address::HostAndPort;
 use crate::protocol::kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::protocol::membership::{MAX_MEMBERS, MemberAddresses};
 use crate::protocol::state_sync::SimulateFailureRequest;
@@ -59,38 +60,43 @@ impl ClusterConfig {
 }
 
 /// Rejects paths that can only be typing errors.
-fn check_paths(ClusterConfig { data, secrets, kept, jobs, .. }: &ClusterConfig) -> Result<(), ConfigError> {
+fn check_paths(config: &ClusterConfig) -> Result<(), ConfigError> {
+    let ClusterConfig { data, secrets, kept, jobs, .. } = config;
     let paths = [
         ("data", Some(data)),
         ("secrets", secrets.as_ref()),
         ("kept", kept.as_ref()),
         ("jobs.cover", jobs.cover.as_ref()),
     ];
-    paths.into_iter().try_for_each(|(key, path)| match path.map(|path| path.to_string_lossy()) {
-        Some(path) if path.is_empty() => invalid(format!(
-            "{key} is an empty path; hint: remove the setting to use the default, or write \".\" for the working directory"
-        )),
-        Some(path) if path.contains(char::is_control) => invalid(format!(
-            "{key} = {path:?} contains a control character, because a backslash starts an escape sequence in double \
-             quotes; hint: put the path in single quotes"
-        )),
-        _ => Ok(()),
-    })
+    for (key, path) in paths {
+        let Some(path) = path else { continue };
+        let path = path.to_string_lossy();
+        if path.is_empty() {
+            return invalid(format!(
+                "{key} is an empty path; hint: remove the setting to use the default, or write \".\" for the working \
+                 directory"
+            ));
+        }
+        if path.contains(char::is_control) {
+            return invalid(format!(
+                "{key} = {path:?} contains a control character, because a backslash starts an escape sequence in \
+                 double quotes; hint: put the path in single quotes"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the base URL for share links is an HTTP or HTTPS URL.
 fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
-    let is_base_url = |address: &str| {
-        let host = address.strip_prefix("https://").or(address.strip_prefix("http://"));
-        host.is_some_and(|host| !host.is_empty() && !host.contains(['#', '?', ' ']))
-    };
-    match address {
-        Some(address) if !is_base_url(address) => invalid(format!(
-            "links.address \"{address}\" is not a valid base URL; hint: use a URL such as \
-                 https://photos.example.org"
-        )),
-        _ => Ok(()),
+    let Some(address) = address else { return Ok(()) };
+    let host = address.strip_prefix("https://").or(address.strip_prefix("http://")).unwrap_or_default();
+    if host.is_empty() || host.contains(['#', '?', ' ']) {
+        return invalid(format!(
+            "links.address \"{address}\" is not a valid base URL; hint: use a URL such as https://photos.example.org"
+        ));
     }
+    Ok(())
 }
 
 /// Checks the node count and that all node IDs and addresses are unique.
@@ -115,28 +121,37 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
                  explicitly"
             ));
         }
-        if id.0 == 0 || !ids.insert(*id) {
+        let is_unique = ids.insert(*id);
+        if id.0 == 0 || !is_unique {
             return invalid(format!(
                 "invalid node ID {id}: IDs must be unique and nonzero; hint: number the nodes from 1"
             ));
         }
-        let peer = node.peer_address();
-        for address in [http, &peer] {
-            if let Some(other) = addresses.insert(address.clone(), *id) {
-                return invalid(format!(
-                    "address {address} of node {id} is already used by node {other}; hint: give each node two unused \
-                     ports, one for HTTP and one for peers (the HTTP port + 1000 by default)"
-                ));
-            }
-        }
-        // `0.0.0.0` covers every local address, so it conflicts with the node's other address on the same port.
-        // Different nodes may share it, because they may run on different machines.
-        if http.port() == peer.port() && (http.is_unspecified() || peer.is_unspecified()) {
+        check_addresses(node, &mut addresses)?;
+    }
+    Ok(())
+}
+
+/// Checks that the node's two addresses conflict neither with each other nor with `used`, and adds them to `used`.
+fn check_addresses(node: &ConfiguredNode, used: &mut BTreeMap<HostAndPort, NodeId>) -> Result<(), ConfigError> {
+    let ConfiguredNode { id, http, .. } = node;
+    let peer = node.peer_address();
+    for address in [http, &peer] {
+        if let Some(other) = used.insert(address.clone(), *id) {
             return invalid(format!(
-                "node {id}'s HTTP address {http} conflicts with its peer address {peer}; hint: use different ports"
+                "address {address} of node {id} is already used by node {other}; hint: give each node two unused \
+                 ports, one for HTTP and one for peers (the HTTP port + 1000 by default)"
             ));
         }
     }
+    // `0.0.0.0` covers every local address, so it conflicts with the node's other address on the same port.
+    // Different nodes may share it, because they may run on different machines.
+    if http.port() == peer.port() && (http.is_unspecified() || peer.is_unspecified()) {
+        return invalid(format!(
+            "node {id}'s HTTP address {http} conflicts with its peer address {peer}; hint: use different ports"
+        ));
+    }
+
     Ok(())
 }
 
@@ -168,7 +183,8 @@ fn check_timeouts(election: &ElectionConfig) -> Result<(), ConfigError> {
             "suspicion_ms {suspicion_ms} must be at least three times heartbeat_ms {heartbeat_ms}"
         ));
     }
-    let (min_timeout, max_timeout) = (election.raft_election_min_ms, election.raft_election_max_ms);
+    let min_timeout = election.raft_election_min_ms;
+    let max_timeout = election.raft_election_max_ms;
     if raft_heartbeat_ms >= min_timeout {
         return invalid(format!(
             "election.raft_heartbeat_ms {raft_heartbeat_ms} must be less than election.raft_election_min_ms \

@@ -36,7 +36,7 @@ pub enum HpkeBinding {
         user: UserId,
         id: RequestId,
     },
-    /// A lease stored on the user's disk.
+    /// A lease (views reserved for offline use) stored on the user's disk.
     Lease {
         cluster: ClusterId,
         image: ImageId,
@@ -62,6 +62,7 @@ pub enum HpkeBinding {
 }
 
 impl HpkeBinding {
+    /// Returns HPKE's `info` parameter, which gives each purpose its own keys.
     fn info(&self) -> &'static [u8] {
         match self {
             HpkeBinding::Release { .. } => b"image-cloud release v1",
@@ -118,10 +119,10 @@ pub fn open(sealed: &[u8], secret: &UserPrivateKeys, context: &HpkeBinding) -> O
 }
 
 fn open_with(sealed: &[u8], secret: &[u8; 32], context: &HpkeBinding) -> Option<Vec<u8>> {
-    let (encapsulated, sealed) = sealed.split_at_checked(ENCAPSULATED_BYTES)?;
+    let (encapsulated, ciphertext) = sealed.split_at_checked(ENCAPSULATED_BYTES)?;
     let encapsulated = EncapsulatedSecret(encapsulated.to_vec());
     let secret = HpkePrivateKey::from(secret.to_vec());
-    SUITE.open(&encapsulated, context.info(), &context.associated_data(), sealed, &secret).ok()
+    SUITE.open(&encapsulated, context.info(), &context.associated_data(), ciphertext, &secret).ok()
 }
 
 /// The cluster's HPKE key pair. Every node derives it from the cluster key.

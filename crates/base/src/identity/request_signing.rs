@@ -19,6 +19,7 @@
 //! ```
 
 use std::fmt;
+use std::str::Split;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -102,24 +103,35 @@ impl fmt::Display for AuthorizationHeader {
 impl AuthorizationHeader {
     /// Parses the header parameters that follow the scheme.
     pub fn parse(parameters: &str) -> Result<AuthorizationHeader, AuthorizationHeaderError> {
-        let to_error = |reason: &dyn fmt::Display| AuthorizationHeaderError { why: reason.to_string() };
         let mut parts = parameters.split(',');
-        let mut next_param = |name: &str| {
-            let part = parts.next().and_then(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
-            part.ok_or_else(|| AuthorizationHeaderError { why: format!("{name}= is missing or out of order") })
-        };
-        let user = next_param("user")?.parse().map_err(|error: String| to_error(&error))?;
-        let key = next_param("key")?.parse().map_err(|error: String| to_error(&error))?;
-        let at = next_param("time")?.parse().map(UnixMillis).map_err(|error| to_error(&error))?;
-        let body = next_param("body")?.parse().map_err(|error: String| to_error(&error))?;
-        let signature = BASE64_STANDARD.decode(next_param("signature")?).map_err(|error| to_error(&error))?;
-        let signature =
-            signature.try_into().map_err(|_| to_error(&format!("signature must be {SIGNATURE_BYTES} bytes")))?;
+        let user = next_parameter(&mut parts, "user")?.parse().map_err(malformed)?;
+        let key = next_parameter(&mut parts, "key")?.parse().map_err(malformed)?;
+        let at = next_parameter(&mut parts, "time")?.parse().map(UnixMillis).map_err(malformed)?;
+        let body = next_parameter(&mut parts, "body")?.parse().map_err(malformed)?;
+        let signature = decode_signature(next_parameter(&mut parts, "signature")?)?;
         if parts.next().is_some() {
-            return Err(to_error(&"unexpected parameters after the signature"));
+            return Err(malformed("unexpected parameters after the signature"));
         }
         Ok(AuthorizationHeader { user, key, at, body, signature })
     }
+}
+
+/// Consumes the next part, which must be `name=VALUE`, and returns the value.
+fn next_parameter<'a>(parts: &mut Split<'a, char>, name: &str) -> Result<&'a str, AuthorizationHeaderError> {
+    let part = parts.next().unwrap_or_default();
+    match part.trim().split_once('=') {
+        Some((found, value)) if found == name => Ok(value),
+        _ => Err(malformed(format!("{name}= is missing or out of order"))),
+    }
+}
+
+fn decode_signature(encoded: &str) -> Result<Signature, AuthorizationHeaderError> {
+    let bytes = BASE64_STANDARD.decode(encoded).map_err(malformed)?;
+    bytes.try_into().map_err(|_| malformed(format!("signature must be {SIGNATURE_BYTES} bytes")))
+}
+
+fn malformed(reason: impl fmt::Display) -> AuthorizationHeaderError {
+    AuthorizationHeaderError { why: reason.to_string() }
 }
 
 #[cfg(test)]

@@ -25,9 +25,9 @@ impl KeyType for HkdfOutputLength {
 impl ShareLinkSecret {
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let mut key = [0; 32];
-        let prk = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
-        let purpose = [purpose.as_bytes()];
-        let result = prk.expand(&purpose, HkdfOutputLength).and_then(|result| result.fill(&mut key));
+        let pseudorandom_key = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
+        let info = [purpose.as_bytes()];
+        let result = pseudorandom_key.expand(&info, HkdfOutputLength).and_then(|output| output.fill(&mut key));
         result.expect("32 bytes are within HKDF's 8,160-byte output limit");
         key
     }
@@ -53,7 +53,8 @@ impl ShareLinkSecret {
     }
 
     /// Parses a secret from a URL fragment.
-    pub fn parse(encode: &str) -> Option<ShareLinkSecret> {
-        Some(ShareLinkSecret(BASE64_URL_SAFE_NO_PAD.decode(encode).ok()?.try_into().ok()?))
+    pub fn parse(fragment: &str) -> Option<ShareLinkSecret> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(fragment).ok()?;
+        bytes.try_into().ok().map(ShareLinkSecret)
     }
 }

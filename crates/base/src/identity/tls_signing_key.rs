@@ -15,8 +15,10 @@ struct UserTlsSigningKey(UserPrivateKeys);
 
 impl SigningKey for UserTlsSigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let new_signer = || Box::new(UserTlsSigningKey(self.0.clone())) as Box<dyn Signer>;
-        offered.contains(&SignatureScheme::ED25519).then(new_signer)
+        if !offered.contains(&SignatureScheme::ED25519) {
+            return None;
+        }
+        Some(Box::new(UserTlsSigningKey(self.0.clone())))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {

@@ -34,7 +34,8 @@ impl UserPrivateKeys {
 
     /// Creates the keys from random bytes: 32 for the signing key, followed by 32 for the agreement key.
     pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> UserPrivateKeys {
-        let (mut signing, mut agreement) = ([0; 32], [0; 32]);
+        let mut signing = [0; 32];
+        let mut agreement = [0; 32];
         signing.copy_from_slice(&bytes[..32]);
         agreement.copy_from_slice(&bytes[32..]);
         UserPrivateKeys { signing, agreement }

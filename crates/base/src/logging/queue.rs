@@ -52,11 +52,10 @@ impl LogQueue {
 
     /// Queues one or more complete lines. Never waits for the destination.
     pub fn push(&self, record: Vec<u8>) {
-        let shared = &self.0.0;
+        let shared = self.shared();
         let mut state = shared.state();
-        while state.bytes + record.len() > MAX_QUEUED_BYTES
-            && let Some(oldest) = state.pop()
-        {
+        while state.bytes + record.len() > MAX_QUEUED_BYTES {
+            let Some(oldest) = state.pop() else { break };
             state.dropped_lines += oldest.split_inclusive(|byte| *byte == b'\n').count();
         }
         state.bytes += record.len();
@@ -68,10 +67,15 @@ impl LogQueue {
 
     /// Waits up to `timeout` until the records queued so far are written.
     pub fn flush(&self, timeout: Duration) {
-        let shared = &self.0.0;
+        let shared = self.shared();
         let state = shared.state();
         let pushed = state.pushed;
-        drop(shared.changed.wait_timeout_while(state, timeout, |state| state.finished < pushed));
+        let _guard = shared.changed.wait_timeout_while(state, timeout, |state| state.finished < pushed);
+    }
+
+    fn shared(&self) -> &Shared {
+        let Producer(shared) = self.0.as_ref();
+        shared
     }
 }
 
@@ -84,7 +88,9 @@ impl Drop for Producer {
 
 impl QueueState {
     fn pop(&mut self) -> Option<Vec<u8>> {
-        self.records.pop_front().inspect(|record| self.bytes -= record.len())
+        let record = self.records.pop_front()?;
+        self.bytes -= record.len();
+        Some(record)
     }
 }
 
@@ -99,7 +105,9 @@ impl Shared {
             let state = self.changed.wait_while(self.state(), |state| state.records.is_empty() && !state.is_closed);
             let mut state = state.unwrap_or_else(PoisonError::into_inner);
             let Some(mut record) = state.pop() else { return };
-            let (dropped, finished) = (mem::take(&mut state.dropped_lines), state.pushed - state.records.len() as u64);
+            let dropped = mem::take(&mut state.dropped_lines);
+            // After this write, every record that has left the queue is either written or reported as dropped.
+            let finished = state.pushed - state.records.len() as u64;
             drop(state);
             if dropped > 0 {
                 let notice = format!("({dropped} log lines dropped because the output was blocked or too slow)\n");

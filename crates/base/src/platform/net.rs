@@ -1,4 +1,7 @@
 //! Sockets and routes.
+//!
+//! Windows retries a refused connection for two seconds. To fail sooner, a loopback connection that is *overdue* (not
+//! accepted within milliseconds) triggers a check: if this process can bind the port, nothing is listening on it.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -18,6 +21,10 @@ const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 /// that the kernel forwards without a socket for a closed one.
 const CHECKS_OVERDUE_CONNECTIONS: bool = cfg!(windows);
 
+/// How often [`listen`] retries an address that is in use, and how long it waits before each retry.
+const BIND_RETRIES: u32 = 3;
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(5);
+
 fn bind(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     // Lets a server restart immediately. Windows does that by default; there, the option would allow taking over a port.
@@ -32,10 +39,10 @@ fn bind(address: SocketAddr) -> io::Result<Socket> {
 /// Fails if the address is in use or is not local.
 pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
     let mut result = bind(address);
-    // `is_unbound` in another process holds the port for a moment.
-    for _ in 0..3 {
+    // `is_unbound` in another process may be holding the port for a moment.
+    for _ in 0..BIND_RETRIES {
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            std::thread::sleep(Duration::from_millis(5));
+            std::thread::sleep(BIND_RETRY_DELAY);
             result = bind(address);
         }
     }
@@ -47,14 +54,20 @@ pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
 
 /// Whether `address` is a loopback address on which no socket of this machine listens.
 fn is_unbound(address: SocketAddr) -> bool {
-    let is_in_use =
-        |ip: IpAddr| bind((ip, address.port()).into()).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    if !address.ip().is_loopback() || bind(address).is_err() {
+        return false;
+    }
     // On macOS and Windows, a socket on the wildcard address does not conflict with one on a specific address.
     let others = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::LOCALHOST.into()];
-    address.ip().is_loopback() && bind(address).is_ok() && !others.into_iter().any(is_in_use)
+    !others.into_iter().any(|ip| is_in_use(SocketAddr::new(ip, address.port())))
 }
 
-/// On Windows, resolves if `address` is a loopback address without a listener, once a connection to it is overdue.
+fn is_in_use(address: SocketAddr) -> bool {
+    bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+/// On Windows, completes if a check finds that `address` is a loopback address without a listener. Otherwise it never
+/// completes, so race it against a connection attempt.
 pub async fn wait_until_unbound(address: SocketAddr) {
     if !CHECKS_OVERDUE_CONNECTIONS {
         return std::future::pending().await;
@@ -99,8 +112,11 @@ pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<st
 
 /// Returns the text to append to a connection error that has another cause on this system.
 pub fn connect_hint(kind: ErrorKind) -> Option<&'static str> {
-    (cfg!(target_os = "macos") && kind == ErrorKind::HostUnreachable)
-        .then_some(", or this terminal lacks the Local Network permission in System Settings > Privacy & Security")
+    if cfg!(target_os = "macos") && kind == ErrorKind::HostUnreachable {
+        Some(", or this terminal lacks the Local Network permission in System Settings > Privacy & Security")
+    } else {
+        None
+    }
 }
 
 /// Returns a second handle to the stream's socket.
@@ -132,7 +148,9 @@ pub fn has_peer_closed(socket: &std::net::TcpStream) -> bool {
     #[cfg(target_os = "linux")]
     {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
-        poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+        let mut descriptors = [PollFd::new(socket, PollFlags::RDHUP)];
+        let no_wait = Timespec::default();
+        poll(&mut descriptors, Some(&no_wait)).is_ok_and(|ready| ready > 0)
     }
     #[cfg(not(target_os = "linux"))]
     match socket.peek(&mut [0]) {
@@ -166,24 +184,32 @@ pub const INTERNET_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 pub fn route_source(destination: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    // Connecting a UDP socket only selects a route.
+    // Connecting a UDP socket only selects a route, so the port is arbitrary.
     socket.connect((destination, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 /// Whether `address` can be bound, because it belongs to this machine.
 pub fn is_local(address: IpAddr) -> bool {
-    !bind((address, 0).into()).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    match bind(SocketAddr::new(address, 0)) {
+        Ok(_) => true,
+        Err(error) => error.kind() != ErrorKind::AddrNotAvailable,
+    }
 }
 
+/// Returns the interfaces in the text of `/proc/net/route` that have a route to 0.0.0.0/0.
 fn parse_default_interfaces(routes: &str) -> Vec<String> {
-    let default_interface = |line: &str| {
+    let mut interfaces = Vec::new();
+    for line in routes.lines() {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        // The columns are interface, destination, gateway, flags, three counters, and the mask.
-        let is_default = columns.get(1) == Some(&"00000000") && columns.get(7) == Some(&"00000000");
-        is_default.then(|| columns[0].to_owned())
-    };
-    routes.lines().filter_map(default_interface).collect()
+        let [interface, destination, _gateway, _flags, _references, _uses, _metric, mask, ..] = columns[..] else {
+            continue;
+        };
+        if destination == "00000000" && mask == "00000000" {
+            interfaces.push(interface.to_owned());
+        }
+    }
+    interfaces
 }
 
 #[cfg(test)]

@@ -54,7 +54,8 @@ impl HostAndPort {
     pub fn to_socket_addr(&self) -> Option<SocketAddr> {
         match self {
             HostAndPort::Ip(address) => Some(*address),
-            HostAndPort::Name(name, port) => (name == "localhost").then(|| (Ipv4Addr::LOCALHOST, *port).into()),
+            HostAndPort::Name(name, port) if name == "localhost" => Some((Ipv4Addr::LOCALHOST, *port).into()),
+            HostAndPort::Name(..) => None,
         }
     }
 
@@ -92,12 +93,15 @@ impl FromStr for HostAndPort {
         if let Ok(address) = text.parse() {
             return Ok(HostAndPort::Ip(address));
         }
+
+        let invalid = || ParseAddressError(text.to_owned());
+        let (name, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         // Accept only names that are valid in a certificate. A trailing dot is meaningful only to resolvers.
-        let is_valid_hostname = |name: &str| DnsName::try_from(name).is_ok() && !name.ends_with('.');
-        let parts = text.rsplit_once(':').filter(|(name, _)| is_valid_hostname(name));
-        let address =
-            parts.and_then(|(name, port)| Some(HostAndPort::Name(name.to_ascii_lowercase(), port.parse().ok()?)));
-        address.ok_or_else(|| ParseAddressError(text.to_owned()))
+        if DnsName::try_from(name).is_err() || name.ends_with('.') {
+            return Err(invalid());
+        }
+        let port = port.parse().map_err(|_| invalid())?;
+        Ok(HostAndPort::Name(name.to_ascii_lowercase(), port))
     }
 }
 

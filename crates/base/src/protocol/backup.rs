@@ -28,11 +28,12 @@ pub mod route {
 const MAGIC: [u8; 7] = *b"ICBACK\0";
 /// Version of the container format. The state records its own cluster version.
 const FORMAT_VERSION: u8 = 1;
+const VERSION_BYTES: usize = 1;
 const LENGTH_BYTES: usize = 4;
 const HASH_BYTES: usize = 32;
 
 /// Byte offset of the metadata.
-const METADATA_OFFSET: usize = MAGIC.len() + 1 + LENGTH_BYTES;
+const METADATA_OFFSET: usize = MAGIC.len() + VERSION_BYTES + LENGTH_BYTES;
 
 /// Maximum metadata size, in bytes: twice what the largest cluster needs, with long hostnames and a full key ring.
 const MAX_METADATA_BYTES: usize = 64 << 10;
@@ -116,6 +117,8 @@ pub fn write<T: Serialize>(metadata: &BackupMetadata, state: &T, writer: impl Wr
     buffered.write_all(&(metadata.len() as u32).to_be_bytes())?;
     buffered.write_all(&metadata)?;
     codec::write(state, &mut buffered).map_err(io::Error::other)?;
+
+    // The hash does not cover itself, so it goes directly to the underlying writer.
     let HashingWriter { inner: mut writer, hasher } = buffered.into_inner().map_err(io::IntoInnerError::into_error)?;
     writer.write_all(hasher.finalize().as_bytes())?;
     writer.flush()
@@ -142,7 +145,9 @@ impl<W: Write> Write for HashingWriter<W> {
 /// Verifies a complete backup, and returns its metadata and encoded state.
 pub fn read(backup: &[u8]) -> Result<(BackupMetadata, &[u8]), BackupError> {
     let mut verifier = BackupVerifier::default();
-    backup.chunks(CHUNK_BYTES).for_each(|chunk| verifier.update(chunk));
+    for chunk in backup.chunks(CHUNK_BYTES) {
+        verifier.update(chunk);
+    }
     let (metadata, state_offset) = verifier.finish()?;
     Ok((metadata, &backup[state_offset..backup.len() - HASH_BYTES]))
 }
@@ -150,6 +155,7 @@ pub fn read(backup: &[u8]) -> Result<(BackupMetadata, &[u8]), BackupError> {
 /// Verifies a backup incrementally, buffering only the metadata.
 #[derive(Default)]
 pub struct BackupVerifier {
+    /// The start of the backup, long enough to include the largest valid metadata.
     prefix: Vec<u8>,
     hasher: blake3::Hasher,
     /// The most recent bytes, not yet hashed because they may be the trailing checksum.
@@ -161,9 +167,13 @@ impl BackupVerifier {
     pub fn update(&mut self, chunk: &[u8]) {
         self.tail.extend_from_slice(chunk);
         let hashable_len = self.tail.len().saturating_sub(HASH_BYTES);
-        let prefix_capacity = METADATA_OFFSET + MAX_METADATA_BYTES - self.prefix.len();
-        self.prefix.extend_from_slice(&self.tail[..hashable_len.min(prefix_capacity)]);
-        self.hasher.update(&self.tail[..hashable_len]);
+        let hashable = &self.tail[..hashable_len];
+
+        let prefix_space_left = METADATA_OFFSET + MAX_METADATA_BYTES - self.prefix.len();
+        let copied_len = hashable_len.min(prefix_space_left);
+        self.prefix.extend_from_slice(&hashable[..copied_len]);
+
+        self.hasher.update(hashable);
         self.tail.drain(..hashable_len);
     }
 
@@ -178,12 +188,12 @@ impl BackupVerifier {
         if self.hasher.finalize().as_bytes() != self.tail.as_slice() {
             return Err(BackupError::Damaged);
         }
-        let parse_metadata = || {
-            let length = u32::from_be_bytes(*rest[1..].first_chunk()?) as usize;
-            let metadata = self.prefix.get(METADATA_OFFSET..METADATA_OFFSET + length)?;
-            Some((serde_json::from_slice(metadata).ok()?, METADATA_OFFSET + length))
-        };
-        parse_metadata().ok_or(BackupError::Damaged)
+
+        let length_field = rest[VERSION_BYTES..].first_chunk().ok_or(BackupError::Damaged)?;
+        let state_offset = METADATA_OFFSET + u32::from_be_bytes(*length_field) as usize;
+        let json = self.prefix.get(METADATA_OFFSET..state_offset).ok_or(BackupError::Damaged)?;
+        let metadata = serde_json::from_slice(json).map_err(|_| BackupError::Damaged)?;
+        Ok((metadata, state_offset))
     }
 }
 

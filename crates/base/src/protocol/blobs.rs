@@ -109,8 +109,8 @@ pub enum BlobRequest {
         /// node has the blob.
         from: u64,
     },
-    /// Names the sender's current key, and requests the receiver's keys. Before cluster version 12, they are sent only
-    /// if `current` has been rotated out there.
+    /// Names the sender's current cluster key, and requests the receiver's cluster keys. Before cluster version 12, the
+    /// receiver sends them only if it has already replaced `current` with a newer key.
     Keys { current: KeyId },
     /// Like `Piece`, for up to [`MAX_BATCH_BLOBS`] blobs and offsets whose chunks total at most [`CHUNK_BYTES`].
     /// Requires [`ClusterVersion::BLOB_BATCHES`](super::cluster_version::ClusterVersion::BLOB_BATCHES).

@@ -103,8 +103,9 @@ pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecErro
 /// # Errors
 /// Returns [`CodecError::Malformed`] if encoding or writing fails.
 pub fn write<T: Serialize>(value: &T, writer: &mut impl io::Write) -> Result<(), CodecError> {
-    let result = bincode::serde::encode_into_std_write(value, writer, bincode::config::standard());
-    result.map(drop).map_err(|error| CodecError::Malformed(error.to_string()))
+    bincode::serde::encode_into_std_write(value, writer, bincode::config::standard())
+        .map_err(|error| CodecError::Malformed(error.to_string()))?;
+    Ok(())
 }
 
 /// Returns the BLAKE3-256 hash of a value's encoding, with no size limit.
@@ -128,7 +129,10 @@ fn append_bounded<const LIMIT: usize, T: Serialize>(value: &T, bytes: &mut Vec<u
     let config = bincode::config::standard();
     let len = bincode::serde::encode_into_std_write(value, bytes, config)
         .map_err(|error| CodecError::Malformed(error.to_string()))?;
-    if len > LIMIT { Err(CodecError::TooLong { have: len, limit: LIMIT }) } else { Ok(()) }
+    if len > LIMIT {
+        return Err(CodecError::TooLong { have: len, limit: LIMIT });
+    }
+    Ok(())
 }
 
 fn decode_bounded<const LIMIT: usize, const BUDGET: usize, T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
@@ -138,7 +142,10 @@ fn decode_bounded<const LIMIT: usize, const BUDGET: usize, T: DeserializeOwned>(
     let config = bincode::config::standard().with_limit::<BUDGET>();
     let (value, consumed) =
         bincode::serde::decode_from_slice(bytes, config).map_err(|error| CodecError::Malformed(error.to_string()))?;
-    if consumed < bytes.len() { Err(CodecError::TrailingBytes { extra: bytes.len() - consumed }) } else { Ok(value) }
+    if consumed < bytes.len() {
+        return Err(CodecError::TrailingBytes { extra: bytes.len() - consumed });
+    }
+    Ok(value)
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
 //! Heartbeats and the messages of the load-based Bully election.
+//!
+//! A node that suspects the coordinator starts a *round*: it collects every node's status (its *standing*) and
+//! nominates the highest-ranked candidate. The nominee then *campaigns* for Raft's votes, and announces the result. A
+//! *leadership* is a coordinator together with its term, and the *vacancy* is the leadership that is to be replaced.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -25,8 +29,8 @@ pub struct Heartbeat {
     pub pressure: NodeLoad,
     /// Number of image workers.
     pub workers: u32,
-    /// Jobs accepted since startup. Once a heartbeat counts a placed job, the reported load includes that job and the
-    /// placement is covered.
+    /// Jobs accepted since startup. The coordinator uses this count to tell which of the jobs that it placed on the
+    /// sender are already included in the reported load.
     pub jobs_accepted: u64,
     /// Time the log disk has been syncing without completing an fsync, in milliseconds. 0 if no sync is pending.
     pub disk_waits_ms: u32,

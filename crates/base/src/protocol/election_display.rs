@@ -59,6 +59,12 @@ impl fmt::Display for ElectionDetails {
 
 impl ElectionResult {
     fn format(&self, formatter: &mut fmt::Formatter<'_>, load_parts: &[CandidateLoadParts]) -> fmt::Result {
+        self.format_winner(formatter)?;
+        self.format_campaign(formatter)?;
+        self.format_candidates(formatter, load_parts)
+    }
+
+    fn format_winner(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let winner = self.coordinator.node;
         let winner_status = self.standings.iter().find(|candidate| candidate.member.node == winner);
         writeln!(formatter, "Election result, term {}", self.coordinator.term)?;
@@ -69,7 +75,11 @@ impl ElectionResult {
         if let Some((reason, _)) = explain_win(self) {
             write!(formatter, " ({reason})")?;
         }
-        writeln!(formatter)?;
+        writeln!(formatter)
+    }
+
+    /// Writes who started the election and why, who voted, and how long it took.
+    fn format_campaign(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.caller {
             Some(caller) => write!(formatter, "  Started by node {caller}: {}", self.cause)?,
             None => write!(formatter, "  Started by Raft election timeout: {}", self.cause)?,
@@ -84,23 +94,29 @@ impl ElectionResult {
             let voter_ids: Vec<String> = self.votes.iter().map(ToString::to_string).collect();
             write!(formatter, "; votes from nodes {} ({} of {})", voter_ids.join(", "), self.votes.len(), self.voters)?;
         }
-        let micros = self.took_micros;
-        writeln!(formatter, "; took {}.{} ms", micros / 1000, micros / 100 % 10)?;
+        let whole_ms = self.took_micros / 1000;
+        let tenths = self.took_micros % 1000 / 100;
+        writeln!(formatter, "; took {whole_ms}.{tenths} ms")?;
         if let Some(successor) = self.handed_over_to {
             writeln!(formatter, "  Leadership transferred to node {successor}, which ranked higher and has caught up")?;
         }
+        Ok(())
+    }
+
+    /// Writes one line per candidate, ordered by load and then by node ID.
+    fn format_candidates(&self, formatter: &mut fmt::Formatter<'_>, load_parts: &[CandidateLoadParts]) -> fmt::Result {
         let mut by_load: Vec<_> = self.standings.iter().collect();
         by_load.sort_by_key(|candidate| (candidate.load, candidate.member.node));
         for candidate in by_load {
             let node = candidate.member.node;
             write!(formatter, "    node {node:<5} load {:>6}", candidate.load.to_string())?;
-            if let Some(CandidateLoadParts { parts, .. }) = load_parts.iter().find(|parts| parts.node == node) {
+            if let Some(CandidateLoadParts { parts, .. }) = load_parts.iter().find(|entry| entry.node == node) {
                 write!(formatter, " = {parts}")?;
             }
             if candidate.state != NodeState::Active {
                 write!(formatter, "   {}", candidate.state)?;
             }
-            if node == winner {
+            if node == self.coordinator.node {
                 write!(formatter, "   [COORDINATOR]")?;
             } else if let Some(reason) = explain_rank(self, candidate) {
                 write!(formatter, "   ranks lower: {reason}")?;

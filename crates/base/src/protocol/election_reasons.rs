@@ -1,14 +1,18 @@
 //! Explains an election from its record: why the winner won, and why a node ranks lower than its load suggests.
 //!
-//! Rule E1 ranks nodes by log, state, `election.prefer`, load and ID, in that order. A record lists them by rank, with
-//! all of these except the preference. An order that nothing else explains is therefore due to the preference.
+//! An election ranks nodes by log, state, `election.prefer`, load and ID, in that order (rule E1 in `core::election`).
+//! The record's `standings` list the nodes by rank, with all of these criteria except the preference. An order that
+//! nothing else explains is therefore due to the preference.
+//!
+//! A *rival* is a node that was eligible to win instead of the winner.
 
 use crate::id::{NodeId, NodeLoad};
 use crate::protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict};
 use crate::protocol::membership::majority;
 use crate::protocol::status::NodeState;
 
-/// Describes why the winner beat the other eligible nodes: in a few words, and as the predicate of a sentence.
+/// Describes why the winner beat the other eligible nodes. Returns a short label, e.g. "transfer", and
+/// a phrase to follow the winner's name, e.g. "was chosen by node 2".
 pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
     let Some(caller) = result.caller else {
         return Some(("Raft's timeout", "won Raft's election by timeout".to_owned()));
@@ -18,33 +22,35 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
     let rivals: Vec<_> = result.standings.iter().filter(is_rival).collect();
 
     if !was_ranked(result) {
-        // A tie never causes a transfer.
+        // The winner received a leadership transfer. Equal loads never cause one, so a tie cannot be the explanation.
         let is_best = rivals.iter().all(|rival| merit(winner) < merit(rival) && winner.load != rival.load);
         if result.cause == ElectionCause::Preferred || !is_best {
             return Some(("transfer", format!("was chosen by node {caller}")));
         }
         return Some(explain_by_load(result, winner, &rivals));
     }
-    if let Some(first) = ranked_above(result, winner).find(is_rival) {
+
+    if let Some(top_rival) = ranked_above(result, winner).find(is_rival) {
         if result.campaign == Some(CampaignKind::Initialise) {
             return Some(("started with --bootstrap", "was started with --bootstrap".to_owned()));
         }
-        let first = first.member.node;
+        let node = top_rival.member.node;
         return Some((
             "next in rank",
-            format!("was next in rank after node {first}, which could not reach or win a majority"),
+            format!("was next in rank after node {node}, which could not reach or win a majority"),
         ));
     }
 
+    // The winner ranked first. A rival with a better merit can only have lost by its log or by the preference.
     let better_rivals: Vec<_> = rivals.iter().filter(|rival| merit(rival) < merit(winner)).collect();
     if let Some(rival) = better_rivals.iter().find(|rival| !is_lagging(result, rival)) {
         return Some(("preferred node", format!("was the preferred node (load {} vs. {})", winner.load, rival.load)));
     }
     if let Some(rival) = better_rivals.first() {
-        let rival = rival.member.node;
+        let node = rival.member.node;
         return Some((
             "more recent log",
-            format!("had a more recent log than node {rival}, and logs rank before load and ID"),
+            format!("had a more recent log than node {node}, and logs rank before load and ID"),
         ));
     }
     Some(explain_by_load(result, winner, &rivals))
@@ -56,6 +62,7 @@ pub fn explain_rank(result: &ElectionResult, candidate: &CandidateStatus) -> Opt
     if !was_ranked(result) {
         return None;
     }
+    // Compare with the most loaded node that ranks higher. Among equal loads, take the highest ID.
     let other = ranked_above(result, candidate).max_by_key(|other| (other.load, other.member.node))?;
     if other.load < candidate.load {
         return None;
@@ -81,6 +88,7 @@ fn explain_by_load(
         return ("only candidate", "was the only eligible candidate".to_owned());
     };
     let load = winner.load;
+    // Whether the winner comes first by load and then by ID, even if ineligible nodes are included.
     let beats_all = result.standings.iter().all(|other| (load, winner.member.node) <= (other.load, other.member.node));
     let among = if beats_all { "" } else { " among the eligible nodes" };
     if load == next_load {
@@ -90,9 +98,11 @@ fn explain_by_load(
     (summary, format!("had the lowest load{among} ({load} vs. {next_load})"))
 }
 
-/// Whether the standings led to a nomination. After a transfer or Raft's timeout, the winner collects them afterwards.
+/// Whether the winner was nominated by rank. After a leadership transfer or Raft's election timeout it was not: the
+/// winner collected the standings only after it had won.
 fn was_ranked(result: &ElectionResult) -> bool {
-    result.campaign.is_some() || (result.caller.is_some() && !result.cause.is_leadership_transfer())
+    let was_election_round = result.caller.is_some() && !result.cause.is_leadership_transfer();
+    result.campaign.is_some() || was_election_round
 }
 
 fn ranked_above<'a>(
@@ -102,9 +112,16 @@ fn ranked_above<'a>(
     result.standings.iter().take_while(|other| other.member != candidate.member)
 }
 
-/// The rank without logs and preferences. Lower is better.
-fn merit(candidate: &CandidateStatus) -> (bool, NodeLoad, NodeId) {
-    (candidate.state != NodeState::Active, candidate.load, candidate.member.node)
+/// A node's rank if logs and preferences are ignored. The fields are compared in order, and lower is better.
+#[derive(PartialEq, PartialOrd)]
+struct Merit {
+    is_inactive: bool,
+    load: NodeLoad,
+    node: NodeId,
+}
+
+fn merit(candidate: &CandidateStatus) -> Merit {
+    Merit { is_inactive: candidate.state != NodeState::Active, load: candidate.load, node: candidate.member.node }
 }
 
 /// Whether the candidate's log is too old to get the votes of a majority.
@@ -116,11 +133,12 @@ fn is_lagging(result: &ElectionResult, candidate: &CandidateStatus) -> bool {
 /// Whether the candidate's state and role let it compete with the winner.
 fn is_eligible(result: &ElectionResult, candidate: &CandidateStatus, winner: &CandidateStatus) -> bool {
     let was_coordinator = result.vacancy.is_some_and(|vacancy| vacancy.node == candidate.member.node);
+    // For the previous coordinator, `finding` is its verdict on itself.
     let is_still_leader = matches!(candidate.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent);
     let must_step_down =
         matches!(result.cause, ElectionCause::PlannedStop | ElectionCause::DiskStall | ElectionCause::MembershipChange);
     if was_coordinator && (is_still_leader || must_step_down) {
         return false;
     }
-    [winner.state, NodeState::Active].contains(&candidate.state)
+    candidate.state == NodeState::Active || candidate.state == winner.state
 }

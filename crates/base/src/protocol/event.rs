@@ -166,19 +166,12 @@ impl fmt::Display for NodeEventKind {
             NodeEventKind::HandOverRefused { coordinator, to, why } => {
                 write!(formatter, "leadership transfer to node {to} failed in term {}: {why}", coordinator.term)
             }
-            NodeEventKind::Recovered { from: Some(from), entries, took_ms } => {
-                write!(
-                    formatter,
-                    "recovered from node {from}: {} in {took_ms} ms",
-                    pluralize(*entries, "entry", "entries")
-                )
-            }
-            NodeEventKind::Recovered { from: None, entries, took_ms } => {
-                write!(
-                    formatter,
-                    "resumed without state sync: {} in {took_ms} ms",
-                    pluralize(*entries, "entry", "entries")
-                )
+            NodeEventKind::Recovered { from, entries, took_ms } => {
+                let missed = pluralize(*entries, "entry", "entries");
+                match from {
+                    Some(peer) => write!(formatter, "recovered from node {peer}: {missed} in {took_ms} ms"),
+                    None => write!(formatter, "resumed without state sync: {missed} in {took_ms} ms"),
+                }
             }
             NodeEventKind::LinkFaults { faults } => formatter.write_str(&network_faults::format_faults(faults)),
             NodeEventKind::PeerSilent { peer, for_ms } => {
@@ -186,16 +179,21 @@ impl fmt::Display for NodeEventKind {
             }
             NodeEventKind::PeerBack { peer } => write!(formatter, "node {peer} is reachable again"),
             NodeEventKind::MembersChanged { voters, learners } => {
-                let format_nodes =
-                    |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 write!(formatter, "membership changed: voters {}", format_nodes(voters))?;
-                if learners.is_empty() { Ok(()) } else { write!(formatter, "; learners {}", format_nodes(learners)) }
+                if !learners.is_empty() {
+                    write!(formatter, "; learners {}", format_nodes(learners))?;
+                }
+                Ok(())
             }
             NodeEventKind::Administered { what, from } => write!(formatter, "{what} by admin ({from})"),
             NodeEventKind::TokenRefused { from } => write!(formatter, "rejected an invalid admin token from {from}"),
             NodeEventKind::Alarm { text } => write!(formatter, "ALARM: {text}"),
         }
     }
+}
+
+fn format_nodes(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

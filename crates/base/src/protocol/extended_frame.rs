@@ -1,6 +1,7 @@
 //! The frames of cluster version 11 and later.
 //!
-//! [`PeerWireFrame`] is public, so it cannot gain variants. Its first unused tag introduces a [`LaterFrame`] instead.
+//! An encoded frame starts with a tag, the index of its variant. [`PeerWireFrame`] is part of the public API, so it
+//! cannot gain variants. A newer frame is therefore encoded as the first unused tag, followed by a [`LaterFrame`].
 
 use std::time::Duration;
 
@@ -12,16 +13,19 @@ use crate::protocol::heartbeat_acks::HeartbeatAcks;
 use crate::protocol::load::LoadReport;
 use crate::protocol::peer_frame::PeerWireFrame;
 
-/// The number of variants of [`PeerWireFrame`].
+/// The tag that precedes a [`LaterFrame`]. It equals the number of variants of [`PeerWireFrame`].
 const LATER_TAG: u8 = 11;
 
 /// Any frame after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExtendedFrame {
+    /// A frame that existed in cluster version 10.
     Released(PeerWireFrame),
     Later(LaterFrame),
 }
 
+/// A frame that was added in cluster version 11 or later.
+///
 /// Append new frames here, and gate each on a cluster version. `image_cloud` must not export this type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LaterFrame {

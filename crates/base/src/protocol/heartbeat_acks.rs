@@ -1,4 +1,7 @@
 //! The acknowledgments inside a heartbeat, from which a node learns whether its own heartbeats arrive, and how soon.
+//!
+//! Each heartbeat carries the time at which it was sent. The receiver echoes that time in its own heartbeats, adding
+//! how long it has held it. The first node subtracts the echo from its clock to get the round-trip time.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +12,7 @@ use crate::time::MonotonicTime;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HeartbeatAcks {
-    /// The sender's clock. Peers only echo it.
+    /// The time of sending, on the sender's clock. Peers echo it without comparing it with their own clocks.
     pub sent_at: MonotonicTime,
     /// The voters whose heartbeats the sender currently receives.
     pub peers: Vec<PeerAck>,
@@ -20,8 +23,7 @@ pub struct HeartbeatAcks {
 #[non_exhaustive]
 pub struct PeerAck {
     pub member: MemberId,
-    /// The peer's latest `sent_at`, plus the time since it arrived. The peer's clock is one round trip ahead of this
-    /// when it receives the acknowledgment. `None` if the peer sends no acknowledgments.
+    /// The peer's latest `sent_at`, plus the time since it arrived. `None` if the peer sends no acknowledgments.
     pub echo: Option<MonotonicTime>,
     /// Whether this peer would count toward the sender's quorum.
     pub is_reachable: bool,
@@ -40,7 +42,11 @@ impl HeartbeatAcks {
 
     /// Returns the same acknowledgments for sending at a later time.
     pub fn delayed_until(&self, now: MonotonicTime) -> HeartbeatAcks {
-        let delay = |ack: &PeerAck| PeerAck { echo: ack.echo.map(|echo| echo + now.since(self.sent_at)), ..*ack };
-        HeartbeatAcks { sent_at: now, peers: self.peers.iter().map(delay).collect() }
+        let delay = now.since(self.sent_at);
+        let mut peers = self.peers.clone();
+        for ack in &mut peers {
+            ack.echo = ack.echo.map(|echo| echo + delay);
+        }
+        HeartbeatAcks { sent_at: now, peers }
     }
 }

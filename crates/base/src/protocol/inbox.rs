@@ -1,5 +1,9 @@
 //! Inbox items exchanged between users: requests for views of an image, and offers of an image. Items persist until
 //! they are resolved, so the two users need not be online at the same time.
+//!
+//! Serialized names call an inbox item a "letter", and a blob stored in the cluster "kept". An image's *wrap* is the
+//! part of its header that only nodes can decrypt. It holds the image's *terms*: the owner, the initial rights and the
+//! expiry.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -36,6 +40,11 @@ pub const RELAY_WAIT_TIMEOUT_MS: u64 = 60_000;
 /// Maximum number of addresses in a [`UserPresence`].
 pub const MAX_PRESENCE_ADDRESSES: usize = 8;
 
+// The sizes that `size_bytes` assumes for the parts of a command.
+const BLOB_OVERHEAD_BYTES: usize = 512;
+const ADDRESS_OVERHEAD_BYTES: usize = 16;
+const BYTES_PER_RIGHT: usize = 48;
+
 /// An inbox table command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "LetterCommand")]
@@ -52,9 +61,9 @@ impl InboxLedgerCommand {
     pub fn size_bytes(&self) -> usize {
         match &self.action {
             InboxAction::Write(item) => item.size_bytes(),
-            InboxAction::OfferKept { letter, kept, .. } => letter.size_bytes() + 512 + kept.key.len(),
+            InboxAction::OfferKept { letter, kept, .. } => letter.size_bytes() + BLOB_OVERHEAD_BYTES + kept.key.len(),
             InboxAction::Appear(presence) => {
-                presence.addresses.iter().map(|address| address.to_string().len() + 16).sum()
+                presence.addresses.iter().map(|address| address.to_string().len() + ADDRESS_OVERHEAD_BYTES).sum()
             }
             _ => 0,
         }
@@ -113,7 +122,7 @@ pub struct NewInboxItem {
 
 impl NewInboxItem {
     fn size_bytes(&self) -> usize {
-        self.name.len() + 48 * self.terms.rights.len()
+        self.name.len() + BYTES_PER_RIGHT * self.terms.rights.len()
     }
 }
 

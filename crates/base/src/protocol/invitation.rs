@@ -40,7 +40,8 @@ pub struct CertificateFingerprint([u8; 16]);
 
 impl CertificateFingerprint {
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> CertificateFingerprint {
-        CertificateFingerprint(*blake3::hash(certificate).as_bytes().first_chunk().expect("hash is 32 bytes"))
+        let hash = blake3::hash(certificate);
+        CertificateFingerprint(*hash.as_bytes().first_chunk().expect("hash is 32 bytes"))
     }
 }
 

@@ -31,7 +31,7 @@ pub const MAX_CODE_TTL_MS: u64 = 7 * 24 * 3_600_000;
 /// The release of this binary. A joining node must run the same one as the node that admits it.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// Whoever has this code has full control of the cluster.
+/// A code that admits a computer to the cluster. Anyone who has it has full control of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinCode {
     pub secret: [u8; SECRET_BYTES],
@@ -80,15 +80,24 @@ impl FromStr for PastedCode {
 
     /// Extracts a code from `text`, ignoring surrounding text and line breaks.
     fn from_str(text: &str) -> Result<Self, ParseCodeError> {
-        match (text.parse(), pasted_code::find(CODE_PREFIX, text)) {
-            (Ok(code), _) => Ok(PastedCode::Invitation(code)),
-            (_, Ok(VersionedJoinCode::First(code))) => Ok(PastedCode::Join(code)),
-            (Err(ParseInvitationError::Newer), _) | (_, Err(CodeDefect::Newer)) => Err(ParseCodeError::Newer),
-            (_, Err(CodeDefect::Incomplete)) => Err(ParseCodeError::Incomplete { kind: "join", prefix: CODE_PREFIX }),
-            (Err(ParseInvitationError::Incomplete), _) => {
-                Err(ParseCodeError::Incomplete { kind: "invitation", prefix: invitation::CODE_PREFIX })
-            }
-            (Err(ParseInvitationError::Missing), Err(CodeDefect::Missing)) => Err(ParseCodeError::Missing),
+        let invitation_error = match text.parse::<InvitationCode>() {
+            Ok(code) => return Ok(PastedCode::Invitation(code)),
+            Err(error) => error,
+        };
+        let join_defect = match pasted_code::find(CODE_PREFIX, text) {
+            Ok(VersionedJoinCode::First(code)) => return Ok(PastedCode::Join(code)),
+            Err(defect) => defect,
+        };
+
+        // Neither kind of code is usable. Report the more specific of the two errors.
+        if invitation_error == ParseInvitationError::Newer || join_defect == CodeDefect::Newer {
+            Err(ParseCodeError::Newer)
+        } else if join_defect == CodeDefect::Incomplete {
+            Err(ParseCodeError::Incomplete { kind: "join", prefix: CODE_PREFIX })
+        } else if invitation_error == ParseInvitationError::Incomplete {
+            Err(ParseCodeError::Incomplete { kind: "invitation", prefix: invitation::CODE_PREFIX })
+        } else {
+            Err(ParseCodeError::Missing)
         }
     }
 }

@@ -32,15 +32,19 @@ pub const MAX_REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 /// Returns the value as text if it is UTF-8 with no control characters other than tabs and line endings. JSON would
 /// expand any other control character to six bytes.
 pub fn as_printable_text(value: &[u8]) -> Option<&str> {
-    // Decoding each character would take a tenth of a node's time on reads, because this crate is optimized for size.
+    // This loop scans bytes instead of characters. Decoding each character would take a tenth of a node's time on
+    // reads, because this crate is optimized for size.
     let mut rest = value;
     while let [byte, tail @ ..] = rest {
-        match (byte, tail) {
-            (0x20..=0x7e | b'\t' | b'\r' | b'\n', _) => rest = tail,
-            // The second pattern is U+0080 to U+009F.
-            (0..=0x7f, _) | (0xc2, [0x80..=0x9f, ..]) => return None,
-            _ => rest = tail,
+        match byte {
+            b' '..=b'~' | b'\t' | b'\r' | b'\n' => {}
+            // All other ASCII characters are control characters.
+            0..=0x7f => return None,
+            // These two bytes encode the control characters U+0080 to U+009F.
+            0xc2 if matches!(tail, [0x80..=0x9f, ..]) => return None,
+            _ => {}
         }
+        rest = tail;
     }
     std::str::from_utf8(value).ok()
 }
@@ -110,10 +114,12 @@ impl KvItem {
     /// # Errors
     /// Fails if `value_base64` is not valid base64.
     pub fn bytes(&self) -> Result<Vec<u8>, String> {
-        match (&self.value, &self.value_base64) {
-            (Some(text), _) => Ok(text.clone().into_bytes()),
-            (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| error.to_string()),
-            (None, None) => Ok(Vec::new()),
+        if let Some(text) = &self.value {
+            return Ok(text.clone().into_bytes());
+        }
+        match &self.value_base64 {
+            Some(encoded) => BASE64.decode(encoded).map_err(|error| error.to_string()),
+            None => Ok(Vec::new()),
         }
     }
 }
@@ -214,11 +220,10 @@ impl KvBatchOperation {
             KvBatchOperation::Put { key, value, value_base64, expires_in_ms } => {
                 let value = match (value, value_base64) {
                     (Some(text), None) => Bytes::from(text),
-                    (None, Some(encoded)) => Bytes::from(
-                        BASE64
-                            .decode(&encoded)
-                            .map_err(|error| format!("invalid value_base64 for {key:?}: {error}"))?,
-                    ),
+                    (None, Some(encoded)) => match BASE64.decode(&encoded) {
+                        Ok(decoded) => Bytes::from(decoded),
+                        Err(error) => return Err(format!("invalid value_base64 for {key:?}: {error}")),
+                    },
                     _ => return Err(format!("put {key:?}: exactly one of value and value_base64 is required")),
                 };
                 KvOperation::Put { key: key.into(), value, expires_in_ms }
@@ -332,6 +337,7 @@ pub mod route {
     pub const WATCH: &str = "/api/v1/watch";
     /// The comment with which a node ends a watch stream if it may be missing changes.
     pub const WATCH_WITHOUT_QUORUM: &str = "no quorum: this node may be missing changes; hint: resume on another node";
+
     /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even
     /// when percent-encoded.
     pub fn key_to_path(key: &str) -> Option<String> {
@@ -342,10 +348,8 @@ pub mod route {
         // Leave slashes unescaped for readability, unless the key has empty or dot segments that an HTTP library might
         // normalize.
         let can_keep_slashes = key.split('/').all(|segment| !segment.is_empty() && !is_dot_segment(segment));
-        Some(format!(
-            "{KV}/{}",
-            utf8_percent_encode(key, if can_keep_slashes { PATH_ENCODE_SET } else { SEGMENT_ENCODE_SET })
-        ))
+        let encode_set = if can_keep_slashes { PATH_ENCODE_SET } else { SEGMENT_ENCODE_SET };
+        Some(format!("{KV}/{}", utf8_percent_encode(key, encode_set)))
     }
 
     /// Extracts the key from a URL path.

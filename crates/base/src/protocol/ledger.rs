@@ -1,4 +1,7 @@
 //! Ledger commands as stored in the log, and their results.
+//!
+//! The ledger is the replicated state. It has tables for key-value pairs, users, images, inbox items and share links.
+//! Every node applies each [`LedgerWriteCommand`] in log order, which yields a [`LedgerCommandResult`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -88,17 +91,25 @@ impl LedgerWriteCommand {
 
     /// Estimates how many bytes the write may add to the ledger, including keys, values, names and rights.
     pub fn size_bytes(&self) -> usize {
+        const SMALL_RECORD_BYTES: usize = 128;
+        const IMAGE_RECORD_BYTES: usize = 256;
+        const BYTES_PER_RIGHT: usize = 128;
+        const INBOX_ITEM_BYTES: usize = 512;
+
         match &self.request {
             LedgerRequest::Kv(operations) => operations.iter().map(KvOperation::size_bytes).sum(),
-            LedgerRequest::User { command: UserAccountCommand::Register { name, .. }, .. } => name.len() + 128,
-            LedgerRequest::User { .. } | LedgerRequest::ReserveUpload { .. } => 128,
-            LedgerRequest::Image(command) => 256 + 128 * command.rights_count(),
-            LedgerRequest::Letter(command) => 512 + command.size_bytes(),
+            LedgerRequest::User { command: UserAccountCommand::Register { name, .. }, .. } => {
+                name.len() + SMALL_RECORD_BYTES
+            }
+            LedgerRequest::User { .. } | LedgerRequest::ReserveUpload { .. } => SMALL_RECORD_BYTES,
+            LedgerRequest::Image(command) => IMAGE_RECORD_BYTES + BYTES_PER_RIGHT * command.rights_count(),
+            LedgerRequest::Letter(command) => INBOX_ITEM_BYTES + command.size_bytes(),
             LedgerRequest::Link(command) => command.size_bytes(),
         }
     }
 
-    /// Returns whether the write opens an image or revokes a right to one.
+    /// Returns whether the write opens an image or revokes a right to one. Revocations count as views so that
+    /// both get the extra headroom that views have when the ledger is full.
     pub fn is_view(&self) -> bool {
         match &self.request {
             LedgerRequest::Image(command) => {
@@ -175,12 +186,12 @@ impl KvOperation {
 
     /// Returns the combined size of the key and value, in bytes.
     pub fn size_bytes(&self) -> usize {
-        let value = match self {
+        let value_bytes = match self {
             KvOperation::Put { value, .. } => value.len(),
             KvOperation::Require { expect: KvPrecondition::Value(value), .. } => value.len(),
             _ => 0,
         };
-        self.key().len() + value
+        self.key().len() + value_bytes
     }
 }
 
@@ -229,16 +240,16 @@ pub enum KvChange {
 impl KvChange {
     pub fn key(&self) -> &Bytes {
         match self {
-            KvChange::Written(VersionedKeyValue { key, .. }) | KvChange::Gone { key, .. } => key,
+            KvChange::Written(entry) => &entry.key,
+            KvChange::Gone { key, .. } => key,
         }
     }
 
     /// Returns the revision of the change.
     pub fn revision(&self) -> u64 {
         match self {
-            KvChange::Written(VersionedKeyValue { mod_revision: revision, .. }) | KvChange::Gone { revision, .. } => {
-                *revision
-            }
+            KvChange::Written(entry) => entry.mod_revision,
+            KvChange::Gone { revision, .. } => *revision,
         }
     }
 

@@ -32,7 +32,8 @@ impl LoadParts {
     /// jobs, the only part that changes quickly.
     pub fn with_total(self, load: NodeLoad) -> LoadParts {
         let others = LoadParts { jobs: NodeLoad::default(), ..self }.total();
-        LoadParts { jobs: NodeLoad::from_hundredths(load.hundredths().saturating_sub(others.hundredths())), ..self }
+        let jobs_hundredths = load.hundredths().saturating_sub(others.hundredths());
+        LoadParts { jobs: NodeLoad::from_hundredths(jobs_hundredths), ..self }
     }
 }
 
@@ -72,10 +73,11 @@ impl AddLoadRequest {
 
 /// Rejects a negative number, which [`NodeLoad`] would turn into zero.
 fn non_negative_load<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<NodeLoad, D::Error> {
-    match f64::deserialize(deserializer)? {
-        load if load < 0.0 => Err(serde::de::Error::custom("load must not be negative")),
-        load => Ok(NodeLoad::from(load)),
+    let load = f64::deserialize(deserializer)?;
+    if load < 0.0 {
+        return Err(serde::de::Error::custom("load must not be negative"));
     }
+    Ok(NodeLoad::from(load))
 }
 
 /// Temporary load that an administrator added to a node.
@@ -106,7 +108,7 @@ pub struct CandidateLoadParts {
     pub parts: LoadParts,
 }
 
-/// The size of a job, in bytes to seal.
+/// The size of a job, expressed as the number of bytes that could be sealed (encrypted) in the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobWork(pub u64);
 

@@ -44,13 +44,15 @@ pub const fn majority(voters: usize) -> usize {
 /// expect.
 pub fn cluster_size_warning(voters: usize) -> Option<String> {
     match voters {
+        0 => None,
         1 => Some(
             "a single voter tolerates no failures: the ledger is unavailable while it is down, and its disk holds \
              the only copy; hint: use 3, 5 or 7 nodes"
                 .to_owned(),
         ),
-        even if even > 0 && even.is_multiple_of(2) => {
-            let (tolerated, quorum) = (even - majority(even), majority(even));
+        even if even.is_multiple_of(2) => {
+            let quorum = majority(even);
+            let tolerated = even - quorum;
             Some(format!(
                 "{even} voters have a failure tolerance of {tolerated}, the same as {}, because the quorum is \
                  {quorum}; hint: use an odd number of voters",
@@ -97,12 +99,13 @@ impl MemberAddresses {
 
     /// Returns whether both addresses match, ignoring the join time.
     pub fn has_same_addresses(&self, other: &MemberAddresses) -> bool {
-        (&self.http, &self.peer) == (&other.http, &other.peer)
+        self.http == other.http && self.peer == other.peer
     }
 
     /// Returns whether the two share an address, which prevents two nodes from using them simultaneously.
     pub fn overlaps(&self, other: &MemberAddresses) -> bool {
-        [&self.http, &self.peer].iter().any(|address| [&other.http, &other.peer].contains(address))
+        let other_uses = |address: &HostAndPort| *address == other.http || *address == other.peer;
+        other_uses(&self.http) || other_uses(&self.peer)
     }
 }
 
@@ -194,6 +197,20 @@ impl MembershipChangeRequest {
     pub fn catch_up_timeout(&self) -> Duration {
         Duration::from_millis(self.wait_ms.unwrap_or(DEFAULT_CATCH_UP_TIMEOUT_MS))
     }
+
+    /// Returns whether `members` already reflects this change.
+    pub fn is_applied_in(&self, members: &MemberList) -> bool {
+        let incarnations: Vec<_> = members.members.iter().filter(|member| member.node == self.node).collect();
+        match self.change {
+            MembershipChangeKind::Remove => incarnations.is_empty(),
+            MembershipChangeKind::Add | MembershipChangeKind::Replace => {
+                let Some(address) = &self.address else { return false };
+                // The change is complete only once the node is listed exactly once.
+                let [member] = incarnations.as_slice() else { return false };
+                member.role == MemberRole::Voter && member.address == address.to_string() && !members.is_changing
+            }
+        }
+    }
 }
 
 /// The type of a membership change.
@@ -242,31 +259,14 @@ pub struct HandshakeNodeStatus {
     pub last_log: LogPosition,
 }
 
-impl MembershipChangeRequest {
-    /// Returns whether `members` already reflects this change.
-    pub fn is_applied_in(&self, members: &MemberList) -> bool {
-        let mut matching = members.members.iter().filter(|member| member.node == self.node);
-        match (self.change, &self.address) {
-            (MembershipChangeKind::Remove, _) => matching.next().is_none(),
-            (MembershipChangeKind::Add | MembershipChangeKind::Replace, Some(address)) => {
-                let matching_count = matching.clone().count();
-                let is_target_voter =
-                    |member: &MemberStatus| member.role == MemberRole::Voter && member.address == address.to_string();
-                matching_count == 1 && matching.any(is_target_voter) && !members.is_changing
-            }
-            (MembershipChangeKind::Add | MembershipChangeKind::Replace, None) => false,
-        }
-    }
-}
-
 /// Formats the operator message for a permanent loss of quorum, including recovery steps.
-pub fn format_quorum_loss(lost: &[NodeId], left: NodeId) -> String {
+pub fn format_quorum_loss(lost: &[NodeId], survivor: NodeId) -> String {
     format!(
         "a majority of the members has lost its data (node {}), so the cluster cannot commit and `client members \
          replace` will not work; hint: if their latest data still exists (on old disks, or from before a backup was \
          restored), stop these nodes, put the data back and start them. Otherwise, stop all nodes and run `cloud-node \
-         rescue {left}` to preview recovery from a node that still has its data. If no node has any, run `cloud-node \
-         restore FILE NODE` to restore a backup",
+         rescue {survivor}` to preview recovery from a node that still has its data. If no node has any, run \
+         `cloud-node restore FILE NODE` to restore a backup",
         format_node_ids(lost.iter().copied())
     )
 }

@@ -8,26 +8,23 @@ use crate::units::format::{pluralize, wrap_text};
 
 /// Puts `time` in front of an event's text, and aligns its further lines.
 pub fn align(time: &str, text: &str, columns: usize) -> String {
-    let prefix = |index| format!("{:>8}  ", if index == 0 { time } else { "" });
-    let lines = text
-        .lines()
-        .enumerate()
-        .map(|(index, line)| wrap_text(&prefix(index), &line.replace(char::is_control, " "), columns));
-    lines.collect::<Vec<_>>().join("\n")
+    let mut lines = Vec::new();
+    for (index, line) in text.lines().enumerate() {
+        let label = if index == 0 { time } else { "" };
+        let prefix = format!("{label:>8}  ");
+        let printable = line.replace(char::is_control, " ");
+        lines.push(wrap_text(&prefix, &printable, columns));
+    }
+    lines.join("\n")
 }
 
 /// Describes who won and why, followed by each node's load. `when` follows the verb, e.g. " in term 2".
 pub fn election(result: &ElectionResult, when: &str) -> String {
     let winner = result.coordinator.node;
-    let reason = match result.vacancy.filter(|_| result.cause.is_leadership_transfer()) {
-        Some(previous) if result.cause == ElectionCause::PlannedStop => format!(": node {} is stopping", previous.node),
-        Some(previous) if result.cause == ElectionCause::LessLoaded => {
-            format!(": much lower load than node {}", previous.node)
-        }
-        Some(previous) => format!(": transfer from node {}", previous.node),
-        None => explain_win(result).map(|(reason, _)| format!(": {reason}")).unwrap_or_default(),
-    };
+    let reason = reason_suffix(result);
     let mut text = format!("node {winner} elected coordinator{when}{reason}");
+
+    // List the candidates by load, and then by node ID.
     let mut by_load: Vec<_> = result.standings.iter().collect();
     by_load.sort_by_key(|candidate| (candidate.load, candidate.member.node));
     for candidate in by_load {
@@ -46,11 +43,30 @@ pub fn election(result: &ElectionResult, when: &str) -> String {
     text
 }
 
+/// Returns why the winner won, e.g. ": lowest load", or an empty string if the reason is unknown.
+fn reason_suffix(result: &ElectionResult) -> String {
+    if result.cause.is_leadership_transfer()
+        && let Some(previous) = result.vacancy
+    {
+        return match result.cause {
+            ElectionCause::PlannedStop => format!(": node {} is stopping", previous.node),
+            ElectionCause::LessLoaded => format!(": much lower load than node {}", previous.node),
+            _ => format!(": transfer from node {}", previous.node),
+        };
+    }
+    match explain_win(result) {
+        Some((reason, _)) => format!(": {reason}"),
+        None => String::new(),
+    }
+}
+
 /// Describes the end of `node`'s state sync.
 pub fn recovery(node: NodeId, from: Option<NodeId>, entries: u64, took_ms: u64) -> String {
     let entries = pluralize(entries, "log entry", "log entries");
-    match from.filter(|from| *from != node) {
-        Some(from) => format!("node {node} is active: synced {entries} from node {from} in {took_ms} ms"),
-        None => format!("node {node} is active"),
+    match from {
+        Some(from) if from != node => {
+            format!("node {node} is active: synced {entries} from node {from} in {took_ms} ms")
+        }
+        _ => format!("node {node} is active"),
     }
 }

@@ -37,19 +37,6 @@ pub struct NetworkLinkFault {
     pub loss: f64,
 }
 
-/// Groups nodes into partitions (connected components). `nodes` maps each node to the peers that it cannot reach.
-pub fn find_partitions(nodes: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeSet<NodeId>> {
-    let are_connected = |a: &NodeId, b: &NodeId| !nodes[a].contains(b) && !nodes[b].contains(a);
-    let mut partitions: Vec<BTreeSet<NodeId>> = Vec::new();
-    for node in nodes.keys() {
-        let (connected, disjoint): (Vec<_>, Vec<_>) =
-            partitions.into_iter().partition(|partition| partition.iter().any(|other| are_connected(node, other)));
-        partitions = disjoint;
-        partitions.push(connected.into_iter().flatten().chain([*node]).collect());
-    }
-    partitions
-}
-
 /// An invalid link fault.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum InvalidLinkFaultError {
@@ -106,34 +93,36 @@ impl NetworkLinkFault {
     /// Returns the minimum and maximum message delay.
     pub fn delays(&self) -> (Duration, Duration) {
         let min_delay_ms = self.delay_ms.saturating_sub(self.jitter_ms);
-        (Duration::from_millis(min_delay_ms), Duration::from_millis(self.delay_ms.saturating_add(self.jitter_ms)))
+        let max_delay_ms = self.delay_ms.saturating_add(self.jitter_ms);
+        (Duration::from_millis(min_delay_ms), Duration::from_millis(max_delay_ms))
     }
 }
 
 impl fmt::Display for NetworkLinkFault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "link to node {}:", self.peer)?;
-        let mut separator = " ";
-        let mut write_part = |text: String| {
-            let result = write!(formatter, "{separator}{text}");
-            separator = ", ";
-            result
-        };
-        match (self.cut_out, self.cut_in) {
-            (true, true) => write_part("cut in both directions".to_owned())?,
-            (true, false) => write_part("cut outbound".to_owned())?,
-            (false, true) => write_part("cut inbound".to_owned())?,
-            (false, false) => {}
+        let mut parts = Vec::new();
+        if self.cut_out && self.cut_in {
+            parts.push("cut in both directions".to_owned());
+        } else if self.cut_out {
+            parts.push("cut outbound".to_owned());
+        } else if self.cut_in {
+            parts.push("cut inbound".to_owned());
         }
         if self.delay_ms > 0 {
             let jitter = if self.jitter_ms > 0 { format!(" ± {}", self.jitter_ms) } else { String::new() };
-            write_part(format!("delay {}{jitter} ms", self.delay_ms))?;
+            parts.push(format!("delay {}{jitter} ms", self.delay_ms));
         }
         if self.loss > 0.0 {
-            write_part(format!("loss {}%", (self.loss * 1e4).round() / 1e2))?;
+            let hundredths_of_percent = (self.loss * 10_000.0).round();
+            parts.push(format!("loss {}%", hundredths_of_percent / 100.0));
         }
         if self.is_none() {
-            write_part("no fault".to_owned())?;
+            parts.push("no fault".to_owned());
+        }
+
+        write!(formatter, "link to node {}:", self.peer)?;
+        if !parts.is_empty() {
+            write!(formatter, " {}", parts.join(", "))?;
         }
         Ok(())
     }
@@ -143,6 +132,27 @@ impl fmt::Display for NetworkLinkFault {
 pub fn format_faults(faults: &[NetworkLinkFault]) -> String {
     let descriptions: Vec<String> = faults.iter().map(NetworkLinkFault::to_string).collect();
     if descriptions.is_empty() { "no active link faults".to_owned() } else { descriptions.join("; ") }
+}
+
+/// Groups nodes into partitions (connected components). `unreachable` maps each node to the peers that it cannot reach.
+pub fn find_partitions(unreachable: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<BTreeSet<NodeId>> {
+    let are_connected = |a: &NodeId, b: &NodeId| !unreachable[a].contains(b) && !unreachable[b].contains(a);
+    let mut partitions: Vec<BTreeSet<NodeId>> = Vec::new();
+    for node in unreachable.keys() {
+        // The node joins all partitions to which it has a connection into one.
+        let mut merged = BTreeSet::from([*node]);
+        let mut separate = Vec::new();
+        for partition in partitions {
+            if partition.iter().any(|other| are_connected(node, other)) {
+                merged.extend(partition);
+            } else {
+                separate.push(partition);
+            }
+        }
+        partitions = separate;
+        partitions.push(merged);
+    }
+    partitions
 }
 
 #[cfg(test)]

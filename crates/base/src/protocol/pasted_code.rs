@@ -3,6 +3,8 @@
 //! Codes are sent by email and chat, so each is a single lowercase alphanumeric word that those clients neither rewrite
 //! nor turn into a link. A length prefix and a checksum let the parser extract a code from surrounding text, rejoin it
 //! after line wrapping, and detect truncation.
+//!
+//! A code is a fixed prefix, followed by the base32 encoding of the payload length (big-endian), checksum and payload.
 
 use std::fmt;
 
@@ -15,18 +17,26 @@ use crate::protocol::codec;
 /// Maximum number of addresses in a code. The client discovers the remaining nodes after joining.
 pub const MAX_NODES: usize = 6;
 
-/// Header length: a two-byte payload length and the checksum.
-const HEADER_BYTES: usize = 2 + CHECKSUM_BYTES;
+const LENGTH_BYTES: usize = 2;
 const CHECKSUM_BYTES: usize = 4;
+const HEADER_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
+
+const BITS_PER_BASE32_DIGIT: usize = 5;
+/// Base32 encodes each block of this many bytes as exactly eight digits.
+const BASE32_BLOCK_BYTES: usize = 5;
 
 /// Why a text contains no usable code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CodeDefect {
+    /// The text does not contain the prefix.
     Missing,
+    /// The code is truncated or corrupt.
     Incomplete,
+    /// The code is intact, but this release does not know its payload format.
     Newer,
 }
 
+/// Writes `payload` as a code that starts with `prefix`.
 pub fn write(formatter: &mut fmt::Formatter<'_>, prefix: &str, payload: &impl Serialize) -> fmt::Result {
     let payload = codec::encode(payload).map_err(|_| fmt::Error)?;
     let length = u16::try_from(payload.len()).map_err(|_| fmt::Error)?;
@@ -51,12 +61,23 @@ pub fn find<T: DeserializeOwned>(prefix: &str, text: &str) -> Result<T, CodeDefe
 
 /// Decodes the payload at the start of `digits`, ignoring any trailing characters.
 fn decode(digits: &str) -> Option<Vec<u8>> {
-    let decode_prefix = |count: usize| BASE32_NOPAD.decode(digits.as_bytes().get(..(count * 8).div_ceil(5))?).ok();
-    // Eight base32 digits encode exactly five bytes.
-    let length = usize::from(u16::from_be_bytes(*decode_prefix(5)?.first_chunk()?));
-    let decoded = decode_prefix(HEADER_BYTES + length)?;
+    // Decoding cannot stop in the middle of a block, so reading the length takes the whole first block.
+    let first_block = decode_first_bytes(digits, BASE32_BLOCK_BYTES)?;
+    let payload_len = u16::from_be_bytes(*first_block.first_chunk()?);
+
+    let decoded = decode_first_bytes(digits, HEADER_BYTES + usize::from(payload_len))?;
     let (header, payload) = decoded.split_at(HEADER_BYTES);
-    (header[2..] == checksum(payload)).then(|| payload.to_vec())
+    if header[LENGTH_BYTES..] != checksum(payload) {
+        return None;
+    }
+    Some(payload.to_vec())
+}
+
+/// Decodes as many leading base32 digits as encode `byte_count` bytes.
+fn decode_first_bytes(digits: &str, byte_count: usize) -> Option<Vec<u8>> {
+    let digit_count = (byte_count * 8).div_ceil(BITS_PER_BASE32_DIGIT);
+    let leading_digits = digits.as_bytes().get(..digit_count)?;
+    BASE32_NOPAD.decode(leading_digits).ok()
 }
 
 fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {

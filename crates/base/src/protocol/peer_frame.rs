@@ -42,8 +42,8 @@ pub const fn max_transfer_time(bytes: usize) -> Duration {
 /// Encodes the connection preamble for a cluster version.
 pub fn preamble(version: ClusterVersion) -> [u8; PREAMBLE_BYTES] {
     let mut bytes = [0; PREAMBLE_BYTES];
-    bytes[..4].copy_from_slice(&MAGIC);
-    bytes[4..].copy_from_slice(&version.0.to_be_bytes());
+    bytes[..MAGIC.len()].copy_from_slice(&MAGIC);
+    bytes[MAGIC.len()..].copy_from_slice(&version.0.to_be_bytes());
     bytes
 }
 
@@ -64,13 +64,11 @@ pub struct UnknownProtocolError {
 /// # Errors
 /// Returns [`UnknownProtocolError`] if the magic bytes do not match.
 pub fn parse_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<ClusterVersion, UnknownProtocolError> {
-    let [a, b, c, d, high, low] = bytes;
-    let found = [a, b, c, d];
-    if found == MAGIC {
-        Ok(ClusterVersion(u16::from_be_bytes([high, low])))
-    } else {
-        Err(UnknownProtocolError { found })
+    let [magic @ .., version_high, version_low] = bytes;
+    if magic != MAGIC {
+        return Err(UnknownProtocolError { found: magic });
     }
+    Ok(ClusterVersion(u16::from_be_bytes([version_high, version_low])))
 }
 
 /// Two nodes cannot communicate because one runs a binary that is too old for the cluster version.
@@ -163,7 +161,7 @@ pub enum RaftConnectionKind {
 }
 
 impl RaftConnectionKind {
-    /// All lanes.
+    /// All kinds of Raft connection.
     pub const ALL: [RaftConnectionKind; 5] = [
         RaftConnectionKind::Vote,
         RaftConnectionKind::Append,

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::id::{NodeId, NodeLoad};
 use crate::protocol::load::{JobWork, WorkReport};
 
+const MICROS_PER_SECOND: f64 = 1e6;
+const BYTES_PER_MB: f64 = 1e6;
+
 /// The network link between a client and a node, as measured by the client. Zero means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -16,14 +19,14 @@ pub struct LinkEstimate {
 }
 
 impl LinkEstimate {
-    /// In seconds.
+    /// The round-trip time, in seconds.
     pub fn round_trip(&self) -> f64 {
-        f64::from(self.round_trip_micros) / 1e6
+        f64::from(self.round_trip_micros) / MICROS_PER_SECOND
     }
 
     /// The time to move `bytes` in one direction, in seconds.
     pub fn transfer_time(&self, bytes: u64) -> f64 {
-        f64::from(self.micros_per_mb) * bytes as f64 / 1e12
+        f64::from(self.micros_per_mb) * bytes as f64 / (BYTES_PER_MB * MICROS_PER_SECOND)
     }
 }
 
@@ -33,9 +36,10 @@ impl LinkEstimate {
 pub struct NodeReport {
     pub is_active: bool,
     pub workers: u32,
-    /// The node's speed, and the jobs of other clients. A client counts its own jobs, so that count is never stale.
+    /// The node's speed, and the jobs of other clients. The client's own jobs are left out, because the client has a
+    /// more recent count of them.
     pub others: WorkReport,
-    /// How many of those jobs start before the client's first waiting job.
+    /// How many of the other clients' jobs start before the client's first waiting job.
     pub jobs_ahead: u32,
     /// CPU starvation, simulated load and added load.
     pub extra_load: NodeLoad,
@@ -51,16 +55,19 @@ pub struct NodeHint {
     pub link: LinkEstimate,
     /// The number of the client's jobs that are on their way to the node, at it, or on their way back.
     pub open_jobs: u32,
+    /// The total size of the open jobs.
     pub open_work: JobWork,
-    /// From the node's latest [`NodeReport`], which is often newer than its latest heartbeat.
+    /// The latest [`NodeReport::jobs_ended`] that the client received. It is often newer than the last heartbeat.
     pub jobs_ended: u64,
     /// The client does not send jobs of this size or larger to the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub avoided_from: Option<JobWork>,
 }
 
-/// What a client adds to an announcement. The coordinator does not trust it: apart from `jobs_ended`, which lasts until
-/// the node's next heartbeat, it affects only the jobs of that announcement.
+/// The measurements that a client sends when it announces jobs.
+///
+/// The coordinator does not trust clients, so it applies the hints only to the jobs of that announcement. The exception
+/// is [`NodeHint::jobs_ended`], which it uses until that node's next heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PlacementHints {
@@ -72,6 +79,6 @@ pub struct PlacementHints {
 }
 
 impl PlacementHints {
-    /// Longer headers are ignored.
+    /// Maximum size of the header that carries the hints. Longer headers are ignored.
     pub const MAX_BYTES: usize = 16 << 10;
 }

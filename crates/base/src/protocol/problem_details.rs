@@ -62,50 +62,74 @@ pub enum ProblemCode {
 }
 
 impl ProblemCode {
-    /// Returns the HTTP status and whether the error is retryable.
-    const fn status_and_retry(self) -> (u16, bool) {
-        match self {
-            ProblemCode::NotLeader => (307, true),
-            ProblemCode::BadRequest => (400, false),
-            ProblemCode::Unauthorized => (401, false),
-            ProblemCode::SignatureRefused => (401, false),
-            ProblemCode::Forbidden => (403, false),
-            ProblemCode::Denied => (403, false),
-            ProblemCode::NotFound => (404, false),
-            ProblemCode::MethodNotAllowed => (405, false),
-            ProblemCode::TooSlow => (408, false),
-            ProblemCode::Conflict => (409, false),
-            ProblemCode::WrongCluster => (409, false),
-            ProblemCode::Forgotten => (410, false),
-            ProblemCode::TooLarge => (413, false),
-            ProblemCode::BadImage => (422, false),
-            ProblemCode::CarrierTooSmall => (422, false),
-            ProblemCode::Internal => (500, true),
-            ProblemCode::Busy => (503, true),
-            ProblemCode::NotActive => (503, true),
-            ProblemCode::NoClusterId => (503, true),
-            ProblemCode::Dropped => (503, true),
-            ProblemCode::NoLeader => (503, true),
-            ProblemCode::NoQuorum => (503, true),
-            ProblemCode::Overloaded => (503, true),
-            ProblemCode::OutcomeUnknown => (504, true),
-            ProblemCode::StorageFull => (507, false),
-        }
-    }
-
+    /// Returns the HTTP status.
     pub const fn status(self) -> u16 {
-        self.status_and_retry().0
+        match self {
+            ProblemCode::NotLeader => 307,
+            ProblemCode::BadRequest => 400,
+            ProblemCode::Unauthorized => 401,
+            ProblemCode::SignatureRefused => 401,
+            ProblemCode::Forbidden => 403,
+            ProblemCode::Denied => 403,
+            ProblemCode::NotFound => 404,
+            ProblemCode::MethodNotAllowed => 405,
+            ProblemCode::TooSlow => 408,
+            ProblemCode::Conflict => 409,
+            ProblemCode::WrongCluster => 409,
+            ProblemCode::Forgotten => 410,
+            ProblemCode::TooLarge => 413,
+            ProblemCode::BadImage => 422,
+            ProblemCode::CarrierTooSmall => 422,
+            ProblemCode::Internal => 500,
+            ProblemCode::Busy => 503,
+            ProblemCode::NotActive => 503,
+            ProblemCode::NoClusterId => 503,
+            ProblemCode::Dropped => 503,
+            ProblemCode::NoLeader => 503,
+            ProblemCode::NoQuorum => 503,
+            ProblemCode::Overloaded => 503,
+            ProblemCode::OutcomeUnknown => 504,
+            ProblemCode::StorageFull => 507,
+        }
     }
 
     /// Returns whether the same request may succeed later or on another node.
     pub const fn is_retryable(self) -> bool {
-        self.status_and_retry().1
+        match self {
+            ProblemCode::NotLeader
+            | ProblemCode::Internal
+            | ProblemCode::Busy
+            | ProblemCode::NotActive
+            | ProblemCode::NoClusterId
+            | ProblemCode::Dropped
+            | ProblemCode::NoLeader
+            | ProblemCode::NoQuorum
+            | ProblemCode::Overloaded
+            | ProblemCode::OutcomeUnknown => true,
+            ProblemCode::BadRequest
+            | ProblemCode::Unauthorized
+            | ProblemCode::SignatureRefused
+            | ProblemCode::Forbidden
+            | ProblemCode::Denied
+            | ProblemCode::NotFound
+            | ProblemCode::MethodNotAllowed
+            | ProblemCode::TooSlow
+            | ProblemCode::Conflict
+            | ProblemCode::WrongCluster
+            | ProblemCode::Forgotten
+            | ProblemCode::TooLarge
+            | ProblemCode::BadImage
+            | ProblemCode::CarrierTooSmall
+            | ProblemCode::StorageFull => false,
+        }
     }
 
     /// Returns the code's JSON name.
     pub fn name(self) -> String {
-        let name = serde_json::to_value(self).ok().and_then(|value| value.as_str().map(str::to_owned));
-        name.unwrap_or_default()
+        match serde_json::to_value(self) {
+            Ok(serde_json::Value::String(name)) => name,
+            _ => String::new(),
+        }
     }
 }
 
@@ -170,12 +194,15 @@ impl ProblemDetails {
     /// Fails if the body is not a valid problem document.
     pub fn read(body: &[u8], status: u16) -> Result<ProblemDetails, serde_json::Error> {
         let mut problem: serde_json::Value = serde_json::from_slice(body)?;
-        if let Some(code) = problem.get_mut("code").filter(|code| ProblemCode::deserialize(&**code).is_err()) {
-            *code = serde_json::to_value(match status {
+        if let Some(code) = problem.get_mut("code")
+            && ProblemCode::deserialize(&*code).is_err()
+        {
+            let closest_code = match status {
                 409 => ProblemCode::Conflict,
                 500.. => ProblemCode::Internal,
                 _ => ProblemCode::BadRequest,
-            })?;
+            };
+            *code = serde_json::to_value(closest_code)?;
         }
         serde_json::from_value(problem)
     }

@@ -1,4 +1,8 @@
 //! Access rights for sealed images: per-user view quotas, the commands that change them, and the audit chain.
+//!
+//! A *right* is one user's [`ViewBalance`] for one image. An image's *wrap* is the part of its header that only nodes
+//! can decrypt. It holds the image's *terms*: the owner, the initial rights and the expiry. The *audit chain* is the
+//! hash-chained log of the commands applied to an image.
 
 use std::collections::BTreeMap;
 
@@ -139,9 +143,9 @@ impl ImageRightsAction {
         matches!(self, ImageRightsAction::View)
     }
 
-    /// Returns whether the action is accepted while the table of rejected requests is full. Views are, because their
-    /// rejections are not stored. So are actions that only reduce rights, so that an owner can stop the user who is
-    /// filling the table.
+    /// Returns whether the action is accepted while the table of rejected requests is full. Views are accepted because
+    /// their rejections are not stored. Actions that only reduce rights are accepted so that an owner can stop the user
+    /// who is filling the table.
     pub const fn is_allowed_when_dedup_full(&self) -> bool {
         self.is_reevaluated_on_retry() || self.only_reduces_rights()
     }
@@ -233,18 +237,22 @@ impl ImageAuditEntry {
         let ImageAuditEntry { number, commit, at, by, node, id, action, right, link: _ } = self;
         let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit entry v1");
         hasher.update(&previous.0);
-        for number in [*number, *commit, at.0, u64::from(node.0)] {
-            hasher.update(&number.to_be_bytes());
+        for field in [*number, *commit, at.0, u64::from(node.0)] {
+            hasher.update(&field.to_be_bytes());
         }
         hasher.update(&by.0).update(&id.0);
         action.hash_into(&mut hasher);
-        let right = right.map_or([u64::MAX; 7], |right| {
-            let ViewBalance { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
-            [granted, left, spent, revoked, burnt, leased, u64::from(is_revoked)]
-        });
-        right.iter().for_each(|number| {
-            hasher.update(&number.to_be_bytes());
-        });
+
+        let balance_fields = match *right {
+            Some(ViewBalance { granted, left, spent, revoked, burnt, leased, is_revoked }) => {
+                [granted, left, spent, revoked, burnt, leased, u64::from(is_revoked)]
+            }
+            // An entry without a balance hashes a placeholder for each field.
+            None => [u64::MAX; 7],
+        };
+        for field in balance_fields {
+            hasher.update(&field.to_be_bytes());
+        }
         Link(*hasher.finalize().as_bytes())
     }
 }
@@ -252,26 +260,27 @@ impl ImageAuditEntry {
 impl ImageRightsAction {
     /// Hashes the variant's tag, followed by its fixed-length fields.
     pub fn hash_into(&self, hasher: &mut blake3::Hasher) {
-        let mut hash_variant = |tag: u8, fields: &[&[u8]]| {
-            hasher.update(&[tag]);
-            fields.iter().for_each(|field| {
-                hasher.update(field);
-            });
-        };
         match self {
-            ImageRightsAction::View => hash_variant(0, &[]),
-            ImageRightsAction::Grant { user, views } => hash_variant(1, &[&user.0, &views.to_be_bytes()]),
-            ImageRightsAction::SetQuota { user, left } => hash_variant(2, &[&user.0, &left.to_be_bytes()]),
-            ImageRightsAction::Revoke { user } => hash_variant(3, &[&user.0]),
-            ImageRightsAction::Expire { at: None } => hash_variant(4, &[]),
-            ImageRightsAction::Expire { at: Some(at) } => hash_variant(5, &[&at.0.to_be_bytes()]),
-            ImageRightsAction::Burn => hash_variant(6, &[]),
+            ImageRightsAction::View => hash_variant(hasher, 0, &[]),
+            ImageRightsAction::Grant { user, views } => hash_variant(hasher, 1, &[&user.0, &views.to_be_bytes()]),
+            ImageRightsAction::SetQuota { user, left } => hash_variant(hasher, 2, &[&user.0, &left.to_be_bytes()]),
+            ImageRightsAction::Revoke { user } => hash_variant(hasher, 3, &[&user.0]),
+            ImageRightsAction::Expire { at: None } => hash_variant(hasher, 4, &[]),
+            ImageRightsAction::Expire { at: Some(at) } => hash_variant(hasher, 5, &[&at.0.to_be_bytes()]),
+            ImageRightsAction::Burn => hash_variant(hasher, 6, &[]),
             ImageRightsAction::Lease { views, for_ms } => {
-                hash_variant(7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()]);
+                hash_variant(hasher, 7, &[&views.to_be_bytes(), &for_ms.to_be_bytes()]);
             }
-            ImageRightsAction::Return { lease, views } => hash_variant(8, &[&lease.0, &views.to_be_bytes()]),
-            ImageRightsAction::AllowReturns { allowed } => hash_variant(9, &[&[u8::from(*allowed)]]),
+            ImageRightsAction::Return { lease, views } => hash_variant(hasher, 8, &[&lease.0, &views.to_be_bytes()]),
+            ImageRightsAction::AllowReturns { allowed } => hash_variant(hasher, 9, &[&[u8::from(*allowed)]]),
         }
+    }
+}
+
+fn hash_variant(hasher: &mut blake3::Hasher, tag: u8, fields: &[&[u8]]) {
+    hasher.update(&[tag]);
+    for field in fields {
+        hasher.update(field);
     }
 }
 
@@ -279,6 +288,7 @@ impl ImageRightsAction {
 pub fn genesis_hash(image: ImageId, terms: &UnwrappedAccessTerms) -> Link {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 audit chain v1");
     hasher.update(&image.0).update(&terms.owner.0);
+    // Zero stands for no expiry, so actual expiry times are shifted by one.
     let expires = terms.expires.map_or(0, |expires_at| expires_at.0.saturating_add(1));
     hasher.update(&expires.to_be_bytes()).update(&[u8::from(terms.leases_returnable)]);
     for (user, views) in &terms.rights {

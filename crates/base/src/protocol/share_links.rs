@@ -4,6 +4,9 @@
 //! the secret with unsalted HKDF-SHA256: the *token*, which identifies the link to the cluster, and the key of the
 //! *image list*. The list is a nonce-prefixed blob that gives each image's blob and blob key. Obtaining an image's data
 //! key from the cluster costs one view.
+//!
+//! An image's *wrap* is the part of its header that only nodes can decrypt. It holds the image's *terms*: the owner,
+//! the initial rights and the expiry.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,7 @@ pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
 /// HKDF context for deriving the key of a link's image list.
 pub const LIST_PURPOSE: &str = "image-cloud link list v1";
 
-/// Maximum number of images per link for [`ShareLinkAction::Make`], and therefore before cluster version 9.
+/// Maximum number of images per link for [`ShareLinkAction::Make`]. Before cluster version 9, it limits all links.
 pub const MAX_IMAGES_PER_LINK: usize = 100;
 /// Maximum number of images per link for [`ShareLinkAction::Put`].
 pub const MAX_IMAGES_PER_EDITABLE_LINK: usize = 1_000;
@@ -111,13 +114,21 @@ pub struct ShareLinkChange {
 impl ShareLinkCommand {
     /// Estimates how many bytes the command may add to the ledger.
     pub fn size_bytes(&self) -> usize {
+        const LINK_RECORD_BYTES: usize = 1_024;
+        const BYTES_PER_IMAGE: usize = 1_500;
+        const BYTES_PER_RIGHT: usize = 192;
+        const BYTES_PER_VIEW: usize = 512;
+
         match &self.action {
             ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } => {
-                let terms = link.pictures.iter().map(|(_, _, terms)| 1_500 + 192 * terms.rights.len());
-                1_024 + link.note.len() + terms.sum::<usize>()
+                let mut bytes = LINK_RECORD_BYTES + link.note.len();
+                for (_, _, terms) in &link.pictures {
+                    bytes += BYTES_PER_IMAGE + BYTES_PER_RIGHT * terms.rights.len();
+                }
+                bytes
             }
             ShareLinkAction::Close { .. } => 0,
-            ShareLinkAction::View { .. } => 512,
+            ShareLinkAction::View { .. } => BYTES_PER_VIEW,
         }
     }
 }

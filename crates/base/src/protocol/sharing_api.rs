@@ -6,8 +6,11 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ClusterId, ImageId, UserId};
-use crate::protocol::rights::{ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance};
-use crate::protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys};
+use crate::protocol::rights::{
+    ImageAuditEntry, ImageRightsAction, Link, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance,
+};
+use crate::protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys, check_name};
+use crate::units::parse::integer_parser;
 
 /// Response body of `GET /api/v1/cluster/identity`: the cluster details that a client needs to sign requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -272,36 +275,41 @@ pub mod route {
 /// # Errors
 /// Returns a one-line description of the problem.
 pub fn parse_rights(text: &str) -> Result<Vec<(String, u64)>, String> {
-    use crate::protocol::rights::{MAX_RIGHTS, MAX_VIEWS};
-    use crate::units::parse::integer_parser;
     let mut rights: Vec<(String, u64)> = Vec::new();
     for part in text.split([',', ';']).map(str::trim).filter(|part| !part.is_empty()) {
         if rights.len() == MAX_RIGHTS {
             return Err(format!("too many recipients: an image can have at most {MAX_RIGHTS}"));
         }
-        let escaped = part.escape_debug();
-        let (name, views) = part
-            .split_once('=')
-            .ok_or_else(|| format!("\"{escaped}\" is missing a view count (e.g. bob=3 or bob=1000)"))?;
-        let name = name.trim();
-        if name.parse::<UserId>().is_err() {
-            super::user::check_name(name)?;
-        }
-        let views = integer_parser(1..=MAX_VIEWS)(views).map_err(|_| {
-            format!(
-                "\"{escaped}\" has an invalid view count (expected 1 to {MAX_VIEWS} views, with users separated by \
-                 commas, e.g. bob=3,carol=1)"
-            )
-        })?;
+        let (name, views) = parse_right(part)?;
         if rights.iter().any(|(existing, _)| existing.to_lowercase() == name.to_lowercase()) {
             return Err(format!("\"{}\" is listed twice", name.escape_debug()));
         }
         rights.push((name.to_owned(), views));
     }
-    match rights.len() {
-        0 => Err("at least one recipient is required (e.g. bob=3,carol=1)".to_owned()),
-        _ => Ok(rights),
+    if rights.is_empty() {
+        return Err("at least one recipient is required (e.g. bob=3,carol=1)".to_owned());
     }
+    Ok(rights)
+}
+
+/// Parses one entry such as `bob=3` into the user's name or ID, and the view count.
+fn parse_right(part: &str) -> Result<(&str, u64), String> {
+    let escaped = part.escape_debug();
+    let (name, views) = part
+        .split_once('=')
+        .ok_or_else(|| format!("\"{escaped}\" is missing a view count (e.g. bob=3 or bob=1000)"))?;
+    let name = name.trim();
+    if name.parse::<UserId>().is_err() {
+        check_name(name)?;
+    }
+    let parse_views = integer_parser(1..=MAX_VIEWS);
+    let views = parse_views(views).map_err(|_| {
+        format!(
+            "\"{escaped}\" has an invalid view count (expected 1 to {MAX_VIEWS} views, with users separated by \
+             commas, e.g. bob=3,carol=1)"
+        )
+    })?;
+    Ok((name, views))
 }
 
 #[cfg(test)]

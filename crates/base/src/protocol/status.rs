@@ -270,14 +270,30 @@ pub struct ClockSkew {
 /// Formats the offset in the largest unit that yields a value of at least two.
 impl fmt::Display for ClockSkew {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MINUTE_SECS: u64 = 60;
+        const HOUR_SECS: u64 = 60 * MINUTE_SECS;
+        const DAY_SECS: u64 = 24 * HOUR_SECS;
+
         let ClockSkew { node, ahead_ms } = *self;
-        let seconds = (ahead_ms.unsigned_abs() + 500) / 1000;
-        let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
-        let (unit_secs, unit) =
-            units.into_iter().find(|(unit_secs, _)| seconds >= 2 * unit_secs).unwrap_or((1, "seconds"));
+        let seconds = divide_rounded(ahead_ms.unsigned_abs(), 1000);
+        let (unit_secs, unit) = if seconds >= 2 * DAY_SECS {
+            (DAY_SECS, "days")
+        } else if seconds >= 2 * HOUR_SECS {
+            (HOUR_SECS, "hours")
+        } else if seconds >= 2 * MINUTE_SECS {
+            (MINUTE_SECS, "minutes")
+        } else {
+            (1, "seconds")
+        };
+        let amount = divide_rounded(seconds, unit_secs);
         let direction = if ahead_ms > 0 { "ahead" } else { "behind" };
-        write!(formatter, "node {node}'s clock is {} {unit} {direction}", (seconds + unit_secs / 2) / unit_secs)
+        write!(formatter, "node {node}'s clock is {amount} {unit} {direction}")
     }
+}
+
+/// Divides and rounds to the nearest integer.
+fn divide_rounded(dividend: u64, divisor: u64) -> u64 {
+    (dividend + divisor / 2) / divisor
 }
 
 /// A peer's status, based on its heartbeats.

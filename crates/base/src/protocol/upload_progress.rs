@@ -8,20 +8,21 @@ pub const UPLOAD_ID: &str = "x-upload-id";
 /// Response header of a probe that lists IDs: an [`UploadReport`].
 pub const UPLOAD_REPORT: &str = "x-upload-report";
 
-/// Further IDs in a probe are ignored.
+/// Maximum number of upload IDs in a probe. Further IDs are ignored.
 pub const MAX_QUERIED_UPLOADS: usize = 256;
 
+/// A node's report on the uploads that a probe lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UploadReport {
     /// The received bytes for each ID, or `None` if the node is not handling such a request.
     pub received: Vec<Option<u64>>,
-    /// Probes need no credentials, so only a client with an open upload learns these.
+    /// The node's time limits. Anyone can send a probe, so the node reveals them only to a client with an open upload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<UploadTimeLimits>,
 }
 
-/// A node's `http.upload_s` and `http.connection_s`.
+/// A node's `http.upload_s` and `http.connection_s` settings, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadTimeLimits {
     pub upload_ms: u64,

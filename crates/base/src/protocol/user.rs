@@ -126,8 +126,8 @@ pub enum UserAccountCommand {
     InviteOnce {
         /// The hash of the secret.
         invitation: InvitationId,
-        /// The hash of the request ID. It is stored like an invitation, but no secret can use it, so it remains until
-        /// it expires.
+        /// The hash of the request ID, which keeps a retry from creating the invitation again. It is stored like an
+        /// invitation, but no secret redeems it, so it remains until it expires.
         receipt: InvitationId,
         /// Expiry time of both.
         until: UnixMillis,

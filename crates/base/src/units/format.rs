@@ -5,6 +5,11 @@ use std::time::Duration;
 /// Each unit's length in milliseconds and its suffix, longest unit first.
 const UNITS: [(u128, &str); 5] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
 
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+const BYTES_PER_KBIT: f64 = 1000.0 / 8.0;
+
 /// Formats a number with the matching noun, e.g. `1 view` or `3 views`.
 pub fn pluralize(number: u64, singular: &str, plural: &str) -> String {
     format!("{number} {}", if number == 1 { singular } else { plural })
@@ -22,16 +27,17 @@ pub fn format_list(items: impl IntoIterator<Item = impl ToString>) -> String {
 /// Formats a byte size, e.g. `312 KiB`.
 pub fn format_size(bytes: u64) -> String {
     match bytes {
-        0..1024 => format!("{bytes} B"),
-        1024..1_048_576 => format!("{:.0} KiB", bytes as f64 / 1024.0),
-        1_048_576..1_073_741_824 => format!("{:.1} MiB", bytes as f64 / 1_048_576.0),
-        _ => format!("{:.2} GiB", bytes as f64 / 1_073_741_824.0),
+        0..KIB => format!("{bytes} B"),
+        KIB..MIB => format!("{:.0} KiB", bytes as f64 / KIB as f64),
+        MIB..GIB => format!("{:.1} MiB", bytes as f64 / MIB as f64),
+        _ => format!("{:.2} GiB", bytes as f64 / GIB as f64),
     }
 }
 
 /// Formats the rate of a network link, e.g. `1.9 Mbit/s`.
 pub fn format_rate(bytes_per_second: f64) -> String {
-    let kbit = bytes_per_second / 125.0;
+    let kbit = bytes_per_second / BYTES_PER_KBIT;
+    // From 999.5, the rate would be rounded to "1000 kbit/s".
     if kbit < 999.5 { format!("{kbit:.0} kbit/s") } else { format!("{:.1} Mbit/s", kbit / 1000.0) }
 }
 
@@ -39,30 +45,36 @@ pub fn format_rate(bytes_per_second: f64) -> String {
 /// valid input.
 pub fn format_duration(duration: Duration) -> String {
     let milliseconds = duration.as_millis();
-    let divides_evenly =
-        |(unit_ms, _): &(u128, &str)| milliseconds >= *unit_ms && milliseconds.is_multiple_of(*unit_ms);
-    let (unit_ms, unit) = UNITS.into_iter().find(divides_evenly).unwrap_or((1, "ms"));
-    format!("{}{unit}", milliseconds / unit_ms)
+    for (unit_ms, unit) in UNITS {
+        if milliseconds >= unit_ms && milliseconds.is_multiple_of(unit_ms) {
+            return format!("{}{unit}", milliseconds / unit_ms);
+        }
+    }
+    "0ms".to_owned()
 }
 
 /// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`. A number stays with its unit.
 pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
-    let width = |text: &str| text.chars().count();
-    let mut lines = prefix.to_owned();
-    let mut used = width(prefix);
+    let indent = prefix.chars().count();
+    let mut wrapped = prefix.to_owned();
+    let mut line_width = indent;
     for (index, word) in split_words(text).into_iter().enumerate() {
-        if index > 0 && used + 1 + width(word) > columns {
-            lines.push('\n');
-            lines += &" ".repeat(width(prefix));
-            used = width(prefix);
-        } else if index > 0 {
-            lines.push(' ');
-            used += 1;
+        let word_width = word.chars().count();
+        if index > 0 {
+            let fits_after_space = line_width + " ".len() + word_width <= columns;
+            if fits_after_space {
+                wrapped.push(' ');
+                line_width += 1;
+            } else {
+                wrapped.push('\n');
+                wrapped += &" ".repeat(indent);
+                line_width = indent;
+            }
         }
-        lines += word;
-        used += width(word);
+        wrapped += word;
+        line_width += word_width;
     }
-    lines
+    wrapped
 }
 
 /// Splits text at spaces, except between a number and its unit, or within a `command` that a user may copy.
@@ -70,16 +82,29 @@ fn split_words(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut start = 0;
     for (space, _) in text.match_indices(' ') {
-        let next = text[space + 1..].split([' ', ',', '.', ':', ';', ')']).next();
-        let is_unit = matches!(next, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
-        let is_command = text[start..space].matches('`').count() % 2 == 1 && text[space..].contains('`');
-        if !(is_command || is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
-            words.push(&text[start..space]);
-            start = space + 1;
+        let word = &text[start..space];
+        let rest = &text[space + 1..];
+        if is_within_backticks(word, rest) || is_number_and_unit(word, rest) {
+            continue;
         }
+        words.push(word);
+        start = space + 1;
     }
     words.push(&text[start..]);
     words
+}
+
+/// Whether `before` opens a pair of backticks that `after` closes.
+fn is_within_backticks(before: &str, after: &str) -> bool {
+    let has_open_backtick = before.matches('`').count() % 2 == 1;
+    has_open_backtick && after.contains('`')
+}
+
+/// Whether `before` ends with a number and `after` starts with a unit.
+fn is_number_and_unit(before: &str, after: &str) -> bool {
+    let next_word = after.split([' ', ',', '.', ':', ';', ')']).next();
+    let is_unit = matches!(next_word, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
+    is_unit && before.ends_with(|last: char| last.is_ascii_digit())
 }
 
 #[cfg(test)]

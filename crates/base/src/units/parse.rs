@@ -23,24 +23,39 @@ const SEPARATORS: [char; 7] = [',', ' ', '\'', '_', '’', '\u{a0}', '\u{202f}']
 /// # Errors
 /// Returns a one-line message that shows the expected syntax.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || {
+    sum_duration_parts(text).ok_or_else(|| {
         let escaped = text.escape_debug();
         format!("\"{escaped}\" is not a duration (expected a number with ms, s, m, h, d or w, e.g. 5s, 1.5h or 1h30m)")
-    };
-    let (mut rest, mut total_ms, mut last_unit) = (text.trim(), 0.0, f64::INFINITY);
+    })
+}
+
+/// Adds up the parts of a duration, such as `1h` and `30m`. Each unit must be shorter than the previous one.
+fn sum_duration_parts(text: &str) -> Option<Duration> {
+    let mut rest = text.trim();
+    let mut total_ms = 0.0;
+    let mut previous_unit_ms = None;
     loop {
-        let number_end = rest.find(|ch: char| !ch.is_ascii_digit() && ch != '.').ok_or_else(invalid)?;
-        let (number, remainder) = rest.split_at(number_end);
-        let remainder = remainder.trim_start();
-        let (name, remainder) =
-            remainder.split_at(remainder.find(|ch: char| !ch.is_alphabetic()).unwrap_or(remainder.len()));
-        let unit_ms = unit_millis(name).filter(|unit_ms| *unit_ms < last_unit).ok_or_else(invalid)?;
-        total_ms += number.parse::<f64>().map_err(|_| invalid())? * unit_ms;
-        (rest, last_unit) = (remainder.trim_start(), unit_ms);
+        let (number, after_number) = split_while(rest, |ch| ch.is_ascii_digit() || ch == '.');
+        let (unit, after_unit) = split_while(after_number.trim_start(), char::is_alphabetic);
+        let amount: f64 = number.parse().ok()?;
+        let unit_ms = unit_millis(unit)?;
+        if previous_unit_ms.is_some_and(|previous| unit_ms >= previous) {
+            return None;
+        }
+
+        total_ms += amount * unit_ms;
+        previous_unit_ms = Some(unit_ms);
+        rest = after_unit.trim_start();
         if rest.is_empty() {
-            return Duration::try_from_secs_f64(total_ms / 1e3).map_err(|_| invalid());
+            return Duration::try_from_secs_f64(total_ms / 1e3).ok();
         }
     }
+}
+
+/// Splits `text` into the leading characters that satisfy `predicate`, and the rest.
+fn split_while(text: &str, predicate: fn(char) -> bool) -> (&str, &str) {
+    let end = text.find(|ch| !predicate(ch)).unwrap_or(text.len());
+    text.split_at(end)
 }
 
 fn unit_millis(name: &str) -> Option<f64> {
@@ -54,8 +69,12 @@ fn unit_millis(name: &str) -> Option<f64> {
 /// # Errors
 /// Returns a one-line message that shows the expected syntax.
 pub fn parse_millis(text: &str) -> Result<u64, String> {
-    let plain = integer_parser(0..=u64::MAX)(text);
-    plain.or_else(|_| parse_duration(text).map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+    let parse_integer = integer_parser(0..=u64::MAX);
+    if let Ok(milliseconds) = parse_integer(text) {
+        return Ok(milliseconds);
+    }
+    let duration = parse_duration(text)?;
+    Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Returns a parser for integers in `range`. It accepts `1000`, `1,000`, `1 000`, `1'000` and `1_000`. A period is
@@ -66,10 +85,12 @@ where
 {
     move |text| {
         let number = strip_separators(text.trim()).and_then(|digits| digits.parse().ok());
-        number.filter(|number| range.contains(number)).ok_or_else(|| {
-            let (escaped, min, max) = (text.escape_debug(), range.start(), range.end());
-            format!("\"{escaped}\" is not an integer from {min} to {max}")
-        })
+        match number {
+            Some(number) if range.contains(&number) => Ok(number),
+            _ => {
+                Err(format!("\"{}\" is not an integer from {} to {}", text.escape_debug(), range.start(), range.end()))
+            }
+        }
     }
 }
 
@@ -79,7 +100,7 @@ fn strip_separators(text: &str) -> Option<String> {
     let first_digits = first.trim_start_matches(['-', '+']);
     let is_valid_first_group = (1..=3).contains(&first_digits.len()) && !first_digits.starts_with('0');
     let are_groups_of_three = rest.split(SEPARATORS).all(|group| group.len() == 3 && group.parse::<u16>().is_ok());
-    (is_valid_first_group && are_groups_of_three).then(|| text.replace(SEPARATORS, ""))
+    if is_valid_first_group && are_groups_of_three { Some(text.replace(SEPARATORS, "")) } else { None }
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use super::files::{self, SecretDirectory};
 pub const ADMIN_TOKEN_FILE: &str = "admin.token";
 const TOKEN_HEX_LEN: usize = 64;
 
-/// The first digits of every token that replaces another. The token is copied between computers, so it must carry this
-/// mark itself.
+/// The first digits of every token that replaces another. This mark is part of the token, rather than a separate file,
+/// so that it is preserved when the token is copied to another computer.
 const REPLACEMENT_PREFIX: &str = "00000001";
 
 /// An admin token. Redacted in `Debug` output.
@@ -30,7 +30,8 @@ impl AdminToken {
     /// # Errors
     /// Fails if the system RNG is unavailable.
     pub fn generate() -> Result<AdminToken, SecretsError> {
-        Ok(AdminToken(files::encode_hex(&files::random_bytes::<{ TOKEN_HEX_LEN / 2 }>()?)))
+        let bytes: [u8; TOKEN_HEX_LEN / 2] = files::random_bytes()?;
+        Ok(AdminToken(files::encode_hex(&bytes)))
     }
 
     /// Replaces the token in a secrets directory with a new one.
@@ -62,7 +63,8 @@ impl AdminToken {
     /// admin token invalidates it.
     #[must_use]
     pub fn to_read_only(&self) -> AdminToken {
-        AdminToken(files::encode_hex(&blake3::derive_key("image-cloud 2026 look-only token v1", self.0.as_bytes())))
+        let derived = blake3::derive_key("image-cloud 2026 look-only token v1", self.0.as_bytes());
+        AdminToken(files::encode_hex(&derived))
     }
 
     /// Returns the value for an `Authorization: Bearer` header.

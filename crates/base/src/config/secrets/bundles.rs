@@ -1,4 +1,6 @@
 //! Secret bundles for multi-machine clusters: one per node, plus one for the operator.
+//!
+//! A bundle is a directory with the secrets that one machine needs. Only the operator's bundle contains the CA key.
 
 use std::path::{Path, PathBuf};
 
@@ -44,43 +46,53 @@ pub fn generate(
     nodes: &[ConfiguredNode],
     action: BundleAction,
 ) -> Result<GeneratedSecretBundles, SecretsError> {
-    let path = out_dir.join(OPERATOR_DIR);
+    let operator_path = operator_dir(out_dir);
     let operator = match action {
-        // Allow an existing empty directory, such as a new container volume.
-        BundleAction::Create if path.exists() && !SecretDirectory::open(&path)?.names()?.is_empty() => {
-            return Err(SecretsError::Exists { path });
-        }
-        BundleAction::Create => {
-            SecretDirectory::create(out_dir)?;
-            if let Some(path) = find_bundles(out_dir)?.into_iter().find(|bundle| bundle.join(CLUSTER_KEY_FILE).exists())
-            {
-                return Err(SecretsError::Exists { path });
-            }
-            let operator = SecretDirectory::create(&path)?;
-            operator.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
-            operator.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
-            CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?.store(&operator)?;
+        BundleAction::Create => create_operator_bundle(out_dir)?,
+        BundleAction::Renew | BundleAction::Add => {
+            let operator = SecretDirectory::open(&operator_path)?;
+            collect_keys(out_dir)?;
             operator
         }
-        BundleAction::Renew | BundleAction::Add => SecretDirectory::open(&path)?,
     };
-    if !matches!(action, BundleAction::Create) {
-        collect_keys(out_dir)?;
-    }
+
     let ca = CertificateAuthority::load(&operator)?;
     let validity = CertificateValidity::for_node(now_s());
     let mut node_dirs = Vec::new();
     for node in nodes {
         let path = out_dir.join(format!("node-{}", node.id));
         let bundle = SecretDirectory::create(&path)?;
-        key_ring::copy_or_import(&operator_dir(out_dir), &bundle)?;
+        key_ring::copy_or_import(&operator_path, &bundle)?;
         for name in [ADMIN_TOKEN_FILE, CA_CERT_FILE] {
             copy_secret(&operator, &bundle, name)?;
         }
-        ca.issue(node.id, &[node.http.clone(), node.peer_address()], validity)?.store(&bundle, node.id)?;
+        let certificate = ca.issue(node.id, &[node.http.clone(), node.peer_address()], validity)?;
+        certificate.store(&bundle, node.id)?;
         node_dirs.push((node.id, path));
     }
-    Ok(GeneratedSecretBundles { operator: path, nodes: node_dirs, valid_until_s: validity.until_s })
+    Ok(GeneratedSecretBundles { operator: operator_path, nodes: node_dirs, valid_until_s: validity.until_s })
+}
+
+/// Generates a new cluster's key, admin token and CA. Fails if `out_dir` already holds a cluster's secrets.
+fn create_operator_bundle(out_dir: &Path) -> Result<SecretDirectory, SecretsError> {
+    let path = operator_dir(out_dir);
+    // Allow an existing empty directory, such as a new container volume.
+    if path.exists() && !SecretDirectory::open(&path)?.names()?.is_empty() {
+        return Err(SecretsError::Exists { path });
+    }
+    SecretDirectory::create(out_dir)?;
+    for bundle in find_bundles(out_dir)? {
+        if bundle.join(CLUSTER_KEY_FILE).exists() {
+            return Err(SecretsError::Exists { path: bundle });
+        }
+    }
+
+    let operator = SecretDirectory::create(&path)?;
+    operator.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
+    operator.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
+    let ca = CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?;
+    ca.store(&operator)?;
+    Ok(operator)
 }
 
 /// Returns the operator's directory under `out_dir`.
@@ -99,11 +111,15 @@ pub fn distribute_keys(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     for_each_bundle(out_dir, |bundle| {
         key_ring::copy_or_import(&operator, bundle)?;
         let old = key_ring::read_cluster_keys(&bundle.path(CLUSTER_KEY_FILE))?.old;
-        // The operator has the one copy that can undo a retirement.
-        old.iter().map(cluster_key::ClusterKeyBytes::id).filter(|id| retired.contains(id)).try_for_each(|id| {
-            key_ring::retire(&bundle.path(""), id)?;
-            bundle.remove(&key_ring::retired_key_file(id))
-        })
+        for key in old {
+            let id = key.id();
+            if retired.contains(&id) {
+                key_ring::retire(&bundle.path(""), id)?;
+                // `retire` leaves a backup of the key, which only the operator should have.
+                bundle.remove(&key_ring::retired_key_file(id))?;
+            }
+        }
+        Ok(())
     })
 }
 
@@ -117,18 +133,25 @@ pub fn rotate_token(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     for_each_bundle(out_dir, |bundle| copy_secret(&operator, bundle, ADMIN_TOKEN_FILE))
 }
 
-/// Merges the keys of all bundles into the operator's, because a node that runs on its bundle may have more.
+/// Merges the keys of all bundles into the operator's. A node that runs directly on its bundle may have added keys.
 fn collect_keys(out_dir: &Path) -> Result<(), SecretsError> {
-    let mut bundles = find_bundles(out_dir)?.into_iter().filter(|bundle| bundle.join(CLUSTER_KEY_FILE).exists());
-    bundles.try_for_each(|bundle| key_ring::import_directory(&operator_dir(out_dir), &bundle).map(drop))
+    for bundle in find_bundles(out_dir)? {
+        if bundle.join(CLUSTER_KEY_FILE).exists() {
+            key_ring::import_directory(&operator_dir(out_dir), &bundle)?;
+        }
+    }
+    Ok(())
 }
 
+/// Applies `update` to each node's bundle, and returns the bundle paths.
 fn for_each_bundle(
     out_dir: &Path,
     update: impl Fn(&SecretDirectory) -> Result<(), SecretsError>,
 ) -> Result<Vec<PathBuf>, SecretsError> {
     let bundles = find_bundles(out_dir)?;
-    bundles.iter().try_for_each(|path| update(&SecretDirectory::open(path)?))?;
+    for path in &bundles {
+        update(&SecretDirectory::open(path)?)?;
+    }
     Ok(bundles)
 }
 

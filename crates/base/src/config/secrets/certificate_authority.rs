@@ -1,8 +1,8 @@
 //! The cluster's private certificate authority (CA). This is the only module that uses `rcgen`.
 //!
 //! Nodes are identified by the names in their certificates rather than by pinned fingerprints, so adding a node or
-//! renewing its certificate does not affect the others. The name omits the incarnation, because the ledger determines
-//! which incarnation is a member.
+//! renewing its certificate does not affect the others. The name omits the incarnation (the ID of the node's data
+//! directory), because the cluster's replicated state determines which incarnation is a member.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -100,8 +100,22 @@ impl CertificateAuthority {
         let key = KeyPair::generate().map_err(issuing_error)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(&format!("node {node} of Image Cloud {}", self.cluster));
+
+        params.subject_alt_names = self.subject_alt_names(node, addresses)?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        params.not_before = to_datetime(validity.from_s)?;
+        params.not_after = to_datetime(validity.until_s)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(issuing_error)?;
+        Ok(IssuedCertificate { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+    }
+
+    fn subject_alt_names(&self, node: NodeId, addresses: &[HostAndPort]) -> Result<Vec<SanType>, SecretsError> {
         let mut names = vec![dns_san(&node_name(node, &self.cluster))?, dns_san("localhost")?];
-        names.extend([Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].map(SanType::IpAddress));
+        names.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
+        names.push(SanType::IpAddress(Ipv6Addr::LOCALHOST.into()));
         for address in addresses.iter().filter(|address| !address.is_unspecified()) {
             let name = match address {
                 HostAndPort::Ip(address) => SanType::IpAddress(address.ip()),
@@ -111,14 +125,7 @@ impl CertificateAuthority {
                 names.push(name);
             }
         }
-        params.subject_alt_names = names;
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        (params.not_before, params.not_after) = (to_datetime(validity.from_s)?, to_datetime(validity.until_s)?);
-        let certificate = params.signed_by(&key, &self.issuer).map_err(issuing_error)?;
-        Ok(IssuedCertificate { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+        Ok(names)
     }
 
     /// Loads the CA from a secrets directory.
@@ -130,15 +137,16 @@ impl CertificateAuthority {
     }
 
     pub(super) fn load(directory: &SecretDirectory) -> Result<CertificateAuthority, SecretsError> {
-        let path = directory.existing_path(CA_CERT_FILE)?;
-        let to_error = |to_error| SecretsError::Certificate { path: path.clone(), fault: to_error };
-        let certificate_pem = files::read(&path)?;
-        let cluster = cluster_name_from_ca(&node_certificate::parse_ca_pem(&certificate_pem).map_err(to_error)?);
-        let cluster = cluster.ok_or_else(|| to_error(NodeCertificateError::NoAuthority))?;
+        let certificate_path = directory.existing_path(CA_CERT_FILE)?;
+        let invalid = |fault| SecretsError::Certificate { path: certificate_path.clone(), fault };
+        let certificate_pem = files::read(&certificate_path)?;
+        let certificate = node_certificate::parse_ca_pem(&certificate_pem).map_err(invalid)?;
+        let cluster = cluster_name_from_ca(&certificate).ok_or_else(|| invalid(NodeCertificateError::NoAuthority))?;
 
-        let path = directory.existing_path(CA_KEY_FILE)?;
-        let key = KeyPair::from_pem(&files::read(&path)?);
-        let key = key.map_err(|_| SecretsError::Certificate { path, fault: NodeCertificateError::NotPem })?;
+        let key_path = directory.existing_path(CA_KEY_FILE)?;
+        let Ok(key) = KeyPair::from_pem(&files::read(&key_path)?) else {
+            return Err(SecretsError::Certificate { path: key_path, fault: NodeCertificateError::NotPem });
+        };
         // Issuing uses only the issuer's name and key, so the validity period is irrelevant here.
         let params = ca_params(&cluster, CertificateValidity { from_s: 0, until_s: 0 })?;
         Ok(CertificateAuthority { cluster, certificate_pem, issuer: Issuer::new(params, key) })
@@ -165,7 +173,8 @@ fn ca_params(cluster: &str, validity: CertificateValidity) -> Result<Certificate
     params.subject_alt_names = vec![dns_san(&node_certificate::ca_name(cluster))?];
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    (params.not_before, params.not_after) = (to_datetime(validity.from_s)?, to_datetime(validity.until_s)?);
+    params.not_before = to_datetime(validity.from_s)?;
+    params.not_after = to_datetime(validity.until_s)?;
     Ok(params)
 }
 

@@ -35,7 +35,9 @@ impl fmt::Debug for ClusterKeyBytes {
 /// # Errors
 /// Fails if the file is missing, too permissive or malformed.
 pub fn read_cluster_key(path: &Path) -> Result<ClusterKeyBytes, SecretsError> {
-    parse(&files::read(path)?).map(ClusterKeyBytes).ok_or_else(|| SecretsError::Damaged { path: path.to_owned() })
+    let text = files::read(path)?;
+    let key = parse(&text).ok_or_else(|| SecretsError::Damaged { path: path.to_owned() })?;
+    Ok(ClusterKeyBytes(key))
 }
 
 pub(super) fn read(directory: &SecretDirectory) -> Result<ClusterKeyBytes, SecretsError> {
@@ -56,5 +58,6 @@ pub(super) fn parse(text: &str) -> Option<[u8; 32]> {
 }
 
 pub(super) fn from_hex(digits: &str) -> Option<[u8; 32]> {
-    HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?.try_into().ok()
+    let bytes = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
+    bytes.try_into().ok()
 }

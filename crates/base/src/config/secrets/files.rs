@@ -96,7 +96,7 @@ impl SecretDirectory {
     pub fn remove(&self, name: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
         match remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(&path)(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(SecretsError::Unusable { path, source: error }),
             _ => self.sync(),
         }
     }
@@ -160,6 +160,7 @@ pub(super) fn encode_hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
 }
 
+/// Returns a function for `map_err` that adds `path` to an I/O error.
 pub(super) fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> SecretsError {
     let path = path.to_owned();
     |source| SecretsError::Unusable { path, source }

@@ -22,6 +22,7 @@ pub const SECRET_BYTES: usize = 64;
 
 const FORMAT_VERSION: u32 = 1;
 const SALT_BYTES: usize = 16;
+const AES_KEY_BYTES: usize = 32;
 
 /// Argon2id cost: 64 MiB and three passes, the second recommended option in RFC 9106. This crate's tests derive
 /// dozens of keys and use less memory; those of the key store use the real cost.
@@ -52,8 +53,9 @@ impl Passphrase {
     /// Returns the passphrase encodings to try, most likely first. Earlier releases did not normalize the passphrase or
     /// strip the byte-order mark from a passphrase file.
     fn candidates(&self) -> Vec<Zeroizing<String>> {
-        let mut candidates =
-            vec![self.normalized(), Zeroizing::new(self.0.clone()), Zeroizing::new(format!("\u{feff}{}", self.0))];
+        let verbatim = Zeroizing::new(self.0.clone());
+        let with_byte_order_mark = Zeroizing::new(format!("\u{feff}{}", self.0));
+        let mut candidates = vec![self.normalized(), verbatim, with_byte_order_mark];
         candidates.dedup();
         candidates
     }
@@ -153,7 +155,8 @@ impl UserIdentityFile {
     /// Parses an identity file. Returns `None` if `text` is invalid.
     pub fn parse(text: &str) -> Option<UserIdentityFile> {
         let file: UserIdentityFile = toml::from_str(text).ok()?;
-        (file.format == FORMAT_VERSION && file.secret.is_some() != file.encrypted.is_some()).then_some(file)
+        let has_exactly_one_secret = file.secret.is_some() != file.encrypted.is_some();
+        if file.format == FORMAT_VERSION && has_exactly_one_secret { Some(file) } else { None }
     }
 
     pub fn text(&self) -> String {
@@ -170,22 +173,19 @@ impl UserIdentityFile {
     /// # Errors
     /// Fails if the passphrase is missing or wrong, or if the file was modified.
     pub fn secret(&self, passphrase: Option<&Passphrase>) -> Result<Zeroizing<[u8; SECRET_BYTES]>, SecretsError> {
-        let wrong_passphrase = || SecretsError::WrongPassphrase { name: self.name.clone() };
-        let bytes = match (&self.secret, &self.encrypted) {
-            (_, Some(encrypted)) => {
-                let missing_passphrase = || SecretsError::NeedsPassphrase { name: self.name.clone() };
-                let candidates = passphrase.ok_or_else(missing_passphrase)?.candidates();
-                Zeroizing::new(
-                    candidates
-                        .iter()
-                        .find_map(|candidate| self.decrypt(encrypted, candidate))
-                        .ok_or_else(wrong_passphrase)?,
-                )
-            }
-            (Some(secret), None) => Zeroizing::new(BASE64_STANDARD.decode(secret).map_err(|_| wrong_passphrase())?),
-            (None, None) => return Err(wrong_passphrase()),
+        let plaintext = if let Some(encrypted) = &self.encrypted {
+            let Some(passphrase) = passphrase else {
+                return Err(SecretsError::NeedsPassphrase { name: self.name.clone() });
+            };
+            passphrase.candidates().iter().find_map(|candidate| self.decrypt(encrypted, candidate))
+        } else {
+            self.secret.as_ref().and_then(|encoded| BASE64_STANDARD.decode(encoded).ok())
         };
-        Ok(Zeroizing::new(bytes.as_slice().try_into().map_err(|_| wrong_passphrase())?))
+
+        // This error also covers a modified file.
+        let wrong_passphrase = || SecretsError::WrongPassphrase { name: self.name.clone() };
+        let bytes = Zeroizing::new(plaintext.ok_or_else(wrong_passphrase)?);
+        bytes.as_slice().try_into().map(Zeroizing::new).map_err(|_| wrong_passphrase())
     }
 
     fn encrypt(
@@ -228,11 +228,11 @@ impl PassphraseEncryptedSecret {
             return None;
         }
         let salt = BASE64_STANDARD.decode(&self.salt).ok()?;
-        let mut output = Zeroizing::new([0; 32 + NONCE_LEN]);
+        let mut output = Zeroizing::new([0; AES_KEY_BYTES + NONCE_LEN]);
         let parameters = Params::new(self.memory_kib, self.passes, self.lanes, Some(output.len())).ok()?;
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, parameters);
         argon2.hash_password_into(passphrase.as_bytes(), &salt, output.as_mut_slice()).ok()?;
-        let (key, nonce) = output.split_at(32);
+        let (key, nonce) = output.split_at(AES_KEY_BYTES);
         let key = UnboundKey::new(&AES_256_GCM, key).ok()?;
         Some((LessSafeKey::new(key), Nonce::try_assume_unique_for_key(nonce).ok()?))
     }

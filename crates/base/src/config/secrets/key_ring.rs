@@ -1,16 +1,20 @@
 //! Cluster key rotation and retirement, recorded in `old-keys.toml`.
 //!
-//! Rotation writes this file *before* `cluster.key`, and readers read `cluster.key` first, so a reader always finds a
-//! key that was just rotated out. Retirement moves the key to `retired-ID.key`. That file is never loaded; it exists so
-//! that an accidental retirement can be undone manually.
+//! A *ring* is all the keys in one secrets directory: the current key in `cluster.key`, and the old and retired keys in
+//! `old-keys.toml`. A ring in memory is *complete* once it includes the current key's secret.
 //!
-//! Rings only merge: [`import`] takes the union of two, so only [`retire`] drops a key, and only from its own ring. Each
-//! key has a stamp, `made_ms`, later than all others in the ring where it was created. The latest unretired one is
-//! current, so rings converge whatever their clocks say.
+//! Rotation writes `old-keys.toml` *before* `cluster.key`, and readers read `cluster.key` first, so a reader always
+//! finds a key that was just rotated out. Retirement moves the key to `retired-ID.key`. That file is never loaded; it
+//! exists so that an accidental retirement can be undone manually.
+//!
+//! Nodes exchange keys with [`import`], which takes the union of two rings and never drops a key. [`retire`] drops a key
+//! from the local ring only. A new key's timestamp (`made_ms`) is later than all others in its ring, even if the clock
+//! is wrong. The newest unretired key is current, so nodes that have merged their rings agree on the current key.
 
 #[cfg(test)]
 mod merge_tests;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -30,6 +34,8 @@ pub const OLD_KEYS_FILE: &str = "old-keys.toml";
 const FORMAT_VERSION: u32 = 1;
 /// Maximum number of recorded keys. Keeps the file within the size limit for secret files.
 const MAX_KEYS: usize = 256;
+/// The timestamp of a key whose creation was not recorded. Such a key ranks below all of its successors.
+const UNKNOWN_CREATION_MS: u64 = 0;
 
 /// A cluster's current, old and retired keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,8 +88,9 @@ pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeyRing, SecretsError> {
     if retired.contains(&current.id()) {
         return Err(SecretsError::CurrentRetired { path: path.to_owned(), id: current.id() });
     }
-    let old = keys.into_iter().filter_map(|key| key.secret).map(|secret| secret.0);
-    Ok(ClusterKeyRing { old: old.filter(|key| *key != current).collect(), current, retired })
+    let secrets = keys.into_iter().filter_map(|key| key.secret).map(|secret| secret.key);
+    let old = secrets.filter(|key| *key != current).collect();
+    Ok(ClusterKeyRing { current, old, retired })
 }
 
 /// Generates a new current key and returns its ID. The previous key remains valid for unsealing.
@@ -101,11 +108,13 @@ fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
     let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let previous_key = read_cluster_key(&path)?;
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
-    ring.entry(previous_key.id(), modified_ms(&path)?);
+    ring.get_or_insert(previous_key.id(), modified_ms(&path)?);
     let mut ring = ring.with_current(previous_key);
+
     let new_key = ClusterKeyBytes(files::random_bytes()?);
     let latest_ms = ring.keys.iter().map(|key| key.created_ms).max().unwrap_or(0);
-    ring.entry(new_key.id(), now_ms.max(latest_ms.saturating_add(1)));
+    let created_ms = now_ms.max(latest_ms.saturating_add(1));
+    ring.get_or_insert(new_key.id(), created_ms);
     if ring.keys.len() > MAX_KEYS {
         return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
     }
@@ -126,7 +135,9 @@ pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(S
     if !is_old || keys.current.id() == peer_key_id {
         return Ok(None);
     }
-    Ok(Some((files::read(&path)?, files::read(&directory.join(OLD_KEYS_FILE))?)))
+    let current = files::read(&path)?;
+    let old = files::read(&directory.join(OLD_KEYS_FILE))?;
+    Ok(Some((current, old)))
 }
 
 /// Returns the contents of both key files. The second is empty if the key has never been rotated.
@@ -134,28 +145,31 @@ pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(S
 /// # Errors
 /// Fails if a file is too permissive or inaccessible.
 pub fn export(directory: &Path) -> Result<(String, String), SecretsError> {
-    let (current, old) = (files::read(&directory.join(CLUSTER_KEY_FILE))?, directory.join(OLD_KEYS_FILE));
-    Ok((current, if old.exists() { files::read(&old)? } else { String::new() }))
+    let current = files::read(&directory.join(CLUSTER_KEY_FILE))?;
+    let old_path = directory.join(OLD_KEYS_FILE);
+    let old = if old_path.exists() { files::read(&old_path)? } else { String::new() };
+    Ok((current, old))
 }
 
 /// Merges the contents of another node's key files into this ring, and returns the ID of the current key. Writes
-/// nothing if they hold no news.
+/// nothing if the ring is unchanged.
 ///
 /// # Errors
 /// Fails if the files are malformed or share no key with this ring, or on an I/O error.
 pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
-    let rejected = |reason: &str| files::io_error(directory)(io::Error::other(format!("cannot import keys {reason}")));
+    let rejected = |reason: &str| import_error(directory, reason);
     let other = KeyRingFile::parse(current, old).ok_or_else(|| rejected("that are damaged"))?;
     let directory = SecretDirectory::open(directory)?;
-    // The directory may be read-only, so it is locked only for a change, and then read again.
+
+    // The directory may be read-only, so the first pass takes no lock. If it finds a change, a second pass repeats the
+    // merge under the lock and writes the result.
     let mut lock = None;
     loop {
         let previous_key = read_cluster_key(&path)?;
         let own = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?.with_current(previous_key.clone());
         let mut merged = own.merge(&other).ok_or_else(|| rejected("of another cluster"))?;
-        let latest = merged.keys.iter().filter(|key| key.secret.is_some()).max_by_key(|key| key.rank());
-        let current_key = latest.and_then(|key| key.secret.clone()).map_or(previous_key.clone(), |secret| secret.0);
+        let current_key = merged.newest_secret().unwrap_or(&previous_key).clone();
         if merged == own && current_key == previous_key {
             return Ok(current_key.id());
         }
@@ -166,13 +180,20 @@ pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, Secre
         if merged.keys.len() > MAX_KEYS {
             return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
         }
-        merged.entry(current_key.id(), 0).secret = None;
+
+        // The current key's secret is stored only in `cluster.key`.
+        merged.get_or_insert(current_key.id(), UNKNOWN_CREATION_MS).secret = None;
         merged.sorted().write(&directory)?;
         if current_key != previous_key {
             directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
         }
         return Ok(current_key.id());
     }
+}
+
+fn import_error(directory: &Path, reason: &str) -> SecretsError {
+    let source = io::Error::other(format!("cannot import keys {reason}"));
+    SecretsError::Unusable { path: directory.to_owned(), source }
 }
 
 /// Like [`import`], with the key files in `source`.
@@ -184,7 +205,7 @@ pub fn import_directory(directory: &Path, source: &Path) -> Result<KeyId, Secret
     import(directory, &current, &old)
 }
 
-/// Gives `to` the keys in `from`: a copy if it has none, or else the union.
+/// Copies the keys in `from` to `to`, merging them with any keys that are already there.
 pub(super) fn copy_or_import(from: &Path, to: &SecretDirectory) -> Result<(), SecretsError> {
     let (current, old) = export(from)?;
     install(to, &current, &old)
@@ -193,12 +214,16 @@ pub(super) fn copy_or_import(from: &Path, to: &SecretDirectory) -> Result<(), Se
 /// Like [`import`], for a directory that may have no keys yet.
 pub(super) fn install(directory: &SecretDirectory, current: &str, old: &str) -> Result<(), SecretsError> {
     if directory.has(CLUSTER_KEY_FILE) {
-        return import(&directory.path(""), current, old).map(drop);
+        import(&directory.path(""), current, old)?;
+        return Ok(());
     }
     // The current key comes last: its presence marks the ring as complete.
-    let mut files =
-        [(OLD_KEYS_FILE, old), (CLUSTER_KEY_FILE, current)].into_iter().filter(|(_, text)| !text.is_empty());
-    files.try_for_each(|(name, text)| directory.write(name, &format!("{text}\n")))
+    for (name, text) in [(OLD_KEYS_FILE, old), (CLUSTER_KEY_FILE, current)] {
+        if !text.is_empty() {
+            directory.write(name, &format!("{text}\n"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Retires an old key, keeping only its ID in the key ring.
@@ -209,16 +234,17 @@ pub fn retire(directory: &Path, id: KeyId) -> Result<RetireKeyOutcome, SecretsEr
     let path = directory;
     let directory = SecretDirectory::open(path)?;
     let _lock = directory.lock()?;
-    if read_cluster_key(&directory.existing_path(CLUSTER_KEY_FILE)?)?.id() == id {
+    if cluster_key::read(&directory)?.id() == id {
         return Err(SecretsError::IsCurrent { id });
     }
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
-    let key = ring.keys.iter_mut().find(|key| key.id == id && (key.secret.is_some() || key.retired_ms.is_some()));
-    let key = key.ok_or_else(|| SecretsError::NoSuchKey { path: path.to_owned(), id })?;
+    let Some(key) = ring.keys.iter_mut().find(|key| key.id == id && key.is_old_or_retired()) else {
+        return Err(SecretsError::NoSuchKey { path: path.to_owned(), id });
+    };
     let Some(secret) = key.secret.take() else { return Ok(RetireKeyOutcome::Before) };
     key.retired_ms = Some(unix_millis());
     let name = retired_key_file(id);
-    directory.write(&name, &cluster_key::render(&secret.0.0))?;
+    directory.write(&name, &cluster_key::render(&secret.key.0))?;
     ring.write(&directory)?;
     Ok(RetireKeyOutcome::Done(directory.path(&name)))
 }
@@ -236,16 +262,24 @@ pub fn list(directory: &Path) -> Result<Vec<ClusterKeyMetadata>, SecretsError> {
     let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let current = read_cluster_key(&path)?.id();
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
-    ring.entry(current, modified_ms(&path)?);
-    let key_state = |key: &KeyRingFileEntry| match (key.retired_ms, &key.secret) {
-        (Some(retired_ms), _) => Some(ClusterKeyState::Retired(retired_ms)),
-        _ if key.id == current => Some(ClusterKeyState::Current),
-        (None, secret) => secret.is_some().then_some(ClusterKeyState::Old),
-    };
-    let records = ring.keys.iter().filter_map(|key| Some((key, key_state(key)?)));
-    let mut records: Vec<_> =
-        records.map(|(key, state)| ClusterKeyMetadata { id: key.id, state, made_ms: key.created_ms }).collect();
-    records.sort_by_key(|key| (key.state != ClusterKeyState::Current, std::cmp::Reverse(key.made_ms), key.id));
+    ring.get_or_insert(current, modified_ms(&path)?);
+
+    let mut records = Vec::new();
+    for key in &ring.keys {
+        let state = if let Some(retired_ms) = key.retired_ms {
+            ClusterKeyState::Retired(retired_ms)
+        } else if key.id == current {
+            ClusterKeyState::Current
+        } else if key.secret.is_some() {
+            ClusterKeyState::Old
+        } else {
+            // An interrupted command recorded this ID, but never wrote the key.
+            continue;
+        };
+        records.push(ClusterKeyMetadata { id: key.id, state, made_ms: key.created_ms });
+    }
+    // The current key sorts first, then the newest. The ID breaks ties.
+    records.sort_by_key(|key| (key.state != ClusterKeyState::Current, Reverse(key.made_ms), key.id));
     Ok(records)
 }
 
@@ -281,28 +315,48 @@ struct KeyRingFileEntry {
 }
 
 impl KeyRingFileEntry {
-    fn rank(&self) -> (u64, KeyId) {
-        (self.created_ms, self.id)
+    fn rank(&self) -> KeyRank {
+        KeyRank { created_ms: self.created_ms, id: self.id }
     }
+
+    fn is_old_or_retired(&self) -> bool {
+        self.secret.is_some() || self.retired_ms.is_some()
+    }
+
+    /// An entry with a secret must have that secret's ID, and must not be retired.
+    fn is_valid(&self) -> bool {
+        match &self.secret {
+            Some(secret) => secret.key.id() == self.id && self.retired_ms.is_none(),
+            None => true,
+        }
+    }
+}
+
+/// Orders keys from oldest to newest. The ID breaks ties.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct KeyRank {
+    created_ms: u64,
+    id: KeyId,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-struct HexClusterKey(ClusterKeyBytes);
+struct HexClusterKey {
+    key: ClusterKeyBytes,
+}
 
 impl TryFrom<String> for HexClusterKey {
     type Error = &'static str;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
-        cluster_key::from_hex(&digits)
-            .map(|key| HexClusterKey(ClusterKeyBytes(key)))
-            .ok_or("expected 64 hexadecimal digits")
+        let bytes = cluster_key::from_hex(&digits).ok_or("expected 64 hexadecimal digits")?;
+        Ok(HexClusterKey { key: ClusterKeyBytes(bytes) })
     }
 }
 
 impl From<HexClusterKey> for String {
     fn from(secret: HexClusterKey) -> String {
-        files::encode_hex(&secret.0.0)
+        files::encode_hex(&secret.key.0)
     }
 }
 
@@ -328,35 +382,54 @@ impl KeyRingFile {
 
     /// Completes the ring with its current key, so that every key has a secret or is retired.
     fn with_current(mut self, current: ClusterKeyBytes) -> KeyRingFile {
-        let (id, count) = (current.id(), self.keys.len());
+        let id = current.id();
+        let original_count = self.keys.len();
         // Drop the ID of a key that an interrupted command never wrote to `cluster.key`.
-        self.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == id);
-        let was_interrupted = self.keys.len() < count;
-        // Releases before 0.6.0 trusted the clock, but listed the keys in the order of their creation.
-        for index in 1..self.keys.len() {
-            let previous = self.keys[index - 1].rank();
-            if self.keys[index].rank() < previous {
-                self.keys[index].created_ms = previous.0.saturating_add(1);
-            }
-        }
-        let latest = self.keys.iter().filter(|key| key.id != id).map(KeyRingFileEntry::rank).max();
-        // A key that was never rotated has no stamp, and ranks below any successor.
-        let entry = self.entry(id, 0);
-        entry.secret = entry.retired_ms.is_none().then_some(HexClusterKey(current));
-        // The current key stays current, unless it was being replaced.
-        if let Some((latest_ms, _)) = latest.filter(|latest| *latest > entry.rank() && !was_interrupted) {
-            entry.created_ms = latest_ms.saturating_add(1);
+        self.keys.retain(|key| key.is_old_or_retired() || key.id == id);
+        let was_interrupted = self.keys.len() < original_count;
+        self.repair_timestamps();
+
+        let newest_other = self.keys.iter().filter(|key| key.id != id).map(KeyRingFileEntry::rank).max();
+        let entry = self.get_or_insert(id, UNKNOWN_CREATION_MS);
+        entry.secret = if entry.retired_ms.is_none() { Some(HexClusterKey { key: current }) } else { None };
+
+        // Make the current key the newest, so that it stays current, unless an interrupted command was replacing it.
+        if !was_interrupted
+            && let Some(other) = newest_other
+            && other > entry.rank()
+        {
+            entry.created_ms = other.created_ms.saturating_add(1);
         }
         self
     }
 
-    /// Returns the union of two complete rings, without the other's retirements. Returns `None` if they have no key in
-    /// common, as the rings of one cluster always have.
+    /// Makes the timestamps follow the order of the entries. Releases before 0.6.0 recorded the clock's time even if it
+    /// was wrong, but listed the keys in the order of their creation.
+    fn repair_timestamps(&mut self) {
+        for index in 1..self.keys.len() {
+            let previous = self.keys[index - 1].rank();
+            if self.keys[index].rank() < previous {
+                self.keys[index].created_ms = previous.created_ms.saturating_add(1);
+            }
+        }
+    }
+
+    /// Returns the newest key that still has its secret.
+    fn newest_secret(&self) -> Option<&ClusterKeyBytes> {
+        let newest = self.keys.iter().filter(|key| key.secret.is_some()).max_by_key(|key| key.rank())?;
+        newest.secret.as_ref().map(|secret| &secret.key)
+    }
+
+    /// Returns the union of two complete rings, without adopting the retirements in `other`. Returns `None` if the rings
+    /// have no key in common, which means that they belong to different clusters.
     fn merge(&self, other: &KeyRingFile) -> Option<KeyRingFile> {
         let is_known = |key: &KeyRingFileEntry| self.keys.iter().any(|own| own.id == key.id);
-        let mut merged = other.keys.iter().any(is_known).then(|| self.clone())?;
+        if !other.keys.iter().any(is_known) {
+            return None;
+        }
+        let mut merged = self.clone();
         for key in other.keys.iter().filter(|key| key.secret.is_some() || is_known(key)) {
-            let entry = merged.entry(key.id, 0);
+            let entry = merged.get_or_insert(key.id, UNKNOWN_CREATION_MS);
             entry.created_ms = entry.created_ms.max(key.created_ms);
             if entry.retired_ms.is_none() && key.secret.is_some() {
                 entry.secret.clone_from(&key.secret);
@@ -367,26 +440,25 @@ impl KeyRingFile {
 
     fn is_valid(&self) -> bool {
         let ids: BTreeSet<KeyId> = self.keys.iter().map(|key| key.id).collect();
-        let is_valid_entry = |key: &KeyRingFileEntry| {
-            let id_matches = key.secret.as_ref().is_none_or(|secret| secret.0.id() == key.id);
-            id_matches && !(key.secret.is_some() && key.retired_ms.is_some())
-        };
+        let has_unique_ids = ids.len() == self.keys.len();
         self.version == FORMAT_VERSION
             && self.keys.len() <= MAX_KEYS
-            && ids.len() == self.keys.len()
-            && self.keys.iter().all(is_valid_entry)
+            && has_unique_ids
+            && self.keys.iter().all(KeyRingFileEntry::is_valid)
     }
 
     /// Returns the entry for `id`, inserting it if absent.
-    fn entry(&mut self, id: KeyId, made_ms: u64) -> &mut KeyRingFileEntry {
-        let index = self.keys.iter().position(|key| key.id == id).unwrap_or_else(|| {
-            self.keys.push(KeyRingFileEntry { id, created_ms: made_ms, retired_ms: None, secret: None });
-            self.keys.len() - 1
-        });
+    fn get_or_insert(&mut self, id: KeyId, created_ms: u64) -> &mut KeyRingFileEntry {
+        if let Some(index) = self.keys.iter().position(|key| key.id == id) {
+            return &mut self.keys[index];
+        }
+        let index = self.keys.len();
+        self.keys.push(KeyRingFileEntry { id, created_ms, retired_ms: None, secret: None });
         &mut self.keys[index]
     }
 
-    /// Only a complete ring may be sorted, because the order of an older release's file corrects its stamps.
+    /// Sorts the keys from oldest to newest. Call it only after [`Self::with_current`], which needs the file's original
+    /// order to repair the timestamps.
     fn sorted(mut self) -> KeyRingFile {
         self.keys.sort_by_key(KeyRingFileEntry::rank);
         self

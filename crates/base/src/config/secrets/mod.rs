@@ -5,7 +5,7 @@
 //! | `cluster.key` | The current cluster key, which unseals images sealed by the cluster |
 //! | `old-keys.toml` | Previous keys, still valid for unsealing, and the IDs of retired keys; see [`key_ring`] |
 //! | `ca.pem` | The cluster CA certificate. A certificate signed by this CA identifies a node of the cluster |
-//! | `ca.key` | The CA's private key. A node's bundle lacks it; only the operator has it then |
+//! | `ca.key` | The CA's private key. In a cluster that uses [`bundles`], only the operator has it |
 //! | `node-N.pem`, `node-N.key` | Node N's certificate and private key, for peer and non-loopback client connections |
 //! | `admin.token` | The bearer token for admin requests |
 //!
@@ -186,12 +186,13 @@ pub fn load_or_create_with_addresses(
     // The CA key is written before the CA certificate. If no certificate exists, the first start was interrupted
     // between the two writes. No node trusts that CA yet, so it is safe to replace.
     if !directory.names()?.iter().any(|name| name.ends_with(".pem")) {
-        CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?.store(&directory)?;
+        let ca = CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?;
+        ca.store(&directory)?;
     }
     if needs_certificate(&directory, node, addresses) {
         let hosts: Vec<HostAndPort> = addresses.iter().map(|address| SocketAddr::new(*address, 0).into()).collect();
-        let certificate =
-            CertificateAuthority::load(&directory)?.issue(node, &hosts, CertificateValidity::for_node(now_s()))?;
+        let ca = CertificateAuthority::load(&directory)?;
+        let certificate = ca.issue(node, &hosts, CertificateValidity::for_node(now_s()))?;
         certificate.store(&directory, node)?;
     }
     load(&directory, node)
@@ -203,18 +204,19 @@ pub fn load_or_create_with_addresses(
 /// # Errors
 /// Fails if the cluster does not exist, or if a directory or file is too permissive, corrupt or inaccessible.
 pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
-    if !cluster_dir.join(CA_KEY_FILE).exists() && !node_dir.join(CA_CERT_FILE).exists() {
+    let is_provisioned = || node_dir.join(CA_CERT_FILE).exists();
+    if !has_ca_key(cluster_dir) && !is_provisioned() {
         return Err(SecretsError::NoCluster { path: cluster_dir.to_owned() });
     }
-    if cluster_dir == node_dir || node_dir.join(CA_CERT_FILE).exists() {
+    if cluster_dir == node_dir || is_provisioned() {
         return load_or_create(node_dir, node);
     }
     let cluster_dir = SecretDirectory::open(cluster_dir)?;
     let node_dir = SecretDirectory::create(node_dir)?;
     key_ring::copy_or_import(&cluster_dir.path(""), &node_dir)?;
     let _lock = node_dir.lock()?;
-    let certificate =
-        CertificateAuthority::load(&cluster_dir)?.issue(node, &[], CertificateValidity::for_node(now_s()))?;
+    let ca = CertificateAuthority::load(&cluster_dir)?;
+    let certificate = ca.issue(node, &[], CertificateValidity::for_node(now_s()))?;
     certificate.store(&node_dir, node)?;
     // Copy the CA certificate last: its presence marks the directory as complete.
     for name in [ADMIN_TOKEN_FILE, CA_CERT_FILE] {
@@ -234,13 +236,15 @@ pub fn is_bundle(directory: &Path) -> bool {
 }
 
 /// Restores a backup of single-machine secrets, or of the cluster keys alone, into a directory without secrets. The
-/// first node to start creates anything missing. A directory that has cluster keys only gains those of the backup.
+/// first node to start creates anything missing. If the directory already has a cluster key, the backup's cluster keys
+/// are merged into it and nothing else is restored.
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn restore_backup(backup: &Path, destination: &Path) -> Result<(), SecretsError> {
     if destination.join(CLUSTER_KEY_FILE).exists() {
-        return key_ring::import_directory(destination, backup).map(drop);
+        key_ring::import_directory(destination, backup)?;
+        return Ok(());
     }
     let destination = SecretDirectory::create(destination)?;
     // Write the current key last: its presence marks the directory as complete.
@@ -273,12 +277,18 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
 /// the CA key, which is required for issuing.
 fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
     const RENEWAL_WINDOW_S: u64 = 30 * node_certificate::SECS_PER_DAY;
-    let is_outdated = || match NodeTlsCredentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
+    if !directory.has(CA_KEY_FILE) {
+        return false;
+    }
+    if !directory.has(&node_certificate::certificate_file(node)) {
+        return true;
+    }
+    // Verifying at a future time makes a certificate that expires soon fail as expired.
+    match NodeTlsCredentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
         Ok(credentials) => !addresses.iter().all(|address| credentials.is_valid_for(*address)),
         Err(SecretsError::Certificate { fault, .. }) => matches!(fault, NodeCertificateError::Expired { .. }),
         Err(_) => false,
-    };
-    directory.has(CA_KEY_FILE) && (!directory.has(&node_certificate::certificate_file(node)) || is_outdated())
+    }
 }
 
 /// Returns the wall-clock time in Unix seconds, for certificate validity checks.

@@ -89,14 +89,13 @@ impl NodeTlsCredentials {
         Ok(NodeTlsCredentials { node, cluster, authority, certificate, key })
     }
 
-    /// Returns the expiry time of the node certificate, in Unix seconds.
+    /// Returns the expiry time of the node certificate, in Unix seconds, or 0 if it cannot be determined.
     pub fn expires_at_s(&self) -> u64 {
         // `webpki` exposes the expiry time only in the error for an expired certificate.
         let far_future = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 2));
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
-        let end_entity = EndEntityCert::try_from(&self.certificate).ok();
-        let anchor = anchor_from_trusted_cert(&self.authority).ok();
-        let (Some(end_entity), Some(anchor)) = (end_entity, anchor) else { return 0 };
+        let Ok(end_entity) = EndEntityCert::try_from(&self.certificate) else { return 0 };
+        let Ok(anchor) = anchor_from_trusted_cert(&self.authority) else { return 0 };
         match end_entity.verify_for_usage(algorithms, &[anchor], &[], far_future, KeyUsage::client_auth(), None, None) {
             Err(webpki::Error::CertExpired { not_after, .. }) => not_after.as_secs(),
             _ => 0,
@@ -105,9 +104,8 @@ impl NodeTlsCredentials {
 
     /// Returns whether the certificate is valid for clients that connect to `address`.
     pub fn is_valid_for(&self, address: IpAddr) -> bool {
-        let certificate = EndEntityCert::try_from(&self.certificate);
-        certificate
-            .is_ok_and(|end_entity| end_entity.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok())
+        let Ok(end_entity) = EndEntityCert::try_from(&self.certificate) else { return false };
+        end_entity.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok()
     }
 
     pub(super) fn read(
@@ -156,8 +154,10 @@ pub fn node_name(node: NodeId, cluster: &str) -> String {
 
 /// Parses a name produced by [`node_name`] into the node ID and cluster name.
 pub fn parse_node_name(name: &str) -> Option<(NodeId, &str)> {
-    let (node, cluster) = name.strip_suffix(DNS_SUFFIX)?.strip_suffix('.')?.split_once('.')?;
-    Some((node.strip_prefix("node-")?.parse().ok()?, cluster))
+    let labels = name.strip_suffix(DNS_SUFFIX)?.strip_suffix('.')?;
+    let (node_label, cluster) = labels.split_once('.')?;
+    let node = node_label.strip_prefix("node-")?.parse().ok()?;
+    Some((node, cluster))
 }
 
 /// Returns the [`node_name`] that a certificate claims, without verifying the certificate.

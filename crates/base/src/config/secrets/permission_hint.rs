@@ -48,7 +48,7 @@ fn secrets_root(path: &Path) -> Option<&Path> {
 
 fn is_cluster_secrets(directory: &Path) -> bool {
     let has = |name: &str| directory.join(name).is_file();
-    has(CLUSTER_KEY_FILE) && has(CA_CERT_FILE) && holds_little_but(directory, is_cluster_file)
+    has(CLUSTER_KEY_FILE) && has(CA_CERT_FILE) && contains_almost_only(directory, is_cluster_file)
 }
 
 fn is_cluster_file(path: &Path) -> bool {
@@ -58,12 +58,12 @@ fn is_cluster_file(path: &Path) -> bool {
 
 /// Whether `directory` is the output of `cloud-node init`.
 fn is_bundle_collection(directory: &Path) -> bool {
-    is_cluster_secrets(&operator_dir(directory)) && holds_little_but(directory, is_cluster_secrets)
+    is_cluster_secrets(&operator_dir(directory)) && contains_almost_only(directory, is_cluster_secrets)
 }
 
 fn is_key_store(directory: &Path) -> bool {
     entries(directory).iter().any(|entry| is_named_after_cluster(entry))
-        && holds_little_but(directory, is_named_after_cluster)
+        && contains_almost_only(directory, is_named_after_cluster)
 }
 
 fn is_named_after_cluster(path: &Path) -> bool {
@@ -72,7 +72,7 @@ fn is_named_after_cluster(path: &Path) -> bool {
 }
 
 /// Whether `directory` has only a few files, and no subdirectory, besides the entries that belong there.
-fn holds_little_but(directory: &Path, belongs: fn(&Path) -> bool) -> bool {
+fn contains_almost_only(directory: &Path, belongs: fn(&Path) -> bool) -> bool {
     let mut unrelated = entries(directory);
     unrelated.retain(|entry| !belongs(entry) && !is_bookkeeping_file(entry));
     unrelated.len() <= MAX_UNRELATED_FILES && unrelated.iter().all(|entry| entry.is_file())
@@ -83,11 +83,12 @@ fn is_bookkeeping_file(path: &Path) -> bool {
     path.is_file() && (name == "lock" || is_file_manager_metadata(name))
 }
 
-/// Empty for a name that is not UTF-8.
+/// Returns the last component of `path`, or an empty string if it is not UTF-8.
 fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
+/// Whether other users can access a secret other than `except` within `depth` levels of `directory`.
 /// Skips symbolic links, as a recursive change of permissions does.
 fn has_exposed_secret(directory: &Path, except: &Path, depth: usize) -> bool {
     if depth == 0 {
@@ -106,7 +107,7 @@ fn is_exposed_secret(path: &Path) -> bool {
     SECRET_FILES.iter().any(|name| path.ends_with(name)) && path_mode(path).is_ok_and(|mode| !is_private_mode(mode))
 }
 
-/// Returns nothing for a file, or for a directory that cannot be read.
+/// Lists a directory. Returns nothing for a file, or for a directory that cannot be read.
 fn entries(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = directory.read_dir() else { return Vec::new() };
     entries.flatten().map(|entry| entry.path()).collect()

@@ -21,12 +21,19 @@ pub const NODE_FILES: &[&str] = &[CA_CERT_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, C
 /// Fails if a file is missing, too permissive or inaccessible.
 pub fn read(directory: &Path, names: &[&str]) -> Result<BTreeMap<String, String>, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
-    let names = names.iter().filter(|name| **name != OLD_KEYS_FILE || directory.has(name));
-    names.map(|name| Ok(((*name).to_owned(), files::read(&directory.existing_path(name)?)?))).collect()
+    let mut contents = BTreeMap::new();
+    for &name in names {
+        if name == OLD_KEYS_FILE && !directory.has(name) {
+            continue;
+        }
+        let text = files::read(&directory.existing_path(name)?)?;
+        contents.insert(name.to_owned(), text);
+    }
+    Ok(contents)
 }
 
-/// Writes those of `contents` that have these names. Only the old keys may be missing. Cluster keys are merged with those
-/// that the directory has.
+/// Writes each file in `names`, taking its text from `contents`. Only the old keys may be missing. Cluster keys are
+/// merged with any that are already in the directory.
 ///
 /// # Errors
 /// Fails if a file is missing from `contents`, or on an I/O error.
@@ -36,11 +43,21 @@ pub fn write(
     contents: &BTreeMap<String, String>,
 ) -> Result<(), SecretsError> {
     let old_keys = contents.get(OLD_KEYS_FILE).map_or("", String::as_str);
-    names.iter().filter(|name| **name != OLD_KEYS_FILE).try_for_each(|&name| match contents.get(name) {
-        Some(text) if name == CLUSTER_KEY_FILE => key_ring::install(directory, text, old_keys),
-        Some(text) => directory.write(name, &format!("{text}\n")),
-        None => Err(SecretsError::Missing { path: directory.path(name) }),
-    })
+    for &name in names {
+        // The old keys are installed together with the current key.
+        if name == OLD_KEYS_FILE {
+            continue;
+        }
+        let Some(text) = contents.get(name) else {
+            return Err(SecretsError::Missing { path: directory.path(name) });
+        };
+        if name == CLUSTER_KEY_FILE {
+            key_ring::install(directory, text, old_keys)?;
+        } else {
+            directory.write(name, &format!("{text}\n"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates the directory at `path` with the files that `fill` writes. After a crash, it is complete or absent.
@@ -55,6 +72,12 @@ pub fn create_atomically<E: From<SecretsError>>(
     if partial.exists() {
         remove_dir_all(&partial).map_err(io_error(&partial))?;
     }
-    fill(&SecretDirectory::create(&partial)?).inspect_err(|_| _ = remove_dir_all(&partial))?;
-    Ok(rename(&partial, path).and_then(|()| sync_parent_directory(path)).map_err(io_error(path))?)
+    let directory = SecretDirectory::create(&partial)?;
+    if let Err(error) = fill(&directory) {
+        let _ = remove_dir_all(&partial);
+        return Err(error);
+    }
+    rename(&partial, path).map_err(io_error(path))?;
+    sync_parent_directory(path).map_err(io_error(path))?;
+    Ok(())
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{Stat, fstat, stat};
+use rustix::fs::{fstat, stat};
 use rustix::io::ioctl_fionread;
 use rustix::termios::{LocalModes, OptionalActions, QueueSelector, tcflush, tcgetattr, tcgetwinsize, tcsetattr};
 
@@ -20,7 +20,7 @@ pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
 /// Returns the terminal width in columns, or `None` if stdout is not a terminal.
 pub fn terminal_width() -> Option<u16> {
     let size = tcgetwinsize(stdout()).ok()?;
-    Some(size.ws_col).filter(|width| *width > 0)
+    if size.ws_col > 0 { Some(size.ws_col) } else { None }
 }
 
 /// Turns echo back on after an interrupted passphrase prompt. Does nothing without a terminal.
@@ -39,11 +39,16 @@ pub fn open_input(path: &Path) -> io::Result<File> {
 
 /// Whether `path` names the file that stdout writes to, unless that is the null device.
 pub fn is_stdout(path: &Path) -> bool {
-    let identity = |file: rustix::io::Result<Stat>| file.ok().map(|file| (file.st_dev, file.st_ino));
-    // On macOS, the entries of /dev/fd have the device number of /dev.
-    path == Path::new("/dev/fd/1")
-        || path != Path::new("/dev/null")
-            && identity(stat(path)).is_some_and(|file| Some(file) == identity(fstat(stdout())))
+    // On macOS, the entries of /dev/fd have the device number of /dev, so the comparison below would miss this path.
+    if path == Path::new("/dev/fd/1") {
+        return true;
+    }
+    if path == Path::new("/dev/null") {
+        return false;
+    }
+    let Ok(file) = stat(path) else { return false };
+    let Ok(output) = fstat(stdout()) else { return false };
+    file.st_dev == output.st_dev && file.st_ino == output.st_ino
 }
 
 /// Reads lines from stdin, which must be a terminal, without blocking.
@@ -69,13 +74,14 @@ impl TerminalLineReader {
     }
 }
 
-/// Errors count as ready, so that the read reports them.
+/// Whether stdin can be read without blocking. Errors count as ready, so that the read reports them.
 fn is_line_ready() -> bool {
     let stdin = stdin();
     let mut descriptors = [PollFd::new(&stdin, PollFlags::IN)];
     match poll(&mut descriptors, Some(&Timespec::default())) {
-        // macOS cannot poll some terminal devices, such as /dev/tty.
+        // macOS cannot poll some terminal devices, such as /dev/tty. Ask for the number of unread bytes instead.
         Ok(_) if descriptors[0].revents().contains(PollFlags::NVAL) => ioctl_fionread(&stdin) != Ok(0),
-        ready => ready != Ok(0),
+        Ok(ready_count) => ready_count > 0,
+        Err(_) => true,
     }
 }

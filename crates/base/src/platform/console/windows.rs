@@ -91,16 +91,19 @@ impl TerminalLineReader {
         Ok(None)
     }
 
-    /// Applies one key press, and returns the line if the key ends it.
+    /// Applies one key press, given as a UTF-16 code unit, and returns the line if the key ends it.
     fn press(&mut self, unit: u16, screen: &Console) -> io::Result<Option<Vec<u8>>> {
         let echo = |text: &str| screen.write_char_buffer(text.as_bytes()).map(drop);
         match char::from_u32(unit.into()).unwrap_or(char::REPLACEMENT_CHARACTER) {
             key if matches!(key, '\r' | '\n') || self.line.len() >= MAX_LINE_LENGTH => {
                 echo("\r\n")?;
-                return Ok(Some((String::from_utf16_lossy(&std::mem::take(&mut self.line)) + "\n").into_bytes()));
+                let units = std::mem::take(&mut self.line);
+                let line = String::from_utf16_lossy(&units) + "\n";
+                return Ok(Some(line.into_bytes()));
             }
-            // Ctrl-D and Ctrl-Z.
+            // Ctrl-D and Ctrl-Z end the input.
             '\u{4}' | '\u{1a}' if self.line.is_empty() => return Ok(Some(Vec::new())),
+            // Backspace erases a character: move left, overwrite it with a space, and move left again.
             '\u{8}' if !self.line.is_empty() => {
                 self.line.pop();
                 echo("\u{8} \u{8}")?;

@@ -74,7 +74,7 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether `file`, which was opened at `path`, has since been deleted, moved or replaced. An error that may pass, such
+/// Whether `file`, which was opened at `path`, has since been deleted, moved or replaced. A transient error, such
 /// as that of a network share after a suspend, does not count.
 pub fn is_displaced(file: &File, path: &Path) -> bool {
     // Both IDs are read now, because some file systems renumber their files.

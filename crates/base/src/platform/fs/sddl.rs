@@ -1,6 +1,14 @@
 //! Decides whether a file is private on Windows, from its security descriptor in the Security Descriptor Definition
 //! Language (SDDL): `O:owner` `D:flags(type;flags;rights;;;trustee)(...)`. Accounts appear as SIDs or fixed aliases,
 //! whatever the system's language.
+//!
+//! | Part | Codes used here |
+//! |---|---|
+//! | List flags | `P`: protected, so nothing is inherited from the parent |
+//! | Entry type | `A`: allow; `D`: deny |
+//! | Entry flags | `OI`, `CI`: inherited by files, by subdirectories |
+//! | Rights | `FA`: full access; `FR`: read |
+//! | Account | `SY`: SYSTEM; `BA`: Administrators; `WD`: Everyone; `CO`: CREATOR OWNER; `OW`, `S-1-3-4`: OWNER RIGHTS |
 
 use std::path::Path;
 
@@ -12,23 +20,29 @@ const TRUSTED_ACCOUNTS: [&str; 5] = ["SY", "BA", "CO", "OW", "S-1-3-4"];
 pub(super) fn access_list(user: &str, mode: u32, is_directory: bool) -> String {
     let inheritance = if is_directory { "OICI" } else { "" };
     let owners = [user, "SY", "BA"].map(|account| format!("(A;{inheritance};FA;;;{account})")).concat();
-    let others = if mode & 0o077 == 0 { "" } else { "(A;;FR;;;WD)" };
+    let others = if super::is_private_mode(mode) { "" } else { "(A;;FR;;;WD)" };
     format!("D:P{owners}{others}")
 }
 
-/// Without an access list, as on FAT, everybody has access.
+/// Whether the descriptor has an access list. Without one, as on FAT, everybody has access.
 pub(super) fn has_access_list(descriptor: &str) -> bool {
     descriptor.contains("D:") && !descriptor.contains("NO_ACCESS_CONTROL")
 }
 
 /// Whether only `user` and trusted accounts have access. The owner counts, because it can change the access list.
 pub(super) fn is_private(descriptor: &str, user: &str) -> bool {
-    let is_harmless = |entry: &str| match entry.trim_end_matches(')').split(';').collect::<Vec<_>>()[..] {
+    let mut entries = descriptor.split('(').skip(1);
+    has_access_list(descriptor) && has_trusted_owner(descriptor, user) && entries.all(|entry| is_harmless(entry, user))
+}
+
+/// Whether an entry of an access list denies access, or allows it to a trusted account.
+fn is_harmless(entry: &str, user: &str) -> bool {
+    let fields: Vec<&str> = entry.trim_end_matches(')').split(';').collect();
+    match fields[..] {
         ["D", ..] => true,
         ["A", _, _, _, _, account] => is_trusted(account, user),
         _ => false,
-    };
-    has_access_list(descriptor) && has_trusted_owner(descriptor, user) && descriptor.split('(').skip(1).all(is_harmless)
+    }
 }
 
 /// What a hint makes private.
@@ -48,7 +62,8 @@ pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path
     if !has_access_list(descriptor) || descriptor.starts_with("O:WD") {
         return format!("move {path} to an NTFS drive");
     }
-    let (takeown_flags, reset_flags) = if scope == Scope::Tree { (" /r", " /t") } else { ("", "") };
+    let takeown_flags = if scope == Scope::Tree { " /r" } else { "" };
+    let reset_flags = if scope == Scope::Tree { " /t" } else { "" };
     let take_ownership = if has_trusted_owner(descriptor, user) {
         String::new()
     } else {

@@ -1,4 +1,4 @@
-//! Files on Linux and macOS.
+//! Files on Linux and macOS. The comments here also document the interface that `windows.rs` implements.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
@@ -108,14 +108,18 @@ pub fn ownership_hint(path: &Path) -> Option<String> {
     Some(format!("{path} is owned by user {uid}, so run this command as that user or run `sudo chown -R $USER {path}`"))
 }
 
-/// Gives `file`, which is open at `_path`, the permissions of the file at `source`, if there is one, and if possible
-/// its owner. Nobody gains access.
+/// Copies the permissions of `source` to `file`, and also its owner and group if possible. Does nothing if `source` is
+/// missing. `_path` is the path of `file`, which only Windows needs.
 pub fn copy_permissions(source: &Path, file: &File, _path: &Path) -> io::Result<()> {
     let Ok(old) = fs::metadata(source) else { return Ok(()) };
     let new = file.metadata()?;
     let mut mode = old.mode() & 0o777;
-    if new.gid() != old.gid() && fchown(file, None, Some(old.gid())).is_err() {
-        mode &= 0o707;
+    if new.gid() != old.gid() {
+        let group_change = fchown(file, None, Some(old.gid()));
+        if group_change.is_err() {
+            // Clear the group's bits, which would otherwise give access to a different group.
+            mode &= !0o070;
+        }
     }
     if new.uid() != old.uid() {
         // Only root can change a file's owner.
@@ -173,7 +177,7 @@ pub fn sync_data(file: &File) -> io::Result<()> {
 /// Makes the creation, renaming and removal of a directory's entries durable. Returns `false` if the file system cannot
 /// sync directories, like some network shares and the shared folders of virtual machines.
 pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
-    /// None of these reports a lost write. The last two differ only on macOS.
+    /// These errors mean that syncing is unsupported, not that a write was lost. On Linux, the last two are equal.
     const UNSUPPORTED: [Errno; 5] = [Errno::INVAL, Errno::BADF, Errno::NOSYS, Errno::NOTSUP, Errno::OPNOTSUPP];
     match sync_file(&File::open(path)?) {
         Ok(()) => Ok(true),
@@ -219,7 +223,11 @@ pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
 pub fn link_directory(target: &Path, link: &Path) -> io::Result<()> {
     let temporary = link.with_added_extension(format!("{}.new", std::process::id()));
     symlink(target, &temporary)?;
-    fs::rename(&temporary, link).inspect_err(|_| _ = fs::remove_file(&temporary))
+    let result = fs::rename(&temporary, link);
+    if result.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    result
 }
 
 /// Sets a file's modification time to the current time.

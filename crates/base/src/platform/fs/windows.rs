@@ -1,4 +1,7 @@
 //! Files on Windows. `unix.rs` documents the interface.
+//!
+//! Windows has access lists instead of permission bits. This module translates between the two, using the text form of
+//! access lists that [`sddl`] describes.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -14,7 +17,8 @@ use windows_permissions::utilities::current_process_sid;
 use windows_permissions::{LocalBox, SecurityDescriptor, wrappers};
 
 use super::{
-    FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, path_from_environment, sddl, xdg_data_home,
+    FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, is_private_mode, path_from_environment, sddl,
+    xdg_data_home,
 };
 
 const FILE_READ_ATTRIBUTES: u32 = 0x80;
@@ -52,7 +56,11 @@ pub fn create_private_directories(path: &Path) -> io::Result<()> {
 
 pub fn create_new_private_directory(path: &Path) -> io::Result<()> {
     fs::create_dir(path)?;
-    restrict_directory(path).inspect_err(|_| _ = fs::remove_dir(path))
+    let result = restrict_directory(path);
+    if result.is_err() {
+        let _ = fs::remove_dir(path);
+    }
+    result
 }
 
 /// The file is not shared for reading, so nobody can obtain a handle under the access list that it first inherits.
@@ -60,10 +68,15 @@ pub fn create_private_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.create_new(true).write(true).access_mode(GENERIC_READ | GENERIC_WRITE | WRITE_DAC);
     let mut file = options.share_mode(FILE_SHARE_DELETE).open(path)?;
-    set_file_mode(&mut file, PRIVATE_FILE_MODE).inspect_err(|_| _ = fs::remove_file(path))?;
+    if let Err(error) = set_file_mode(&mut file, PRIVATE_FILE_MODE) {
+        let _ = fs::remove_file(path);
+        return Err(error);
+    }
     Ok(file)
 }
 
+/// A missing file is created, closed and opened again, because the handle from [`create_private_file`] would keep other
+/// processes from opening it.
 pub fn open_private_file(path: &Path) -> io::Result<File> {
     retry_while_in_use(|| {
         loop {
@@ -97,7 +110,7 @@ fn set_file_mode(file: &mut File, mode: u32) -> io::Result<()> {
 fn set_file_access_list(file: &mut File, list: &str, mode: u32) -> io::Result<()> {
     set_access_list(file, SE_FILE_OBJECT, list)?;
     // Wine adds the parent's entries even to a protected list, unless the handle is treated as a kernel object.
-    if mode & 0o077 == 0 && file_mode(file)? & 0o077 != 0 {
+    if is_private_mode(mode) && !is_private_mode(file_mode(file)?) {
         let _ = set_access_list(file, SE_KERNEL_OBJECT, list);
     }
     Ok(())
@@ -105,17 +118,17 @@ fn set_file_access_list(file: &mut File, list: &str, mode: u32) -> io::Result<()
 
 /// Returns the private mode if the access list is private, and otherwise a mode that admits everybody.
 pub fn file_mode(file: &File) -> io::Result<u32> {
-    // A pipe or the console stores nothing.
+    // A pipe or the console stores nothing that another user could read later, so it counts as private.
     if !winapi_util::file::typ(file)?.is_disk() {
         return Ok(PRIVATE_FILE_MODE);
     }
     let descriptor = read_descriptor(file, SecurityInformation::Owner | SecurityInformation::Dacl)?;
-    Ok(match (sddl::is_private(&descriptor, &current_user()?), file.metadata()?.is_dir()) {
-        (true, true) => PRIVATE_DIRECTORY_MODE,
-        (true, false) => PRIVATE_FILE_MODE,
-        (false, true) => 0o777,
-        (false, false) => 0o666,
-    })
+    let is_private = sddl::is_private(&descriptor, &current_user()?);
+    if file.metadata()?.is_dir() {
+        Ok(if is_private { PRIVATE_DIRECTORY_MODE } else { 0o777 })
+    } else {
+        Ok(if is_private { PRIVATE_FILE_MODE } else { 0o666 })
+    }
 }
 
 pub fn path_mode(path: &Path) -> io::Result<u32> {
@@ -145,7 +158,10 @@ fn icacls_hint(path: &Path, scope: sddl::Scope) -> String {
 }
 
 pub fn ownership_hint(path: &Path) -> Option<String> {
-    let path = path.exists().then(|| path.display())?;
+    if !path.exists() {
+        return None;
+    }
+    let path = path.display();
     Some(format!("run this command as the user who owns {path}, or use a directory of your own"))
 }
 
@@ -156,7 +172,8 @@ pub fn copy_permissions(source: &Path, _file: &File, path: &Path) -> io::Result<
     if !sddl::has_access_list(&old) || access_list(path)? == old {
         return Ok(());
     }
-    set_file_access_list(&mut open_with_access(path, READ_CONTROL | WRITE_DAC)?, &old, path_mode(source)?)
+    let mut file = open_with_access(path, READ_CONTROL | WRITE_DAC)?;
+    set_file_access_list(&mut file, &old, path_mode(source)?)
 }
 
 /// Returns this process's user as SDDL writes it, which is an alias for some built-in accounts.
@@ -249,6 +266,7 @@ pub fn sync_data(file: &File) -> io::Result<()> {
 pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
     match open_with_access(path, GENERIC_WRITE).and_then(|directory| directory.sync_all()) {
         Err(error) if is_unsupported(&error) => Ok(false),
+        // The sync is skipped, but `false` is reserved for file systems that cannot sync directories at all.
         Err(error) if is_in_use(&error) => Ok(true),
         result => result.map(|()| true),
     }
@@ -282,7 +300,11 @@ pub fn exchange(_first: &Path, _second: &Path) -> io::Result<bool> {
 pub fn link_directory(target: &Path, link: &Path) -> io::Result<()> {
     // Removes a junction, but neither its target nor a directory with contents.
     let _ = fs::remove_dir(link);
-    junction::create(link.with_file_name(target), link).inspect_err(|_| _ = fs::remove_dir(link))
+    let result = junction::create(link.with_file_name(target), link);
+    if result.is_err() {
+        let _ = fs::remove_dir(link);
+    }
+    result
 }
 
 #[expect(clippy::disallowed_methods, reason = "stands in for the file system's own clock")]
@@ -317,8 +339,10 @@ fn retry_while_in_use<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Re
     operation()
 }
 
-/// Access is also denied while a file is being deleted, or while a file in a directory to be renamed is open. A
-/// deleted file stays in its directory until its last handle is closed.
+/// Whether the error may only mean that a file is still open. Besides a sharing violation, Windows reports:
+///
+/// - "access denied" while a file is being deleted, or while a file in a directory to be renamed is open;
+/// - "directory not empty" until the last handle of a deleted file in the directory is closed.
 fn is_in_use(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ERROR_ACCESS_DENIED | ERROR_SHARING_VIOLATION | ERROR_DIR_NOT_EMPTY))
 }

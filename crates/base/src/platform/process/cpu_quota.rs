@@ -1,10 +1,13 @@
-//! The CPU quota of this process's control group, as set by `docker run --cpus`. Only Linux has these files.
+//! The CPU quota of this process's control group, as set by `docker run --cpus`. Only Linux has control groups.
+//!
+//! A group may use a fixed amount of CPU time, its quota, in each period. It is then throttled until the period ends.
 
 use std::path::Path;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CpuQuota {
+    /// The quota divided by the period, e.g. 1.5 for `--cpus 1.5`.
     pub cores: f64,
     /// The total length of the periods in which the group used up its quota.
     pub throttled: Duration,
@@ -15,30 +18,59 @@ pub fn cpu_quota() -> Option<CpuQuota> {
     read_quota(&|path| std::fs::read_to_string(path).ok())
 }
 
+/// Like [`cpu_quota`], but reads files with `read`, which tests replace.
 fn read_quota(read: &dyn Fn(&Path) -> Option<String>) -> Option<CpuQuota> {
-    let quota_in = |directory: &Path| {
-        let file = |name| read(&directory.join(name));
-        let limit = file("cpu.max").or_else(|| Some(file("cpu.cfs_quota_us")? + " " + &file("cpu.cfs_period_us")?))?;
-        // Without a quota, the first field is `max` or -1.
-        let mut micros = limit.split_whitespace().map(|field| field.parse::<u64>().ok().filter(|micros| *micros > 0));
-        let (quota, period) = (micros.next()??, micros.next()??);
-        let periods = file("cpu.stat")?.lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse().ok())?;
-        Some(CpuQuota {
-            cores: quota as f64 / period as f64,
-            throttled: Duration::from_micros(period.saturating_mul(periods)),
-        })
-    };
     let memberships = read(Path::new("/proc/self/cgroup"))?;
-    let groups = memberships.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
-        ("", group) => Some(("/sys/fs/cgroup", group)),
-        (controllers, group) => {
-            controllers.split(',').any(|name| name == "cpu").then_some(("/sys/fs/cgroup/cpu", group))
+    let mut quotas = Vec::new();
+    for (mount_point, group) in memberships.lines().filter_map(parse_membership) {
+        // The ancestors include the mount point itself, where a container may have its own group.
+        for ancestor in Path::new(group).ancestors() {
+            let directory = Path::new(mount_point).join(ancestor);
+            if let Some(quota) = read_group_quota(&directory, read) {
+                quotas.push(quota);
+            }
         }
-    });
-    // A container may have its own group mounted at the root.
-    let directories =
-        groups.flat_map(|(root, group)| Path::new(group).ancestors().map(move |group| Path::new(root).join(group)));
-    directories.filter_map(|directory| quota_in(&directory)).min_by(|left, right| left.cores.total_cmp(&right.cores))
+    }
+    quotas.into_iter().min_by(|left, right| left.cores.total_cmp(&right.cores))
+}
+
+/// Parses a line of the form `ID:CONTROLLERS:/GROUP` into the mount point of its hierarchy and the group's path below
+/// that. Returns `None` for a hierarchy that does not control the CPU.
+fn parse_membership(line: &str) -> Option<(&'static str, &str)> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controllers, group) = rest.split_once(":/")?;
+    if controllers.is_empty() {
+        // cgroup v2 has a single hierarchy for all controllers.
+        Some(("/sys/fs/cgroup", group))
+    } else if controllers.split(',').any(|name| name == "cpu") {
+        Some(("/sys/fs/cgroup/cpu", group))
+    } else {
+        None
+    }
+}
+
+/// Returns the quota of the group in `directory`, if it has one.
+fn read_group_quota(directory: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Option<CpuQuota> {
+    let read_file = |name| read(&directory.join(name));
+    // cgroup v2 has `QUOTA PERIOD` in one file, and v1 has a file for each.
+    let limit = match read_file("cpu.max") {
+        Some(limit) => limit,
+        None => read_file("cpu.cfs_quota_us")? + " " + &read_file("cpu.cfs_period_us")?,
+    };
+    let mut fields = limit.split_whitespace();
+    // Without a quota, the first field is `max` or -1, which does not parse.
+    let quota_micros: u64 = fields.next()?.parse().ok()?;
+    let period_micros: u64 = fields.next()?.parse().ok()?;
+    if quota_micros == 0 || period_micros == 0 {
+        return None;
+    }
+
+    let statistics = read_file("cpu.stat")?;
+    let throttled_periods = statistics.lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse().ok())?;
+    Some(CpuQuota {
+        cores: quota_micros as f64 / period_micros as f64,
+        throttled: Duration::from_micros(period_micros.saturating_mul(throttled_periods)),
+    })
 }
 
 #[cfg(test)]

@@ -32,7 +32,8 @@ impl LocalListener {
 
     /// Waits for the next connection.
     pub async fn accept(&self) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
-        Ok(self.listener.accept().await?.0)
+        let (stream, _address) = self.listener.accept().await?;
+        Ok(stream)
     }
 }
 
@@ -51,20 +52,24 @@ pub async fn connect_local(path: &Path) -> io::Result<impl AsyncRead + AsyncWrit
     UnixStream::connect(&short.path).await
 }
 
-/// Another path to a file, valid until dropped. A socket address holds only 103 bytes on macOS and 107 on Linux.
+/// A short alias for a path, valid until dropped. A socket address holds only 103 bytes on macOS and 107 on Linux.
 struct ShortPath {
     path: PathBuf,
+    /// Keeps the descriptor open if `path` leads through `/proc/self/fd`.
     _directory: Option<File>,
+    /// The temporary symbolic link that `path` leads through otherwise.
     link: Option<PathBuf>,
 }
 
 impl ShortPath {
     fn new(path: &Path) -> io::Result<ShortPath> {
         let path = std::path::absolute(path)?;
-        let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
-        match cfg!(target_os = "linux") {
-            true => Self::through_descriptor(directory, name.as_ref()),
-            false => Self::through_link(directory, name.as_ref()),
+        let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
+        let name = path.file_name().ok_or(ErrorKind::InvalidInput)?;
+        if cfg!(target_os = "linux") {
+            Self::through_descriptor(directory, name.as_ref())
+        } else {
+            Self::through_link(directory, name.as_ref())
         }
     }
 

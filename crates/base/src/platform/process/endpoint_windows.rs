@@ -23,7 +23,8 @@ const MAX_BUSY_RETRIES: u32 = 500;
 
 #[derive(Debug)]
 pub struct LocalListener {
-    /// Deleted by the system even if this process is killed, so that it never names a pipe that is free to take.
+    /// The file that names the pipe. Windows deletes it even if this process is killed. A stale file would direct
+    /// clients to a pipe name that another user could claim.
     _id_file: File,
     name: String,
     /// The pipe instance for the next client.
@@ -48,6 +49,7 @@ impl LocalListener {
     pub async fn accept(&self) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
         let mut next = self.next.lock().await;
         let connected = next.connect().await;
+        // Each instance serves one client, so the next client needs a new one, even if this connection failed.
         let pipe = std::mem::replace(&mut *next, ServerOptions::new().create(&self.name)?);
         connected.map(|()| pipe)
     }

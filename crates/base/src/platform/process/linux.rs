@@ -10,7 +10,9 @@ const MAX_NICENESS: i32 = 19;
 /// Switches the calling thread to `SCHED_BATCH` (see sched(7)) and adds to its niceness. Best effort.
 pub fn set_batch_scheduling(added_niceness: i32) {
     // On Linux, `None` means the calling thread, not its process.
-    let niceness = (rustix::process::getpriority_process(None).unwrap_or(0) + added_niceness).min(MAX_NICENESS);
+    let current_niceness = rustix::process::getpriority_process(None).unwrap_or(0);
+    let niceness = (current_niceness + added_niceness).min(MAX_NICENESS);
+
     let policy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
     // The library also sets the niceness after the policy, and `Max` requests the highest priority. That fails for
     // unprivileged users, leaving the niceness unchanged. For root it succeeds, and the call below restores the
@@ -23,19 +25,28 @@ pub fn set_batch_scheduling(added_niceness: i32) {
 
 /// Returns the peak resident memory of this process.
 pub fn peak_memory_bytes() -> Option<u64> {
-    Some(status_field("VmHWM:")?.parse::<u64>().ok()? * 1024)
+    let kibibytes: u64 = status_field("VmHWM:")?.parse().ok()?;
+    Some(kibibytes * 1024)
 }
 
 /// Returns whether this process is meant to outlive its terminal, as under `nohup`. Call this before listening for
 /// SIGHUP.
 pub fn ignores_hangup() -> bool {
-    // The lowest bit is signal 1.
-    status_field("SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok()).is_none_or(|mask| mask & 1 == 1)
+    /// The lowest bit of a signal mask stands for signal 1, SIGHUP.
+    const SIGHUP_BIT: u128 = 1;
+
+    let ignored_signals = status_field("SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok());
+    match ignored_signals {
+        Some(mask) => mask & SIGHUP_BIT != 0,
+        None => true,
+    }
 }
 
+/// Returns the first word after `label` in `/proc/self/status`.
 fn status_field(label: &str) -> Option<String> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    Some(status.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.to_owned())
+    let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+    value.split_whitespace().next().map(str::to_owned)
 }
 
 #[cfg(test)]

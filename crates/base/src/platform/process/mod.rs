@@ -36,8 +36,8 @@ pub fn peak_memory_bytes() -> Option<u64> {
     None
 }
 
-/// Returns whether this process is meant to outlive its terminal. Only Linux reports which signals are ignored, but
-/// `nohup` always redirects the output.
+/// Returns whether this process is meant to outlive its terminal. Only Linux reports which signals are ignored. Other
+/// systems take redirected output as the sign, because `nohup` always redirects it.
 #[cfg(not(target_os = "linux"))]
 pub fn ignores_hangup() -> bool {
     use std::io::IsTerminal;
@@ -49,10 +49,12 @@ pub fn ignores_hangup() -> bool {
 #[cfg(windows)]
 pub fn system_idle_time() -> Option<Duration> {
     let (idle, ..) = winsafe::GetSystemTimes().ok()?;
-    Some(Duration::from_micros(((u64::from(idle.dwHighDateTime) << 32) | u64::from(idle.dwLowDateTime)) / 10))
+    // Windows counts in ticks of 100 ns, so ten ticks make a microsecond.
+    let ticks = (u64::from(idle.dwHighDateTime) << 32) | u64::from(idle.dwLowDateTime);
+    Some(Duration::from_micros(ticks / 10))
 }
 
-/// Returns `None`, because `sysinfo` measures it here.
+/// Returns `None`, because `sysinfo` measures the idle time on systems other than Windows.
 #[cfg(not(windows))]
 pub fn system_idle_time() -> Option<Duration> {
     None
@@ -61,7 +63,10 @@ pub fn system_idle_time() -> Option<Duration> {
 /// Returns a path that starts this program again. On Linux, that works even after a build has replaced its file.
 pub fn own_program() -> std::io::Result<std::path::PathBuf> {
     let path = std::env::current_exe()?;
-    Ok(if cfg!(target_os = "linux") && !path.exists() { "/proc/self/exe".into() } else { path })
+    if cfg!(target_os = "linux") && !path.exists() {
+        return Ok("/proc/self/exe".into());
+    }
+    Ok(path)
 }
 
 /// The shortest interval that timers can keep. Windows fires them every 15.6 ms.

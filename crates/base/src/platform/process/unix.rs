@@ -57,7 +57,8 @@ impl Daemon {
     pub fn spawn(program: &Path, arguments: &[OsString], log: File) -> io::Result<Daemon> {
         /// The descriptor after standard input, output and error.
         const FIRST_OTHER_DESCRIPTOR: i32 = 3;
-        // Rust opens its own files close-on-exec. Those from our caller, such as the lock of `flock`, are not.
+        // Rust opens its own files close-on-exec. Descriptors that this process inherited, such as the lock of
+        // `flock`, lack that flag and would stay open in the daemon.
         close_fds::set_fds_cloexec_threadsafe(FIRST_OTHER_DESCRIPTOR, &[]);
         Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().map(Daemon)
     }
@@ -90,8 +91,9 @@ pub fn max_open_file_limit() -> u64 {
 
 /// Raises the open file limit as far as possible, and returns the limit in effect.
 pub fn raise_open_file_limit() -> u64 {
+    let raised = Rlimit { current: Some(max_open_file_limit()), ..getrlimit(Resource::Nofile) };
     // On failure, the current limit stays in effect.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(max_open_file_limit()), ..getrlimit(Resource::Nofile) });
+    let _ = setrlimit(Resource::Nofile, raised);
     open_file_limit()
 }
 

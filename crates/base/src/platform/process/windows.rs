@@ -39,11 +39,17 @@ impl Signal {
 
     pub async fn recv(&mut self) {
         match &mut self.0 {
-            ConsoleEvents::Interrupt(first, second) => {
-                tokio::select! { _ = first.recv() => {} _ = second.recv() => {} }
+            ConsoleEvents::Interrupt(ctrl_c, ctrl_break) => {
+                tokio::select! {
+                    _ = ctrl_c.recv() => {}
+                    _ = ctrl_break.recv() => {}
+                }
             }
-            ConsoleEvents::Terminate(first, second) => {
-                tokio::select! { _ = first.recv() => {} _ = second.recv() => {} }
+            ConsoleEvents::Terminate(close, shutdown) => {
+                tokio::select! {
+                    _ = close.recv() => {}
+                    _ = shutdown.recv() => {}
+                }
             }
             ConsoleEvents::Never => std::future::pending().await,
         }
@@ -61,24 +67,37 @@ pub fn terminate(_child: &Child) -> io::Result<()> {
 pub struct Daemon(CloseHandlePiGuard);
 
 impl Daemon {
-    /// `Command` would pass on every inheritable handle, including any pipe that this process's output goes to, whose
-    /// reader would then never see EOF. Inheriting nothing rules out passing the log too.
+    /// Calls `CreateProcess` directly, so that the daemon inherits no handle, not even the log. `Command` would pass on
+    /// every inheritable handle. If this process's output goes to a pipe, its reader would then never see EOF.
     pub fn spawn(program: &Path, arguments: &[OsString], _log: File) -> io::Result<Daemon> {
         let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsString::as_os_str));
-        let words: Option<Vec<String>> = words.map(|word| word.to_str().map(quote_argument)).collect();
-        let line = words.ok_or(ErrorKind::InvalidFilename)?.join(" ");
+        let quoted_words: Option<Vec<String>> = words.map(|word| word.to_str().map(quote_argument)).collect();
+        let command_line = quoted_words.ok_or(ErrorKind::InvalidFilename)?.join(" ");
         // The console is hidden, not absent. Without one, each of the process's children would open a window.
         let flags = co::CREATE::NEW_PROCESS_GROUP | co::CREATE::NO_WINDOW;
         let mut startup = STARTUPINFO::default();
         // Passes null handles. Otherwise the process may get copies of this one's standard streams.
         startup.dwFlags = co::STARTF::USESTDHANDLES;
-        CreateProcess(program.to_str(), Some(&line), None, None, false, flags, &[], None, &mut startup)
-            .map(Daemon)
-            .map_err(to_io_error)
+        let inherit_handles = false;
+        CreateProcess(
+            program.to_str(),
+            Some(&command_line),
+            None,
+            None,
+            inherit_handles,
+            flags,
+            &[],
+            None,
+            &mut startup,
+        )
+        .map(Daemon)
+        .map_err(to_io_error)
     }
 
     pub fn has_exited(&mut self) -> io::Result<bool> {
-        Ok(self.0.hProcess.WaitForSingleObject(Some(0)).map_err(to_io_error)? == co::WAIT::OBJECT_0)
+        // A wait with a timeout of zero only polls. It returns `OBJECT_0` if the process has exited.
+        let status = self.0.hProcess.WaitForSingleObject(Some(0)).map_err(to_io_error)?;
+        Ok(status == co::WAIT::OBJECT_0)
     }
 }
 
@@ -88,8 +107,15 @@ fn to_io_error(error: co::ERROR) -> io::Error {
 
 /// Quotes one word of a command line. Backslashes are literal unless they precede a quotation mark.
 fn quote_argument(word: &str) -> String {
-    let double_final_backslashes = |part: &str| format!("{part}{}", &part[part.trim_end_matches('\\').len()..]);
-    format!("\"{}\"", word.split('"').map(double_final_backslashes).collect::<Vec<_>>().join("\\\""))
+    // In the result, a quotation mark follows each part, so the part's final backslashes must be escaped.
+    let parts: Vec<String> = word.split('"').map(double_final_backslashes).collect();
+    format!("\"{}\"", parts.join("\\\""))
+}
+
+fn double_final_backslashes(part: &str) -> String {
+    let backslashes_start = part.trim_end_matches('\\').len();
+    let backslashes = &part[backslashes_start..];
+    format!("{part}{backslashes}")
 }
 
 pub fn leave_terminal() -> io::Result<()> {
