@@ -21,6 +21,11 @@ use crate::runtime::now;
 /// How often a sync checks whether its disk is still stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// A healthy disk syncs within this range, apart from rare outliers.
+const SYNC_MICROS: Range<u64> = 50..2_000;
+const OUTLIER_SYNC_MICROS: u64 = 20_000;
+const OUTLIER_PROBABILITY: f64 = 0.02;
+
 /// The persistent state of a Raft log.
 #[derive(Clone, Default)]
 pub struct PersistedRaftLog {
@@ -46,7 +51,9 @@ impl PersistedRaftLog {
             RaftLogWrite::Append(entries) => {
                 self.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index(), entry)));
             }
-            RaftLogWrite::TruncateFrom(index) => drop(self.entries.split_off(&index)),
+            RaftLogWrite::TruncateFrom(index) => {
+                self.entries.split_off(&index);
+            }
             RaftLogWrite::Purge(up_to) => {
                 self.entries = self.entries.split_off(&(up_to.index() + 1));
                 self.purged = self.purged.max(Some(up_to));
@@ -75,7 +82,9 @@ pub enum FsyncMode {
 }
 
 pub struct SimDisk {
+    /// The log as its node reads it: `synced` with the `pending` writes applied.
     pub visible: PersistedRaftLog,
+    /// The log that is certain to survive a crash.
     synced: PersistedRaftLog,
     pending: VecDeque<RaftLogWrite>,
     pub write_count: u64,
@@ -95,15 +104,21 @@ pub struct SimDisk {
 }
 
 impl SimDisk {
-    /// Whether a write is waiting for its sync. Purges and commit positions start none.
+    /// Whether a write is waiting for its sync. Purges and commit positions do not start a sync.
     fn is_syncing(&self) -> bool {
         self.pending.iter().any(|write| !matches!(write, RaftLogWrite::Purge(_) | RaftLogWrite::Committed(_)))
+    }
+
+    /// Returns the sequence number of the last write that is no longer pending.
+    fn synced_sequence(&self) -> u64 {
+        self.write_count - self.pending.len() as u64
     }
 
     /// Schedules a slow sync and returns the time until it completes, or `None` if the disk is not slow. As in the real
     /// log, all writes that arrive during one sync share the next.
     fn schedule_slow_sync(&mut self) -> Option<Duration> {
-        let (latency, now) = (self.slow_latency.clone()?, now());
+        let latency = self.slow_latency.clone()?;
+        let now = now();
         self.slow_syncs.retain(|sync| sync.end > now);
         if self.slow_syncs.len() < 2 {
             let start = self.slow_syncs.back().map_or(now, |sync| sync.end);
@@ -156,8 +171,12 @@ impl SharedSimDisk {
 
     /// Stalls the disk, or resumes it so that pending syncs complete.
     pub fn set_stalled(&self, is_stalled: bool) {
-        let since = &mut self.lock().stalled_since;
-        *since = since.or(Some(now())).filter(|_| is_stalled);
+        let mut disk = self.lock();
+        if is_stalled {
+            disk.stalled_since.get_or_insert(now());
+        } else {
+            disk.stalled_since = None;
+        }
     }
 
     /// Makes every later sync take a random time within `latency`. `None` restores the normal speed.
@@ -173,10 +192,17 @@ impl SharedSimDisk {
 
     /// Returns how long the current sync has been running. Zero unless the disk is slow or stalled.
     pub fn pending_sync_time(&self) -> Duration {
-        let (disk, now) = (self.lock(), now());
-        let slow_since = disk.slow_syncs.iter().find(|sync| sync.contains(&now)).map(|sync| sync.start);
-        let stalled_since = disk.stalled_since.filter(|_| disk.is_syncing());
-        stalled_since.or(slow_since).map_or(Duration::ZERO, |since| now.since(since))
+        let disk = self.lock();
+        let now = now();
+        if let Some(stalled_since) = disk.stalled_since
+            && disk.is_syncing()
+        {
+            return now.since(stalled_since);
+        }
+        match disk.slow_syncs.iter().find(|sync| sync.contains(&now)) {
+            Some(sync) => now.since(sync.start),
+            None => Duration::ZERO,
+        }
     }
 
     /// Opens the log for the current epoch.
@@ -203,15 +229,22 @@ pub struct SimRaftLog {
     disk: SharedSimDisk,
 }
 
+/// A write that is visible, but not yet synced.
+struct BufferedWrite {
+    sequence: u64,
+    /// The time that the sync takes on a healthy disk.
+    latency: Duration,
+}
+
 impl SimRaftLog {
-    /// Buffers a write and returns its sequence number and sync latency, or `None` if the node has crashed.
-    fn write(&self, write: RaftLogWrite) -> Option<(u64, Duration)> {
+    /// Buffers a write. Returns `None` if the node has crashed.
+    fn write(&self, write: RaftLogWrite) -> Option<BufferedWrite> {
         let mut disk = self.disk.lock();
         if disk.epoch != self.epoch {
             return None;
         }
-        // If the log lacks the purge point, a snapshot is replacing the entire log, whose entries are not necessarily
-        // committed.
+        // Keep the purged entries for the checker, which treats them as committed. They may not be if the log lacks the
+        // purge point, because a snapshot is then replacing the entire log.
         if let RaftLogWrite::Purge(up_to) = &write
             && disk.visible.contains(*up_to)
         {
@@ -219,20 +252,22 @@ impl SimRaftLog {
                 disk.visible.entries.range(..=up_to.index()).map(|(_, entry)| entry.clone()).collect();
             disk.purged.extend(purged);
         }
+        // A stall is measured from the first write that has to wait for it.
         if disk.stalled_since.is_some() && !disk.is_syncing() {
             disk.stalled_since = Some(now());
         }
         disk.visible.apply(write.clone());
         disk.pending.push_back(write);
         disk.write_count += 1;
-        let micros = if disk.rng.random_bool(0.02) { 20_000 } else { disk.rng.random_range(50..2_000) };
-        Some((disk.write_count, Duration::from_micros(micros)))
+        let is_outlier = disk.rng.random_bool(OUTLIER_PROBABILITY);
+        let micros = if is_outlier { OUTLIER_SYNC_MICROS } else { disk.rng.random_range(SYNC_MICROS) };
+        Some(BufferedWrite { sequence: disk.write_count, latency: Duration::from_micros(micros) })
     }
 
     /// Writes and syncs. Never completes if the node has crashed.
     async fn write_synced(&self, write: RaftLogWrite) -> Result<(), io::Error> {
-        if let Some(write) = self.write(write)
-            && self.sync(write).await
+        if let Some(buffered) = self.write(write)
+            && self.sync(buffered).await
         {
             return Ok(());
         }
@@ -240,9 +275,9 @@ impl SimRaftLog {
     }
 
     /// Syncs all writes up to and including this one. Returns `false` if the node crashes first.
-    async fn sync(&self, (sequence, latency): (u64, Duration)) -> bool {
+    async fn sync(&self, buffered: BufferedWrite) -> bool {
         let slow_latency = self.disk.lock().schedule_slow_sync();
-        SimRuntime::sleep(slow_latency.unwrap_or(latency)).await;
+        SimRuntime::sleep(slow_latency.unwrap_or(buffered.latency)).await;
         while self.disk.lock().stalled_since.is_some() {
             SimRuntime::sleep(STALL_POLL_INTERVAL).await;
         }
@@ -250,7 +285,7 @@ impl SimRaftLog {
         if disk.epoch != self.epoch {
             return false;
         }
-        while disk.fsync_mode == FsyncMode::Durable && disk.write_count - (disk.pending.len() as u64) < sequence {
+        while disk.fsync_mode == FsyncMode::Durable && disk.synced_sequence() < buffered.sequence {
             let write = disk.pending.pop_front().unwrap();
             disk.synced.apply(write);
         }

@@ -43,8 +43,8 @@ pub enum RaftInvariant {
     /// Once everything heals, no member is suspected.
     Accuracy,
     /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::handle::LOCAL_RAFT_TIMEOUT) for each
-    /// Raft operation, and at most [`PEER_RPC_TIMEOUT`](image_cloud_node::raft::handle::PEER_RPC_TIMEOUT) for each response
-    /// from another member.
+    /// Raft operation, and at most [`PEER_RPC_TIMEOUT`](image_cloud_node::raft::handle::PEER_RPC_TIMEOUT) for each
+    /// response from another member.
     BoundedWaits,
 }
 
@@ -97,12 +97,26 @@ const MAX_RETAINED_STATES: usize = 256;
 /// Checks invariants across successive observations.
 #[derive(Default)]
 pub struct InvariantChecker {
+    /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
-    leader_logs: BTreeMap<usize, (u64, u64, BTreeMap<u64, Entry>)>,
-    /// The committed entry at each index, with the lowest vote term of any node that knew it was committed. That term
-    /// is an upper bound on the entry's commit term.
-    committed: BTreeMap<u64, (Entry, u64)>,
+    /// The last observed log of each node that was a leader, by node index.
+    leader_logs: BTreeMap<usize, LeaderLog>,
+    /// The committed entry at each log index.
+    committed: BTreeMap<u64, CommittedEntry>,
+    /// The first state that was observed at each log index.
     states: BTreeMap<u64, AppliedState>,
+}
+
+struct LeaderLog {
+    epoch: u64,
+    term: u64,
+    log: BTreeMap<u64, Entry>,
+}
+
+struct CommittedEntry {
+    entry: Entry,
+    /// An upper bound on the commit term: the lowest vote term of any node that knew that the entry was committed.
+    max_commit_term: u64,
 }
 
 impl InvariantChecker {
@@ -138,13 +152,13 @@ impl InvariantChecker {
                 self.leader_logs.remove(&index);
                 continue;
             };
-            let previous = self.leader_logs.insert(index, (node.epoch, term, node.log.clone()));
-            let Some((_, _, log)) =
-                previous.filter(|(epoch, previous_term, _)| (*epoch, *previous_term) == (node.epoch, term))
-            else {
+            let previous = self.leader_logs.insert(index, LeaderLog { epoch: node.epoch, term, log: node.log.clone() });
+            let Some(previous) = previous else { continue };
+            let is_same_leadership = previous.epoch == node.epoch && previous.term == term;
+            if !is_same_leadership {
                 continue;
-            };
-            for (log_index, entry) in log.range(node.purged_length()..) {
+            }
+            for (log_index, entry) in previous.log.range(node.purged_length()..) {
                 let current = node.log.get(log_index);
                 if current != Some(entry) {
                     let details = format!("{member}, the leader in term {term}, changed {entry:?} to {current:?}");
@@ -159,30 +173,26 @@ impl InvariantChecker {
         &mut self,
         nodes: &[(MemberId, RaftNodeObservation)],
     ) -> Result<(), InvariantViolation> {
-        let violation = |details| Err(InvariantViolation::new(RaftInvariant::StateMachineSafety, details));
         for (member, node) in nodes {
-            let (committed_len, term) = match node.committed {
-                Some((id, term)) if node.log.get(&id.index()).is_some_and(|entry| entry.log_id == id) => {
-                    (id.index() + 1, term)
-                }
-                _ => (0, 0),
-            };
-            // Purged entries are committed, but their commit term is unknown.
-            let purged = node.newly_purged.iter().map(|entry| (entry, u64::MAX));
-            let committed_entries = node.log.range(..committed_len).map(|(_, entry)| (entry, term));
-            for (entry, term) in committed_entries.chain(purged) {
-                let (first, commit_term) =
-                    self.committed.entry(entry.log_id.index()).or_insert_with(|| (entry.clone(), term));
-                *commit_term = term.min(*commit_term);
-                if first != entry {
-                    return violation(format!("{member} committed {entry:?}, but {first:?} was already committed"));
+            // The commit position says something about the log only if the log contains that entry.
+            if let Some((last_committed, vote_term)) = node.committed
+                && node.log.get(&last_committed.index()).is_some_and(|entry| entry.log_id == last_committed)
+            {
+                for (_, entry) in node.log.range(..=last_committed.index()) {
+                    self.record_committed(*member, entry, vote_term)?;
                 }
             }
+            // Purged entries are committed, but their commit term is unknown.
+            for entry in &node.newly_purged {
+                self.record_committed(*member, entry, u64::MAX)?;
+            }
+
             let Some(applied) = node.applied.as_ref() else { continue };
             let Some(last) = applied.last else { continue };
             let first = self.states.entry(last.index()).or_insert_with(|| applied.clone());
             if first != applied {
-                return violation(format!("{member} applied {applied:?}, but {first:?} was already applied"));
+                let details = format!("{member} applied {applied:?}, but {first:?} was already applied");
+                return Err(InvariantViolation::new(RaftInvariant::StateMachineSafety, details));
             }
         }
         while self.states.len() > MAX_RETAINED_STATES {
@@ -191,11 +201,31 @@ impl InvariantChecker {
         Ok(())
     }
 
+    /// Records a committed entry. Fails if a different entry was committed at its index.
+    fn record_committed(
+        &mut self,
+        member: MemberId,
+        entry: &Entry,
+        max_commit_term: u64,
+    ) -> Result<(), InvariantViolation> {
+        let index = entry.log_id.index();
+        let first =
+            self.committed.entry(index).or_insert_with(|| CommittedEntry { entry: entry.clone(), max_commit_term });
+        first.max_commit_term = first.max_commit_term.min(max_commit_term);
+        if first.entry != *entry {
+            let details = format!("{member} committed {entry:?}, but {:?} was already committed", first.entry);
+            return Err(InvariantViolation::new(RaftInvariant::StateMachineSafety, details));
+        }
+        Ok(())
+    }
+
     fn check_leader_completeness(&self, nodes: &[(MemberId, RaftNodeObservation)]) -> Result<(), InvariantViolation> {
         for (member, node) in nodes {
             let Some(term) = node.leader_term else { continue };
-            let entries = self.committed.range(node.purged_length()..);
-            for (log_index, (entry, _)) in entries.filter(|(_, (_, commit_term))| *commit_term < term) {
+            for (log_index, CommittedEntry { entry, max_commit_term }) in self.committed.range(node.purged_length()..) {
+                if *max_commit_term >= term {
+                    continue;
+                }
                 let actual = node.log.get(log_index);
                 if actual != Some(entry) {
                     let details = format!(
@@ -210,22 +240,25 @@ impl InvariantChecker {
 
     /// Returns the entries that are known to be committed, in order.
     pub fn committed_entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
-        self.committed.values().map(|(entry, _)| entry)
+        self.committed.values().map(|committed| &committed.entry)
     }
 
     /// Returns the committed entry at an index.
     pub fn committed(&self, index: u64) -> Option<&Entry> {
-        self.committed.get(&index).map(|(entry, _)| entry)
+        self.committed.get(&index).map(|committed| &committed.entry)
     }
 }
 
 fn check_log_matching(nodes: &[(MemberId, RaftNodeObservation)]) -> Result<(), InvariantViolation> {
     for (position, (first_id, first)) in nodes.iter().enumerate() {
         for (second_id, second) in &nodes[position + 1..] {
+            // Walk backwards. From the last entry with the same index and term, the logs must be identical.
             let mut has_common_entry = false;
             for (index, entry) in first.log.iter().rev() {
                 let Some(actual) = second.log.get(index) else { continue };
-                has_common_entry |= entry.log_id == actual.log_id;
+                if entry.log_id == actual.log_id {
+                    has_common_entry = true;
+                }
                 if has_common_entry && entry != actual {
                     let details =
                         format!("{first_id} and {second_id} differ before a common entry: {entry:?}, {actual:?}");

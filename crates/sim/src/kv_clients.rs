@@ -9,7 +9,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand};
+use image_cloud_base::protocol::ledger::{
+    KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue,
+};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::leader_redirect::KnownLeader;
 use image_cloud_node::raft::forward_to_leader::ForwardingHost;
@@ -36,8 +38,14 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for an attempt of [`SimClients::write_and_read`], which may have to wait for slow disks and links.
 const PATIENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval at which that client tries the next node, without abandoning its earlier attempts.
+/// Interval at which [`SimClients::write_and_read`] tries the next node, without abandoning its earlier attempts.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The share of attempts that go to a random node instead of the leader.
+const MISDIRECTED_SHARE: f64 = 0.25;
+
+/// The request IDs of [`SimClients::write_and_read`] start here, above those of the random calls.
+const FIRST_PROBE_ID: u64 = 1 << 62;
 
 const KEYS: [&str; 2] = ["a", "b"];
 const COUNTER: &str = "counter";
@@ -59,6 +67,7 @@ pub struct SimClients {
     cluster: SimCluster,
     bug: InjectedClientBug,
     calls: Arc<Mutex<Vec<RecordedKvCall>>>,
+    /// The number of clients that have not finished.
     running: Arc<Mutex<usize>>,
 }
 
@@ -88,7 +97,8 @@ impl SimClients {
         for round in 0..CALLS_PER_CLIENT {
             SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..250_000)))).await;
             let number = (client * CALLS_PER_CLIENT + round) as u64 + 1;
-            let (start, request) = (now(), world.random(|rng| random_request(rng, number)));
+            let start = now();
+            let request = world.random(|rng| random_request(rng, number));
             let response = self.call_with_retries(number, &request).await;
             self.record(client, start, request.clone(), response.clone());
             if let KvRequest::Write(operations) = request
@@ -100,7 +110,7 @@ impl SimClients {
         *self.running.lock().unwrap() -= 1;
     }
 
-    /// Reads a key that was just written, on the follower that has the least of the log. A follower usually lags for
+    /// Reads a key that was just written, on the follower that is furthest behind. A follower usually lags for
     /// only milliseconds, so reads at random times hardly ever depend on its read barrier.
     async fn read_back(&self, client: usize, key: Bytes) {
         let Some(index) = self.choose_lagging_follower() else { return };
@@ -112,7 +122,8 @@ impl SimClients {
         }
     }
 
-    /// Chooses among the followers that know a coordinator, and of whose logs the leader has confirmed the least.
+    /// Chooses the follower with the shortest replicated log, among those that know a coordinator and serve clients.
+    /// Ties are broken at random.
     fn choose_lagging_follower(&self) -> Option<usize> {
         let world = &self.cluster.world;
         let (leader, _) = world.leader()?;
@@ -132,11 +143,18 @@ impl SimClients {
 
     /// Retries a call, usually against a node in the leader state, until it gets a response or times out.
     async fn call_with_retries(&self, number: u64, request: &KvRequest) -> Option<KvResponse> {
-        let (world, start) = (&self.cluster.world, now());
-        for attempts in (1..).take_while(|_| now().since(start) <= CALL_TIMEOUT) {
-            let id = if self.bug == InjectedClientBug::FreshIdOnRetry { number << 32 | attempts } else { number };
-            let (slot, is_misdirected) = world.random(|rng| (rng.random_range(world.slots()), rng.random_bool(0.25)));
-            let index = world.leader().map(|(leader, _)| leader).filter(|_| !is_misdirected).unwrap_or(slot);
+        let world = &self.cluster.world;
+        let start = now();
+        let mut attempts = 0;
+        while now().since(start) <= CALL_TIMEOUT {
+            attempts += 1;
+            let id = if self.bug == InjectedClientBug::FreshIdOnRetry { (number << 32) | attempts } else { number };
+            let random_node = world.random(|rng| rng.random_range(world.slots()));
+            let is_misdirected = world.random(|rng| rng.random_bool(MISDIRECTED_SHARE));
+            let index = match world.leader() {
+                Some((leader, _)) if !is_misdirected => leader,
+                _ => random_node,
+            };
             if let Ok(Some(response)) = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, id, request)).await {
                 return Some(response);
             }
@@ -147,28 +165,34 @@ impl SimClients {
 
     /// Completes a write and then a linearizable read, as a client that reaches only `nodes`. Never gives up.
     pub async fn write_and_read(self, nodes: Vec<usize>) {
-        let number = self.cluster.world.random(|rng| rng.random_range(1 << 62..u64::MAX));
+        let number = self.cluster.world.random(|rng| rng.random_range(FIRST_PROBE_ID..u64::MAX));
         let put = KvOperation::Put { key: "probe".into(), value: format!("v{number}").into(), expires_in_ms: None };
         for request in [KvRequest::Write(vec![put]), KvRequest::List] {
             let start = start_call().await;
-            let mut attempts = FuturesUnordered::new();
-            let mut targets = nodes.iter().cycle();
-            let response = loop {
-                let attempt = self.attempt(*targets.next().unwrap(), number, &request);
-                attempts.push(SimRuntime::timeout(PATIENT_ATTEMPT_TIMEOUT, attempt));
-                let first_response = async {
-                    while let Some(result) = attempts.next().await {
-                        let Ok(Some(response)) = result else { continue };
-                        return response;
-                    }
-                    std::future::pending().await
-                };
-                if let Ok(response) = SimRuntime::timeout(HEDGE_INTERVAL, first_response).await {
-                    break response;
-                }
-            };
-            drop(attempts);
+            let response = self.call_with_hedging(&nodes, number, &request).await;
+            // The random clients have the numbers below `CLIENT_COUNT`.
             self.record(CLIENT_COUNT, start, request, Some(response));
+        }
+    }
+
+    /// Starts an attempt on the next of `nodes` every [`HEDGE_INTERVAL`], and returns the first response.
+    async fn call_with_hedging(&self, nodes: &[usize], number: u64, request: &KvRequest) -> KvResponse {
+        let mut attempts = FuturesUnordered::new();
+        let mut targets = nodes.iter().cycle();
+        loop {
+            let attempt = self.attempt(*targets.next().unwrap(), number, request);
+            attempts.push(SimRuntime::timeout(PATIENT_ATTEMPT_TIMEOUT, attempt));
+            let first_response = async {
+                while let Some(result) = attempts.next().await {
+                    let Ok(Some(response)) = result else { continue };
+                    return response;
+                }
+                // All attempts have failed, so wait for the rest of the interval.
+                std::future::pending().await
+            };
+            if let Ok(response) = SimRuntime::timeout(HEDGE_INTERVAL, first_response).await {
+                return response;
+            }
         }
     }
 
@@ -179,17 +203,24 @@ impl SimClients {
 
     /// Makes one attempt against one node.
     async fn attempt(&self, index: usize, id: u64, request: &KvRequest) -> Option<KvResponse> {
-        let (world, epoch) = (&self.cluster.world, self.cluster.world.epoch(index));
+        let world = &self.cluster.world;
+        let epoch = world.epoch(index);
         network_delay(world).await;
-        let is_serving = async || {
-            world.wait_until_scheduled(index, epoch).await
-                && self.cluster.inspect(index, |core| core.has_failed()) == Some(false)
-        };
-        is_serving().await.then_some(())?;
-        let response = self.handle(index, id, request).await.filter(|_| world.epoch(index) == epoch)?;
-        is_serving().await.then_some(())?;
+        if !self.wait_until_serving(index, epoch).await {
+            return None;
+        }
+        let response = self.handle(index, id, request).await?;
+        if world.epoch(index) != epoch || !self.wait_until_serving(index, epoch).await {
+            return None;
+        }
         network_delay(world).await;
         Some(response)
+    }
+
+    /// Waits while the node is paused. Returns `false` if its process has exited or is in a simulated failure.
+    async fn wait_until_serving(&self, index: usize, epoch: u64) -> bool {
+        let is_alive = self.cluster.world.wait_until_scheduled(index, epoch).await;
+        is_alive && self.cluster.inspect(index, |core| core.has_failed()) == Some(false)
     }
 
     /// Whether the election has deposed the leader to which the node would forward a request.
@@ -200,6 +231,7 @@ impl SimClients {
         group.ensure_leader().is_err() && known.raft_is_behind()
     }
 
+    /// Handles a request on a node. Returns `None` if the node cannot serve it.
     async fn handle(&self, index: usize, id: u64, request: &KvRequest) -> Option<KvResponse> {
         let node = self.cluster.world.ledger(index)?;
         let group = node.raft();
@@ -221,13 +253,7 @@ impl SimClients {
                     KvRequest::Get(key) => ledger.get(key).into_iter().collect(),
                     _ => ledger.list(b"", None, usize::MAX).items,
                 };
-                let to_versioned = |entry: image_cloud_base::protocol::ledger::VersionedKeyValue| {
-                    let (create_revision, mod_revision) = (entry.create_revision, entry.mod_revision);
-                    (
-                        entry.key,
-                        VersionedValue { value: entry.value, create_revision, mod_revision, version: entry.version },
-                    )
-                };
+
                 let payload = KvResponsePayload::Found(entries.into_iter().map(to_versioned).collect());
                 KvResponse { commit: log_position(applied.last).length, revision: ledger.revision(), payload }
             }
@@ -240,7 +266,7 @@ pub(crate) fn write_command(id: u64, operations: Vec<KvOperation>) -> LedgerWrit
 }
 
 pub(crate) fn write_response(result: &LedgerCommandResult) -> KvResponse {
-    let outcome = result.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why);
+    let outcome = result.kv().map(|results| results.to_vec()).map_err(|rejection| rejection.why);
     KvResponse { commit: result.commit, revision: result.revision, payload: KvResponsePayload::from_write(outcome) }
 }
 
@@ -260,7 +286,7 @@ fn random_request(rng: &mut SmallRng, number: u64) -> KvRequest {
     let counter = Bytes::from(COUNTER);
     let put = KvOperation::Put { key: key.clone(), value: Bytes::from(format!("v{number}")), expires_in_ms: None };
     let delta = if rng.random_bool(0.5) { 1 } else { -1 };
-    KvRequest::Write(match rng.random_range(0..20) {
+    let operations = match rng.random_range(0..20) {
         0..5 => return KvRequest::Get(key),
         5..7 => return KvRequest::Get(counter),
         7..8 => return KvRequest::List,
@@ -273,5 +299,11 @@ fn random_request(rng: &mut SmallRng, number: u64) -> KvRequest {
             KvOperation::Require { key: key.clone(), expect: KvPrecondition::Present },
             KvOperation::Delete { key },
         ],
-    })
+    };
+    KvRequest::Write(operations)
+}
+
+fn to_versioned(entry: VersionedKeyValue) -> (Bytes, VersionedValue) {
+    let VersionedKeyValue { key, value, create_revision, mod_revision, version, .. } = entry;
+    (key, VersionedValue { value, create_revision, mod_revision, version })
 }

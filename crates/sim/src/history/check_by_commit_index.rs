@@ -13,7 +13,7 @@ use image_cloud_base::protocol::ledger::KvOperation;
 
 use super::infer_writes::InferredWriteConstraints;
 use super::reference_store::ReferenceKvStore;
-use super::{KvRequest, KvResponse, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall};
+use super::{KvRequest, KvResponse, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall, VersionedValue};
 
 /// Call counts for a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +42,7 @@ struct IndeterminateWrite<'a> {
     after_commit: u64,
     /// The revision that the write created, if known because a read returned a value that only this write puts.
     revision: Option<u64>,
+    /// Whether the search has placed the write in a gap.
     is_used: bool,
 }
 
@@ -61,12 +62,45 @@ struct RejectedWriteCandidate {
     conflict_keys: BTreeSet<Bytes>,
 }
 
+/// The conflicts of the candidates that failed to fill one gap.
+#[derive(Default)]
+struct GapConflicts {
+    /// Key sets of conflicts that were independent of the candidate. Any other write that does not touch these keys
+    /// hits the same conflict.
+    independent: Vec<BTreeSet<Bytes>>,
+    /// The candidates that took part in their conflict.
+    rejected: Vec<RejectedWriteCandidate>,
+}
+
+impl GapConflicts {
+    /// Records that a write to `keys` led to a conflict on `conflict_keys`.
+    fn record(&mut self, keys: BTreeSet<Bytes>, conflict_keys: BTreeSet<Bytes>) {
+        if conflict_keys.is_disjoint(&keys) {
+            self.independent.push(conflict_keys);
+        } else {
+            self.rejected.push(RejectedWriteCandidate { conflict_keys: &conflict_keys | &keys, keys });
+        }
+    }
+
+    /// Whether a write to `keys` is certain to hit one of the independent conflicts.
+    fn rules_out(&self, keys: &BTreeSet<Bytes>) -> bool {
+        self.independent.iter().any(|conflict_keys| conflict_keys.is_disjoint(keys))
+    }
+
+    /// Returns the keys that explain why every candidate failed.
+    fn responsible_keys(&self) -> BTreeSet<Bytes> {
+        let unexplained = self.rejected.iter().filter(|write| !self.rules_out(&write.keys));
+        unexplained.map(|write| &write.conflict_keys).chain(&self.independent).flatten().cloned().collect()
+    }
+}
+
+/// Replays the completed calls on the reference store, and backtracks over the writes that could fill each gap.
 struct HistoryReplaySearch<'a> {
     constraints: InferredWriteConstraints,
     completed: Vec<CompletedKvCall<'a>>,
     indeterminate: Vec<IndeterminateWrite<'a>>,
     attempts: usize,
-    /// Hashes of known dead-end states, indexed by revision and key set.
+    /// Hashes of known dead-end states ("nogoods"), indexed by revision and key set.
     nogoods: BTreeMap<u64, BTreeMap<BTreeSet<Bytes>, HashSet<u64>>>,
 }
 
@@ -83,40 +117,28 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
         (response.commit, call.request.is_read(), response.revision, !response.payload.is_change())
     });
     check_one_revision_per_commit(&completed)?;
-    let indeterminate_writes: Vec<_> = history
-        .iter()
-        .zip(lower_bounds)
-        .filter_map(|(call, after_commit)| match &call.request {
-            KvRequest::Write(operations) if call.response.is_none() && !operations.is_empty() => {
-                Some((operations.as_slice(), after_commit))
-            }
-            _ => None,
-        })
-        .collect();
-    let mut summary = CallHistoryStats { unknown: indeterminate_writes.len(), ..CallHistoryStats::default() };
+
+    let mut indeterminate = find_indeterminate_writes(history, lower_bounds);
+    let mut summary = CallHistoryStats { unknown: indeterminate.len(), ..CallHistoryStats::default() };
     for CompletedKvCall { call, response } in &completed {
-        match (call.request.is_read(), response.payload.is_change()) {
-            (true, _) => summary.reads += 1,
-            (false, true) => summary.changes += 1,
-            (false, false) => summary.rejections += 1,
+        if call.request.is_read() {
+            summary.reads += 1;
+        } else if response.payload.is_change() {
+            summary.changes += 1;
+        } else {
+            summary.rejections += 1;
         }
     }
-    let writes: Vec<_> = indeterminate_writes.iter().map(|(operations, _)| *operations).collect();
+
+    let writes: Vec<_> = indeterminate.iter().map(|write| write.operations).collect();
     let constraints = InferredWriteConstraints::from_history(
         completed.iter().map(|completed| (completed.call, completed.response)),
         &writes,
     );
-    let indeterminate = indeterminate_writes.into_iter().map(|(operations, after_commit)| {
-        let keys = operations.iter().map(|operation| operation.key().clone()).collect();
-        IndeterminateWrite {
-            operations,
-            keys,
-            after_commit,
-            revision: constraints.infer_revision(operations, &writes),
-            is_used: false,
-        }
-    });
-    let indeterminate = indeterminate.collect();
+    for write in &mut indeterminate {
+        write.revision = constraints.infer_revision(write.operations, &writes);
+    }
+
     let mut replay =
         HistoryReplaySearch { constraints, completed, indeterminate, attempts: 0, nogoods: BTreeMap::new() };
     match replay.replay_from(0, ReferenceKvStore::default()) {
@@ -131,10 +153,23 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
     }
 }
 
+/// Returns the writes without a response. `lower_bounds` has the lower bound on each call's commit index.
+fn find_indeterminate_writes(history: &[RecordedKvCall], lower_bounds: Vec<u64>) -> Vec<IndeterminateWrite<'_>> {
+    let mut writes = Vec::new();
+    for (call, after_commit) in history.iter().zip(lower_bounds) {
+        let KvRequest::Write(operations) = &call.request else { continue };
+        if call.response.is_none() && !operations.is_empty() {
+            let keys = operations.iter().map(|operation| operation.key().clone()).collect();
+            writes.push(IndeterminateWrite { operations, keys, after_commit, revision: None, is_used: false });
+        }
+    }
+    writes
+}
+
 /// Checks that all reads at the same commit index see the same revision.
 fn check_one_revision_per_commit(completed: &[CompletedKvCall<'_>]) -> Result<(), LinearizabilityError> {
     for pair in completed.windows(2) {
-        let [before, after] = [&pair[0], &pair[1]];
+        let (before, after) = (&pair[0], &pair[1]);
         let both_are_reads = before.call.request.is_read() && after.call.request.is_read();
         if both_are_reads
             && before.response.commit == after.response.commit
@@ -156,13 +191,14 @@ fn check_real_time_order(history: &[RecordedKvCall]) -> Result<Vec<u64>, Lineari
     let mut by_start: Vec<_> = (0..history.len()).collect();
     by_start.sort_by_key(|index| history[*index].start);
     let mut by_end = by_end.into_iter().peekable();
+    // The finished call with the highest commit index so far, and that index.
     let mut latest: Option<(&RecordedKvCall, u64)> = None;
     let mut lower_bounds = vec![0; history.len()];
     for index in by_start {
         let call = &history[index];
         while let Some(finished) = by_end.next_if(|finished| finished.end < call.start) {
             let commit = finished.response.as_ref().map_or(0, |response| response.commit);
-            if latest.is_none_or(|(_, latest)| latest < commit) {
+            if latest.is_none_or(|(_, latest_commit)| latest_commit < commit) {
                 latest = Some((finished, commit));
             }
         }
@@ -170,7 +206,8 @@ fn check_real_time_order(history: &[RecordedKvCall]) -> Result<Vec<u64>, Lineari
         lower_bounds[index] = commit;
         let Some(response) = &call.response else { continue };
         // Entries are acknowledged only once committed, so a write that starts later must get a later entry.
-        if response.commit < commit || !call.request.is_read() && response.commit == commit {
+        let is_in_order = if call.request.is_read() { response.commit >= commit } else { response.commit > commit };
+        if !is_in_order {
             return Err(LinearizabilityError(format!(
                 "{call:?} started after {before:?} finished but is ordered before it"
             )));
@@ -183,7 +220,7 @@ impl HistoryReplaySearch<'_> {
     /// Replays the completed calls, starting at index `position`.
     fn replay_from(&mut self, mut position: usize, mut model: ReferenceKvStore) -> Result<(), LinearizationDeadEnd> {
         while let Some(CompletedKvCall { call, response }) = self.completed.get(position) {
-            let revision_before = response.revision - u64::from(response.payload.is_change());
+            let revision_before = if response.payload.is_change() { response.revision - 1 } else { response.revision };
             if model.revision < revision_before {
                 return self.fill_gap(position, &model);
             }
@@ -217,35 +254,27 @@ impl HistoryReplaySearch<'_> {
         let message = format!("{call:?}: no call in this history created the preceding revision {revision}");
         let mut conflict =
             LinearizationDeadEnd { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
-        let mut nogoods = self.nogoods.get(&revision).into_iter().flatten();
-        if let Some((keys, _)) = nogoods.find(|(keys, hashes)| hashes.contains(&self.hash_state(model, keys))) {
+        if let Some(keys) = self.find_nogood(revision, model) {
             conflict.keys.clone_from(keys);
             return Err(conflict);
         }
+
         let mut tried: Vec<&[KvOperation]> = Vec::new();
-        // Key sets of conflicts that were independent of the candidate. Any other write that does not touch these keys
-        // hits the same conflict.
-        let mut independent_conflicts: Vec<BTreeSet<Bytes>> = Vec::new();
-        let mut failed_candidates: Vec<RejectedWriteCandidate> = Vec::new();
+        let mut conflicts = GapConflicts::default();
         for index in 0..self.indeterminate.len() {
-            let IndeterminateWrite { operations, ref keys, after_commit, revision: known_revision, is_used } =
-                self.indeterminate[index];
-            let is_disjoint = |other: &BTreeSet<Bytes>| other.is_disjoint(keys);
-            let has_other_revision = known_revision.is_some_and(|known_revision| known_revision != revision);
-            if after_commit >= commit
-                || has_other_revision
-                || tried.contains(&operations)
-                || independent_conflicts.iter().any(is_disjoint)
-            {
+            let write = &self.indeterminate[index];
+            let fits_gap = write.after_commit < commit && write.revision.is_none_or(|known| known == revision);
+            if !fits_gap || tried.contains(&write.operations) || conflicts.rules_out(&write.keys) {
                 continue;
             }
-            let keys = keys.clone();
-            if is_used {
+            let keys = write.keys.clone();
+            if write.is_used {
                 // This write could have filled the gap if it had not been placed earlier.
-                failed_candidates.push(RejectedWriteCandidate { conflict_keys: keys.clone(), keys });
+                conflicts.rejected.push(RejectedWriteCandidate { conflict_keys: keys.clone(), keys });
                 continue;
             }
-            tried.push(operations);
+
+            tried.push(write.operations);
             self.attempts += 1;
             if self.attempts > MAX_ATTEMPTS {
                 // A conflict with no keys stops every caller from trying alternatives, which aborts the search.
@@ -255,26 +284,34 @@ impl HistoryReplaySearch<'_> {
             let result = self.try_candidate(position, model, index);
             let Err(candidate_conflict) = result else { return Ok(()) };
             self.indeterminate[index].is_used = false;
-            if candidate_conflict.keys.is_disjoint(&keys) {
-                independent_conflicts.push(candidate_conflict.keys);
-            } else {
-                failed_candidates
-                    .push(RejectedWriteCandidate { conflict_keys: &candidate_conflict.keys | &keys, keys });
-            }
+
+            conflicts.record(keys, candidate_conflict.keys);
+            // Report the error of the candidate that got furthest.
             if candidate_conflict.position > conflict.position {
-                (conflict.position, conflict.error) = (candidate_conflict.position, candidate_conflict.error);
+                conflict.position = candidate_conflict.position;
+                conflict.error = candidate_conflict.error;
             }
         }
-        failed_candidates.retain(|write| !independent_conflicts.iter().any(|keys| keys.is_disjoint(&write.keys)));
-        conflict.keys = failed_candidates
-            .into_iter()
-            .map(|write| write.conflict_keys)
-            .chain(independent_conflicts)
-            .flatten()
-            .collect();
-        let state_hash = self.hash_state(model, &conflict.keys);
-        self.nogoods.entry(revision).or_default().entry(conflict.keys.clone()).or_default().insert(state_hash);
+
+        conflict.keys = conflicts.responsible_keys();
+        self.record_nogood(revision, model, &conflict.keys);
         Err(conflict)
+    }
+
+    /// Returns the keys of a known dead end at this revision, if they are in the same state again.
+    fn find_nogood(&self, revision: u64, model: &ReferenceKvStore) -> Option<&BTreeSet<Bytes>> {
+        for (keys, hashes) in self.nogoods.get(&revision)? {
+            if hashes.contains(&self.hash_state(model, keys)) {
+                return Some(keys);
+            }
+        }
+        None
+    }
+
+    fn record_nogood(&mut self, revision: u64, model: &ReferenceKvStore, keys: &BTreeSet<Bytes>) {
+        let state_hash = self.hash_state(model, keys);
+        let hashes_by_keys = self.nogoods.entry(revision).or_default();
+        hashes_by_keys.entry(keys.clone()).or_default().insert(state_hash);
     }
 
     /// Continues the replay, assuming that write `index` created the next revision.
@@ -286,7 +323,8 @@ impl HistoryReplaySearch<'_> {
     ) -> Result<(), LinearizationDeadEnd> {
         let IndeterminateWrite { operations, ref keys, .. } = self.indeterminate[index];
         let mut next = model.clone();
-        let keys = if next.write(operations).is_err() || next.revision == model.revision {
+        let outcome = next.write(operations);
+        let conflict_keys = if outcome.is_err() || next.revision == model.revision {
             keys.clone()
         } else {
             let remaining = self.indeterminate.iter().filter(|write| !write.is_used).map(|write| write.operations);
@@ -295,7 +333,8 @@ impl HistoryReplaySearch<'_> {
                 Some(key) => BTreeSet::from([key.clone()]),
             }
         };
-        Err(LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), keys })
+        // The error needs no text, because `fill_gap` only reports those of later positions.
+        Err(LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), keys: conflict_keys })
     }
 
     /// Hashes the state of `keys` and the set of already placed writes that touch them.
@@ -304,10 +343,10 @@ impl HistoryReplaySearch<'_> {
         for key in keys {
             model.get(key).hash(&mut hasher);
         }
-        let is_relevant =
-            |(_, write): &(usize, &IndeterminateWrite<'_>)| write.is_used && !write.keys.is_disjoint(keys);
-        for (index, _) in self.indeterminate.iter().enumerate().filter(is_relevant) {
-            index.hash(&mut hasher);
+        for (index, write) in self.indeterminate.iter().enumerate() {
+            if write.is_used && !write.keys.is_disjoint(keys) {
+                index.hash(&mut hasher);
+            }
         }
         hasher.finish()
     }
@@ -322,11 +361,13 @@ fn find_conflict_keys(
     match (request, actual, expected) {
         (KvRequest::Write(operations), ..) => operations.iter().map(|operation| operation.key().clone()).collect(),
         (_, KvResponsePayload::Found(actual), KvResponsePayload::Found(expected)) => {
-            let first_missing_key = |left: &[(Bytes, _)], right: &[(Bytes, _)]| {
-                left.iter().find(|entry| !right.contains(entry)).map(|(key, _)| Bytes::clone(key))
-            };
             first_missing_key(actual, expected).or_else(|| first_missing_key(expected, actual)).into_iter().collect()
         }
         _ => BTreeSet::new(),
     }
+}
+
+/// Returns the key of the first entry in `left` that `right` lacks.
+fn first_missing_key(left: &[(Bytes, VersionedValue)], right: &[(Bytes, VersionedValue)]) -> Option<Bytes> {
+    left.iter().find(|entry| !right.contains(entry)).map(|(key, _)| Bytes::clone(key))
 }

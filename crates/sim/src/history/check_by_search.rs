@@ -22,7 +22,10 @@ const MAX_STATES: usize = 2_000_000;
 
 /// Checks a history with at most [`MAX_CALLS`] calls per partition of related keys.
 pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
-    partition_by_key(history).into_iter().try_for_each(|partition| LinearizationSearch::new(partition).run())
+    for partition in partition_by_key(history) {
+        LinearizationSearch::new(partition).run()?;
+    }
+    Ok(())
 }
 
 /// Splits a history into partitions with disjoint key sets.
@@ -30,6 +33,8 @@ fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
     let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.request)).flatten().collect();
     keys.sort();
     keys.dedup();
+
+    // Each key starts in its own partition. Each call then merges the partitions of its keys.
     let mut partition_of: BTreeMap<&Bytes, usize> =
         keys.iter().enumerate().map(|(partition, key)| (*key, partition)).collect();
     for call in history {
@@ -41,6 +46,7 @@ fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
             *partition = linked[0];
         }
     }
+
     let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
     for call in history {
         let first = match keys_of(&call.request) {
@@ -65,12 +71,16 @@ fn keys_of(request: &KvRequest) -> Option<Vec<&Bytes>> {
 /// Store contents as (key, value, version) tuples.
 type KvStoreContents = Vec<(Bytes, Bytes, u64)>;
 
+/// A set of calls as a bitset: bit `i` stands for the call at index `i`.
+type CallSet = u128;
+
+/// A depth-first search that appends ("linearizes") one call at a time to the order.
 struct LinearizationSearch<'a> {
     calls: Vec<&'a RecordedKvCall>,
     /// Visited states: a bitset of linearized calls and the resulting store contents.
-    visited: HashSet<(u128, KvStoreContents)>,
+    visited: HashSet<(CallSet, KvStoreContents)>,
     /// The largest set of calls linearized so far, for the error message.
-    best_prefix: u128,
+    best_prefix: CallSet,
 }
 
 impl<'a> LinearizationSearch<'a> {
@@ -86,15 +96,21 @@ impl<'a> LinearizationSearch<'a> {
     }
 
     fn run(mut self) -> Result<(), LinearizabilityError> {
-        let has_response = |call: &&RecordedKvCall| call.response.is_some();
-        let required: u128 =
-            self.calls.iter().enumerate().filter(|(_, call)| has_response(call)).map(|(index, _)| 1 << index).sum();
-        let mut stack = vec![(0u128, ReferenceKvStore::default())];
+        // The order must include every call with a response. The other calls may never have been applied.
+        let mut required: CallSet = 0;
+        for (index, call) in self.calls.iter().enumerate() {
+            if call.response.is_some() {
+                required |= 1 << index;
+            }
+        }
+        let count_required = |calls: CallSet| (calls & required).count_ones();
+
+        let mut stack: Vec<(CallSet, ReferenceKvStore)> = vec![(0, ReferenceKvStore::default())];
         while let Some((linearized, store)) = stack.pop() {
             if linearized & required == required {
                 return Ok(());
             }
-            if (linearized & required).count_ones() > (self.best_prefix & required).count_ones() {
+            if count_required(linearized) > count_required(self.best_prefix) {
                 self.best_prefix = linearized;
             }
             if self.visited.len() > MAX_STATES {
@@ -103,45 +119,53 @@ impl<'a> LinearizationSearch<'a> {
                     self.calls.len()
                 )));
             }
-            let is_pending = |index: &usize| linearized & (1 << index) == 0;
-            // A call that started after another one finished must be ordered after it.
-            let first_end =
-                (0..self.calls.len()).filter(is_pending).map(|index| self.calls[index].end).min().unwrap_or(NEVER);
-            let may_be_next = |index: &usize| is_pending(index) && self.calls[*index].start <= first_end;
-            let mut candidates: Vec<usize> = (0..self.calls.len()).filter(may_be_next).collect();
-            // The stack pops the earliest-finishing call first. Calls that never finished are tried only if no other
-            // call fits.
-            candidates.sort_by_key(|index| std::cmp::Reverse(self.calls[*index].end));
-            for index in candidates {
+            for index in self.next_candidates(linearized) {
                 let call = self.calls[index];
                 let mut next_store = store.clone();
                 let payload = next_store.execute(&call.request);
                 let is_match =
                     call.response.as_ref().is_none_or(|response| eq_ignoring_revisions(&payload, &response.payload));
-                if is_match && self.visited.insert((linearized | 1 << index, next_store.without_revisions())) {
-                    stack.push((linearized | 1 << index, next_store));
+                if !is_match {
+                    continue;
+                }
+                let next_linearized = linearized | (1 << index);
+                let is_new_state = self.visited.insert((next_linearized, next_store.without_revisions()));
+                if is_new_state {
+                    stack.push((next_linearized, next_store));
                 }
             }
         }
-        let remaining = self
-            .calls
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| self.best_prefix & (1 << index) == 0)
-            .map(|(_, call)| call);
-        Err(LinearizabilityError(format!(
+        Err(self.describe_failure())
+    }
+
+    /// Returns the indexes of the calls that are not in `linearized`.
+    fn pending(&self, linearized: CallSet) -> impl Iterator<Item = usize> {
+        (0..self.calls.len()).filter(move |index| linearized & (1 << index) == 0)
+    }
+
+    /// Returns the indexes of the calls that real time allows to come next, latest end first.
+    fn next_candidates(&self, linearized: CallSet) -> Vec<usize> {
+        // A call that started after another one finished must be ordered after it.
+        let first_end = self.pending(linearized).map(|index| self.calls[index].end).min().unwrap_or(NEVER);
+        let mut candidates: Vec<usize> =
+            self.pending(linearized).filter(|index| self.calls[*index].start <= first_end).collect();
+        // The stack pops the earliest-finishing call first. Calls that never finished are tried only if no other fits.
+        candidates.sort_by_key(|index| std::cmp::Reverse(self.calls[*index].end));
+        candidates
+    }
+
+    fn describe_failure(&self) -> LinearizabilityError {
+        let remaining = self.pending(self.best_prefix).map(|index| self.calls[index]);
+        LinearizabilityError(format!(
             "the longest valid order has {} calls, and none of these can follow it: {:#?}",
             self.best_prefix.count_ones(),
             remaining.take(4).collect::<Vec<_>>()
-        )))
+        ))
     }
 }
 
 /// Returns `true` if two responses are equal, ignoring revisions.
 fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) -> bool {
-    let strip_revisions = |entries: &[(Bytes, VersionedValue)]| -> KvStoreContents {
-        entries.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
-    };
     match (left, right) {
         (KvResponsePayload::Found(left), KvResponsePayload::Found(right)) => {
             strip_revisions(left) == strip_revisions(right)
@@ -156,6 +180,10 @@ fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) ->
 /// Strips the revision from the message of a failed comparison.
 fn without_revision(reason: &str) -> &str {
     reason.split(" at revision ").next().unwrap_or(reason)
+}
+
+fn strip_revisions(entries: &[(Bytes, VersionedValue)]) -> KvStoreContents {
+    entries.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Constraints that a history's completed calls impose on its indeterminate writes, used to prune the search.
+//!
+//! A write is indeterminate if its call got no response. A gap is a revision that no completed call created, so an
+//! indeterminate write must have created it.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +10,6 @@ use image_cloud_base::protocol::ledger::KvOperation;
 
 use super::reference_store::ReferenceKvStore;
 use super::{KvRequest, KvResponse, KvResponsePayload, RecordedKvCall, VersionedValue};
-
-/// Returns the keys that these operations set.
-fn put_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
-    operations.iter().filter_map(|operation| match operation {
-        KvOperation::Put { key, .. } | KvOperation::Add { key, .. } => Some(key),
-        _ => None,
-    })
-}
-
-/// Returns the keys that these operations delete.
-fn deleted_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
-    operations.iter().filter_map(|operation| match operation {
-        KvOperation::Delete { key } => Some(key),
-        _ => None,
-    })
-}
 
 /// The known history of one key, in ascending revision order.
 #[derive(Default)]
@@ -42,12 +29,6 @@ pub struct InferredWriteConstraints {
     keys: BTreeMap<Bytes, KeyHistory>,
 }
 
-/// Counts the revisions that are greater than `after` and at most `until`.
-fn count_between(revisions: &[u64], after: u64, until: u64) -> usize {
-    let count_up_to = |revision| revisions.partition_point(|other| *other <= revision);
-    count_up_to(until).saturating_sub(count_up_to(after))
-}
-
 impl InferredWriteConstraints {
     /// Builds the constraints from the completed calls, in revision order, and the indeterminate writes.
     pub fn from_history<'a>(
@@ -62,17 +43,25 @@ impl InferredWriteConstraints {
             max_puts_per_write: put_counts.max().unwrap_or(0),
             keys: BTreeMap::new(),
         };
-        let mut last = 0;
+
+        let mut last_revision = 0;
         for (call, response) in completed {
             let revision = response.revision;
-            constraints.gaps.extend(last + 1..revision + u64::from(!response.payload.is_change()));
-            last = last.max(revision);
+            // A change created its own revision. Any other call only observed it, so that revision can be a gap too.
+            let gaps_end = if response.payload.is_change() { revision } else { revision + 1 };
+            constraints.gaps.extend(last_revision + 1..gaps_end);
+            last_revision = last_revision.max(revision);
             match (&call.request, &response.payload) {
                 (KvRequest::Write(operations), payload) if payload.is_change() => {
-                    put_keys(operations).for_each(|key| constraints.key_history_mut(key).puts.push(revision));
-                    deleted_keys(operations).for_each(|key| constraints.key_history_mut(key).deletes.push(revision));
+                    for key in put_keys(operations) {
+                        constraints.key_history_mut(key).puts.push(revision);
+                    }
+                    for key in deleted_keys(operations) {
+                        constraints.key_history_mut(key).deletes.push(revision);
+                    }
                 }
                 (request, KvResponsePayload::Found(entries)) => {
+                    // The requested key was absent, unless the loop below finds it among the entries.
                     if let KvRequest::Get(key) = request {
                         constraints.key_history_mut(key).reads.insert(revision, None);
                     }
@@ -93,15 +82,17 @@ impl InferredWriteConstraints {
     /// Returns the revision that an indeterminate write created, if a read returned a value that no other indeterminate
     /// write puts.
     pub fn infer_revision(&self, operations: &[KvOperation], indeterminate: &[&[KvOperation]]) -> Option<u64> {
-        operations.iter().find_map(|operation| {
-            let KvOperation::Put { key, value, .. } = operation else { return None };
-            let observed = self.keys.get(key)?.reads.values().flatten().find(|observed| observed.value == value)?;
-            let may_put = |other: &KvOperation| {
-                other == operation || matches!(other, KvOperation::Add { key: other, .. } if other == key)
-            };
-            let writers = indeterminate.iter().filter(|operations| operations.iter().any(may_put)).count();
-            (writers == 1 && self.gaps.binary_search(&observed.mod_revision).is_ok()).then_some(observed.mod_revision)
-        })
+        for operation in operations {
+            let KvOperation::Put { key, value, .. } = operation else { continue };
+            let Some(history) = self.keys.get(key) else { continue };
+            let Some(observed) = history.reads.values().flatten().find(|read| read.value == value) else { continue };
+            let writers = indeterminate.iter().filter(|write| may_write_same_value(write, operation)).count();
+            let is_gap = self.gaps.binary_search(&observed.mod_revision).is_ok();
+            if writers == 1 && is_gap {
+                return Some(observed.mod_revision);
+            }
+        }
+        None
     }
 
     /// Finds a key that can no longer reach the state observed by its next read, even if the remaining indeterminate
@@ -112,35 +103,77 @@ impl InferredWriteConstraints {
         remaining: impl Iterator<Item = &'a [KvOperation]> + Clone,
     ) -> Option<&Bytes> {
         let since = model.revision;
-        let is_unsatisfiable = |(key, history): &(&Bytes, &KeyHistory)| {
-            let Some((read_revision, next)) = history.reads.range(since..).next() else { return false };
+        for (key, history) in &self.keys {
+            let Some((read_revision, next)) = history.reads.range(since..).next() else { continue };
             let created = next.as_ref().map(|next| next.create_revision);
-            match (model.get(key), next) {
-                // The key is absent, but the next read shows that it already existed at this revision.
-                (None, _) => created.is_some_and(|created| created <= since),
-                (Some(current), Some(next)) if next.mod_revision <= since => current != next,
-                // Each put increments the version.
+            let is_satisfiable = match (model.get(key), next) {
+                // The key is absent, so the next read must not show that it already existed at this revision.
+                (None, _) => created.is_none_or(|created| created > since),
+                // The key does not change before the next read.
+                (Some(current), Some(next)) if next.mod_revision <= since => current == next,
+                // The key is overwritten, but not deleted, before the next read.
                 (Some(current), Some(next)) if next.create_revision <= since => {
-                    let min_puts = count_between(&history.puts, since, next.mod_revision);
-                    let max_puts =
-                        min_puts + self.max_puts_per_write * count_between(&self.gaps, since, next.mod_revision);
-                    let version_delta = next.version.checked_sub(current.version);
-                    current.create_revision != next.create_revision
-                        || version_delta
-                            .is_none_or(|version_delta| !(min_puts..=max_puts).contains(&(version_delta as usize)))
+                    self.can_reach_by_puts(history, since, current, next)
                 }
                 // The key must be deleted, and possibly recreated, before the next read.
                 (Some(_), _) => {
                     let deleted_by = created.unwrap_or(*read_revision);
-                    let is_deleted = count_between(&history.deletes, since, deleted_by) > 0;
-                    let may_be_deleted = || {
-                        count_between(&self.gaps, since, deleted_by) > 0
-                            && remaining.clone().flat_map(deleted_keys).any(|other| other == *key)
-                    };
-                    !is_deleted && !may_be_deleted()
+                    let has_completed_delete = count_between(&history.deletes, since, deleted_by) > 0;
+                    if has_completed_delete {
+                        continue;
+                    }
+                    let has_gap = count_between(&self.gaps, since, deleted_by) > 0;
+                    has_gap && remaining.clone().flat_map(deleted_keys).any(|deleted| deleted == key)
                 }
+            };
+            if !is_satisfiable {
+                return Some(key);
             }
-        };
-        self.keys.iter().find(is_unsatisfiable).map(|(key, _)| key)
+        }
+        None
     }
+
+    /// Whether puts after revision `since` can turn `current` into `next`. Each put increments the version.
+    fn can_reach_by_puts(
+        &self,
+        history: &KeyHistory,
+        since: u64,
+        current: &VersionedValue,
+        next: &VersionedValue,
+    ) -> bool {
+        let Some(needed_puts) = next.version.checked_sub(current.version) else { return false };
+        let min_puts = count_between(&history.puts, since, next.mod_revision);
+        let max_puts = min_puts + self.max_puts_per_write * count_between(&self.gaps, since, next.mod_revision);
+        current.create_revision == next.create_revision && (min_puts..=max_puts).contains(&(needed_puts as usize))
+    }
+}
+
+/// Returns the keys that these operations set.
+fn put_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
+    operations.iter().filter_map(|operation| match operation {
+        KvOperation::Put { key, .. } | KvOperation::Add { key, .. } => Some(key),
+        _ => None,
+    })
+}
+
+/// Returns the keys that these operations delete.
+fn deleted_keys(operations: &[KvOperation]) -> impl Iterator<Item = &Bytes> {
+    operations.iter().filter_map(|operation| match operation {
+        KvOperation::Delete { key } => Some(key),
+        _ => None,
+    })
+}
+
+/// Counts the revisions that are greater than `after` and at most `until`.
+fn count_between(revisions: &[u64], after: u64, until: u64) -> usize {
+    let count_up_to = |revision| revisions.partition_point(|other| *other <= revision);
+    count_up_to(until).saturating_sub(count_up_to(after))
+}
+
+/// Whether `operations` contain the same `put`, or an addition to its key, whose sum could be the same value.
+fn may_write_same_value(operations: &[KvOperation], put: &KvOperation) -> bool {
+    operations.iter().any(|operation| match operation {
+        KvOperation::Add { key, .. } => key == put.key(),
+        _ => operation == put,
+    })
 }

@@ -71,7 +71,10 @@ pub struct VersionedValue {
 impl KvResponsePayload {
     /// Creates the payload for a write's outcome.
     pub fn from_write(outcome: Result<Vec<KvOperationResult>, LedgerError>) -> KvResponsePayload {
-        outcome.map_or_else(|error| KvResponsePayload::Rejected(error.to_string()), KvResponsePayload::Applied)
+        match outcome {
+            Ok(results) => KvResponsePayload::Applied(results),
+            Err(error) => KvResponsePayload::Rejected(error.to_string()),
+        }
     }
 
     /// Creates the payload for a single-key read.

@@ -18,9 +18,7 @@ impl ReferenceKvStore {
     pub fn execute(&mut self, request: &KvRequest) -> KvResponsePayload {
         match request {
             KvRequest::Write(operations) => KvResponsePayload::from_write(self.write(operations)),
-            KvRequest::Get(key) => KvResponsePayload::Found(
-                self.keys.get_key_value(key).map(|(key, entry)| (key.clone(), entry.clone())).into_iter().collect(),
-            ),
+            KvRequest::Get(key) => KvResponsePayload::from_get(key, self.get(key).cloned()),
             KvRequest::List => {
                 KvResponsePayload::Found(self.keys.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect())
             }
@@ -33,6 +31,7 @@ impl ReferenceKvStore {
 
     /// Applies all operations atomically.
     pub fn write(&mut self, operations: &[KvOperation]) -> Result<Vec<KvOperationResult>, LedgerError> {
+        // A single operation needs no rollback, because it changes nothing if it fails.
         let backup = (operations.len() > 1).then(|| self.keys.clone());
         let mut results = Vec::with_capacity(operations.len());
         for operation in operations {
@@ -46,7 +45,9 @@ impl ReferenceKvStore {
                 }
             }
         }
-        self.revision += u64::from(KvResponsePayload::Applied(results.clone()).is_change());
+        if KvResponsePayload::Applied(results.clone()).is_change() {
+            self.revision += 1;
+        }
         Ok(results)
     }
 

@@ -1,4 +1,5 @@
-//! A light load on equal nodes, random faults of workers and client links, and the job invariants of ARCHITECTURE.md.
+//! Runs a light load on equal nodes, injects random faults into workers and client links, and checks the job invariants
+//! of ARCHITECTURE.md: jobs complete promptly, and each node gets its share.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,9 +11,18 @@ use rand::seq::IndexedRandom;
 
 use super::network::{MBIT, NodeLink, Reach};
 use super::node::JobNode;
-use super::{JobWorld, Workload};
+use super::{JobRecord, JobWorld, Workload};
 
+/// The time that a job may lose on each faulty node that it tries.
 const TIME_PER_FAULTY_NODE: Duration = Duration::from_secs(5);
+
+/// Apart from the time lost on faulty nodes, a job may take this multiple of its own time.
+const MAX_SLOWDOWN: f64 = 10.0;
+
+const WORKERS_PER_NODE: u32 = 8;
+
+/// The end time of a fault that is still active.
+const NOT_ENDED: MonotonicTime = MonotonicTime(u64::MAX);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobFault {
@@ -30,25 +40,32 @@ pub struct FaultyJobs {
     /// A job's time on a healthy node.
     pub job_time: Duration,
     healthy_link: NodeLink,
-    /// When each node's last fault ended.
+    /// When each node's last fault ended, or [`NOT_ENDED`]. `None` if the node has had no fault.
     faulty_until: Vec<Option<MonotonicTime>>,
+    /// When a fault was last injected or healed.
     changed_at: MonotonicTime,
 }
 
 impl FaultyJobs {
     pub fn random(now: MonotonicTime, rng: &mut SmallRng, nodes: usize) -> FaultyJobs {
         let mut pick = |values: &[f64]| *values.choose(rng).unwrap();
-        let (work, bytes, round_trip) = (pick(&[0.1, 0.3, 0.5]), pick(&[3e3, 2e5, 1e6]), pick(&[0.002, 0.02]));
-        let (clients, pause) = (pick(&[1.0, 2.0, 3.0]) as usize, pick(&[0.0, work]));
+        let work_seconds = pick(&[0.1, 0.3, 0.5]);
+        let bytes = pick(&[3e3, 2e5, 1e6]);
+        let round_trip = pick(&[0.002, 0.02]);
+        let clients = pick(&[1.0, 2.0, 3.0]) as usize;
+        let pause = pick(&[0.0, work_seconds]);
+
         let workload = Workload { clients, pause, bytes, deadline: 120.0, ..Workload::ONE_CLIENT };
-        let mut world = JobWorld::new(now, rng.random(), workload, (0..nodes).map(|_| JobNode::new(8, work)).collect());
+        let job_nodes = (0..nodes).map(|_| JobNode::new(WORKERS_PER_NODE, work_seconds)).collect();
+        let mut world = JobWorld::new(now, rng.random(), workload, job_nodes);
         let healthy_link = NodeLink { rate: 50.0 * MBIT, round_trip, ..NodeLink::FAST };
         world.network.links.fill(healthy_link);
-        let job_time = Duration::from_secs_f64(work + round_trip + 2.0 * bytes / healthy_link.rate);
+        let upload_and_download = 2.0 * bytes / healthy_link.rate;
+        let job_time = Duration::from_secs_f64(work_seconds + round_trip + upload_and_download);
         FaultyJobs { world, job_time, healthy_link, faulty_until: vec![None; nodes], changed_at: now }
     }
 
-    /// Changes the fault of one node, and describes that.
+    /// Changes the fault of a random node, and returns a description of the change.
     pub fn inject_random(&mut self, rng: &mut SmallRng) -> String {
         use JobFault::*;
         let node = rng.random_range(0..self.world.nodes.len());
@@ -61,7 +78,8 @@ impl FaultyJobs {
 
     /// Replaces a node's fault.
     pub fn inject(&mut self, node: usize, fault: JobFault) {
-        let (mut link, now) = (self.healthy_link, self.world.now);
+        let now = self.world.now;
+        let mut link = self.healthy_link;
         match fault {
             JobFault::SlowLink => link.rate /= 100.0,
             JobFault::LossyLink => link.loss = 0.1,
@@ -70,45 +88,65 @@ impl FaultyJobs {
             JobFault::HalfOpen => self.world.break_connections(node),
             JobFault::None | JobFault::StalledWorkers => {}
         }
-        (self.world.network.links[node], self.world.nodes[node].is_stalled) = (link, fault == JobFault::StalledWorkers);
+        self.world.network.links[node] = link;
+        self.world.nodes[node].is_stalled = fault == JobFault::StalledWorkers;
         self.changed_at = now;
         self.faulty_until[node] = match fault {
-            JobFault::None => self.faulty_until[node].min(Some(now)),
+            JobFault::None => self.faulty_until[node].map(|end| end.min(now)),
+            // Only the existing connections break, so this fault ends immediately.
             JobFault::HalfOpen => Some(now),
-            _ => Some(MonotonicTime(u64::MAX)),
+            _ => Some(NOT_ENDED),
         };
     }
 
     /// Records that a node's process is not serving jobs.
     pub fn record_outage(&mut self, node: usize) {
-        self.faulty_until[node] = self.faulty_until[node].max(Some(self.world.now));
+        let now = self.world.now;
+        if self.faulty_until[node].is_none_or(|end| end < now) {
+            self.faulty_until[node] = Some(now);
+        }
     }
 
     /// Checks that jobs have completed promptly since the last change of faults, which must have left a usable node.
     /// A `load` on that node counts as part of a job's own time.
     pub fn check_completion(&self, load: f64) -> Result<(), String> {
-        let mut jobs = self.world.jobs.iter().filter(|job| self.world.out_of_budget_at < Some(job.started_at));
-        jobs.try_for_each(|job| {
-            // The client needs some time to notice that a fault has ended.
-            let is_faulty =
-                |node: &usize| self.faulty_until[*node].is_some_and(|end| job.started_at < end + TIME_PER_FAULTY_NODE);
-            let faulty: BTreeSet<usize> = job.uploads.iter().map(|(node, _)| *node).filter(is_faulty).collect();
-            // An open job is about to try another node.
-            let tried = faulty.len() as u32 + u32::from(job.ended_at.is_none());
-            let limit = TIME_PER_FAULTY_NODE * tried
-                + self.job_time.mul_f64(10.0 * (1.0 + load))
-                + job.link_wait.min(TIME_PER_FAULTY_NODE);
-            let took = job.ended_at.unwrap_or(self.world.now).since(job.started_at.max(self.changed_at));
-            let has_failed = job.node.is_none() && job.ended_at.is_some() && job.started_at >= self.changed_at;
-            if took > limit || has_failed {
-                Err(format!("a job took {took:.1?} of the allowed {limit:.1?}: {job:?}"))
-            } else {
-                Ok(())
+        for job in &self.world.jobs {
+            // The invariant only holds while the client has retry budget.
+            let may_have_lacked_budget = self.world.out_of_budget_at.is_some_and(|time| time >= job.started_at);
+            if may_have_lacked_budget {
+                continue;
             }
-        })
+            let limit = self.time_limit(job, load);
+            let measured_from = job.started_at.max(self.changed_at);
+            let took = job.ended_at.unwrap_or(self.world.now).since(measured_from);
+            let has_failed = job.node.is_none() && job.ended_at.is_some();
+            let must_succeed = job.started_at >= self.changed_at;
+            if took > limit || (has_failed && must_succeed) {
+                return Err(format!("a job took {took:.1?} of the allowed {limit:.1?}: {job:?}"));
+            }
+        }
+        Ok(())
     }
 
-    /// The time within which a node gets its share.
+    fn time_limit(&self, job: &JobRecord, load: f64) -> Duration {
+        let mut faulty_nodes = BTreeSet::new();
+        for &(node, _) in &job.uploads {
+            // The client needs some time to notice that a fault has ended.
+            if self.faulty_until[node].is_some_and(|end| job.started_at < end + TIME_PER_FAULTY_NODE) {
+                faulty_nodes.insert(node);
+            }
+        }
+        let mut tried_nodes = faulty_nodes.len() as u32;
+        if job.ended_at.is_none() {
+            // An unfinished job is about to try another node.
+            tried_nodes += 1;
+        }
+        let own_time = self.job_time.mul_f64(MAX_SLOWDOWN * (1.0 + load));
+        let link_wait = job.link_wait.min(TIME_PER_FAULTY_NODE);
+        TIME_PER_FAULTY_NODE * tried_nodes + own_time + link_wait
+    }
+
+    /// The time within which a healed node must get its share of the jobs again.
     pub fn recovery_time(&self) -> Duration {
         (20 * self.job_time).max(Duration::from_secs(10))
     }
@@ -119,15 +157,20 @@ impl FaultyJobs {
         (self.job_time + Duration::from_secs_f64(pause)) * 12 * nodes as u32 / clients as u32
     }
 
-    /// Checks that each of these nodes has got a third of an equal share, from the recovery time after the last change.
+    /// Checks that each of these nodes has completed at least a third of an equal share. A job counts only if it
+    /// started at least the recovery time after the last change of faults.
     pub fn check_shares(&self, nodes: &[usize]) -> Result<(), String> {
         let jobs = self.world.jobs.iter().filter(|job| job.started_at >= self.changed_at + self.recovery_time());
         let shares: Vec<usize> =
             nodes.iter().map(|node| jobs.clone().filter(|job| job.node == Some(*node)).count()).collect();
-        let is_fair = shares.iter().all(|share| 3 * share * nodes.len() >= shares.iter().sum::<usize>().max(1));
-        // Several slow nodes can need more trials than the limit on extra uploads allows.
-        (is_fair || self.world.out_of_trials_at >= Some(self.changed_at))
-            .then_some(())
-            .ok_or_else(|| format!("equal nodes completed {shares:?} jobs"))
+        let total = shares.iter().sum::<usize>().max(1);
+        let is_fair = shares.iter().all(|share| 3 * share * nodes.len() >= total);
+        // A client measures a slow node again with a trial, which is an extra copy of a job. Several slow nodes can
+        // need more trials than its budget allows.
+        let ran_out_of_trials = self.world.out_of_trials_at.is_some_and(|time| time >= self.changed_at);
+        if is_fair || ran_out_of_trials {
+            return Ok(());
+        }
+        Err(format!("equal nodes completed {shares:?} jobs"))
     }
 }

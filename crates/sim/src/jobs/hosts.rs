@@ -13,9 +13,13 @@ use image_cloud_node::jobs::LoadSample;
 
 use super::node::JobNode;
 
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The nodes around the job queues, identified by index.
 pub trait Hosts {
     fn is_active(&self, node: usize) -> bool;
 
+    /// Returns a node's response to each job that a client announces. The coordinator's responses also place the jobs.
     fn announce(
         &mut self,
         now: MonotonicTime,
@@ -33,6 +37,7 @@ pub struct FixedCoordinator {
     /// Whether heartbeats omit the backlog and the speed, as in an old release.
     pub reports_only_load: bool,
     table: NodeLoadTable,
+    /// When the nodes next report their loads.
     heartbeat_at: MonotonicTime,
 }
 
@@ -55,28 +60,46 @@ impl Hosts for FixedCoordinator {
         requests: &[EncryptionRequest],
         mut hints: PlacementHints,
     ) -> Vec<EncryptionResponse> {
-        let mut chosen = std::mem::take(&mut hints.chosen).into_iter();
-        let mut place = |size| chosen.next().flatten().or_else(|| self.table.place(now, size, &mut hints));
-        let respond = |request: &EncryptionRequest| EncryptionResponse {
-            request_id: request.request_id,
-            node: NodeId(node as u16 + 1),
-            state: NodeState::Active,
-            load: Default::default(),
-            coordinator: Some(ElectedCoordinator { term: Term(1), node: NodeId(1) }),
-            placement: (node == 0).then(|| place(JobSize::new(request.operation, request.size_bytes))).flatten(),
-        };
-        requests.iter().map(respond).collect()
+        let is_coordinator = node == 0;
+        let mut client_choices = std::mem::take(&mut hints.chosen).into_iter();
+        let mut responses = Vec::with_capacity(requests.len());
+        for request in requests {
+            let client_choice = client_choices.next().flatten();
+            let placement = if !is_coordinator {
+                None
+            } else if client_choice.is_some() {
+                client_choice
+            } else {
+                self.table.place(now, JobSize::new(request.operation, request.size_bytes), &mut hints)
+            };
+            responses.push(EncryptionResponse {
+                request_id: request.request_id,
+                node: NodeId(node as u16 + 1),
+                state: NodeState::Active,
+                load: Default::default(),
+                coordinator: Some(ElectedCoordinator { term: Term(1), node: NodeId(1) }),
+                placement,
+            });
+        }
+        responses
     }
 
     fn observe(&mut self, now: MonotonicTime, nodes: &mut [JobNode]) {
         if now < self.heartbeat_at {
             return;
         }
-        self.heartbeat_at = now.next_multiple_of(Duration::from_millis(20));
-        for (JobNode { queue, workers, .. }, node) in nodes.iter_mut().zip((1..).map(NodeId)) {
-            let LoadSample { pressure: load, counters, report, .. } = queue.sample_load(now);
-            let (state, workers, jobs_accepted) = (NodeState::Active, *workers, counters.accepted);
-            self.table.step(now, JobPlacementInput::Report { node, state, load, workers, jobs_accepted });
+        self.heartbeat_at = now.next_multiple_of(HEARTBEAT_INTERVAL);
+        for (index, job_node) in nodes.iter_mut().enumerate() {
+            let node = NodeId(index as u16 + 1);
+            let LoadSample { pressure, counters, report, .. } = job_node.queue.sample_load(now);
+            let heartbeat = JobPlacementInput::Report {
+                node,
+                state: NodeState::Active,
+                load: pressure,
+                workers: job_node.workers,
+                jobs_accepted: counters.accepted,
+            };
+            self.table.step(now, heartbeat);
             if !self.reports_only_load {
                 self.table.step(now, JobPlacementInput::Work(node, report.work));
             }

@@ -1,6 +1,11 @@
 //! Image jobs in virtual time: the real cores of the client and of the job queue, on a simulated `network`. This module
 //! plays the clients and their drivers, and `server` the nodes' HTTP handlers. `faults` breaks things and checks the
 //! job invariants.
+//!
+//! A client runs one job at a time, as a *call* on the `ClientCore` of its process. The core opens *exchanges* (HTTP
+//! requests) to announce the job, to upload it and to probe the upload. It may then ask for a *trial*: a copy of the
+//! job that only measures a node again. Nodes, processes, clients and jobs are identified by index, and a node's URL is
+//! its index as text.
 
 pub mod faults;
 pub mod hosts;
@@ -29,11 +34,18 @@ use self::hosts::Hosts;
 use self::network::{Delivery, Network, Reach, UP};
 use self::node::JobNode;
 
+/// Each process numbers its calls and exchanges in its own range of this size.
+const IDS_PER_PROCESS: u64 = 1 << 40;
+
+/// A job can fail without taking any time, so its client waits at least this long before the next one.
+const MIN_PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
+
 /// Who chooses a job's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Balancer {
+    /// The real client core, together with the coordinator.
     Ours,
-    /// The coordinator without hints, as for a new process.
+    /// The coordinator alone, without the client's hints. This is what a new client process gets.
     CoordinatorOnly,
     /// A proxy that sees every request and response immediately.
     LeastConnections,
@@ -51,6 +63,7 @@ pub struct Workload {
     pub bytes: f64,
     /// Returns a job's size as a multiple of `bytes`, and its cost on a worker.
     pub job: fn(&mut SmallRng) -> (f64, f64),
+    /// The size of a response relative to its upload.
     pub response_ratio: f64,
     pub deadline: f64,
     pub has_stall_timeout: bool,
@@ -83,9 +96,19 @@ pub struct JobRecord {
     pub uploads: Vec<(usize, MonotonicTime)>,
     /// The node that completed the job.
     pub node: Option<usize>,
+    /// Whether the coordinator chose the node of the last attempt.
     pub is_by_coordinator: bool,
+    /// The time that the job waited for capacity on the client's link.
     pub link_wait: Duration,
+    /// The job's time on a worker, as a multiple of [`JobNode::job_time`].
     cost: f64,
+}
+
+#[derive(Clone, Copy)]
+struct OpenCall {
+    job: usize,
+    /// `None` for a trial, which no client waits for.
+    client: Option<usize>,
 }
 
 enum Request {
@@ -101,30 +124,38 @@ struct Exchange {
     request: Request,
     /// The bytes of an upload that the node has received, while it handles the request.
     received: Option<u64>,
+    /// Identifies the job in the node's queue.
     ticket: Option<Ticket>,
     head: Option<ResponseHead>,
+    /// The input for the client core once the whole response has arrived.
     response: Option<ClientInput>,
     /// Whether the connection has died without either side noticing.
     is_half_open: bool,
 }
 
+impl Exchange {
+    fn is_upload_of(&self, call: CallId) -> bool {
+        matches!(self.request, Request::Job(owner, _) if owner == call)
+    }
+}
+
+/// The clients, the network and the nodes' job queues.
 pub struct JobWorld {
     pub now: MonotonicTime,
     pub workload: Workload,
     pub network: Network,
     pub nodes: Vec<JobNode>,
     pub jobs: Vec<JobRecord>,
-    /// For each process. Includes trials.
+    /// The number of uploads of each process, including trials.
     pub uploads: Vec<usize>,
     pub longest_upload: Duration,
     /// When a process last had no retry budget.
     out_of_budget_at: Option<MonotonicTime>,
-    /// When it last had too little for a trial.
+    /// When a process last had too little retry budget for a trial.
     out_of_trials_at: Option<MonotonicTime>,
     rules: RetryRules,
     cores: Vec<ClientCore>,
-    /// The job and the client of each call. A trial has no client.
-    calls: BTreeMap<CallId, (usize, Option<usize>)>,
+    calls: BTreeMap<CallId, OpenCall>,
     exchanges: BTreeMap<ExchangeId, Exchange>,
     /// When each idle client sends its next job.
     arrivals: BTreeSet<(MonotonicTime, usize)>,
@@ -139,9 +170,11 @@ impl JobWorld {
         let addresses = (0..nodes.len()).map(|node| NodeAddress { node: None, url: node.to_string() }).collect();
         let request_deadline = Duration::from_secs_f64(workload.deadline);
         let settings = ClientSettings { request_deadline, ..ClientSettings::new(addresses, 0) };
-        let core = |process| {
-            ClientCore::new(Arc::new(ClientSettings { seed: seed ^ process, ..settings.clone() }), process << 40)
-        };
+        let mut cores = Vec::new();
+        for process in 0..workload.processes as u64 {
+            let process_settings = ClientSettings { seed: seed ^ process, ..settings.clone() };
+            cores.push(ClientCore::new(Arc::new(process_settings), process * IDS_PER_PROCESS));
+        }
         JobWorld {
             now,
             workload,
@@ -153,7 +186,7 @@ impl JobWorld {
             out_of_budget_at: None,
             out_of_trials_at: None,
             rules: RetryRules { has_stall_timeout: workload.has_stall_timeout, ..RetryRules::for_job(&settings) },
-            cores: (0..workload.processes as u64).map(core).collect(),
+            cores,
             calls: BTreeMap::new(),
             exchanges: BTreeMap::new(),
             arrivals: (0..workload.clients).map(|client| (now, client)).collect(),
@@ -163,34 +196,21 @@ impl JobWorld {
         }
     }
 
+    /// Advances the clock by `seconds`, from one event to the next.
     pub fn run_for(&mut self, seconds: f64, hosts: &mut dyn Hosts) {
         let end = self.now + Duration::from_secs_f64(seconds);
         while self.now < end {
-            let timers = [
-                self.network.plan(self.now),
-                self.arrivals.first().map(|first| first.0),
-                self.timeouts.first().map(|first| first.0),
-            ];
-            let timers = self
-                .cores
-                .iter()
-                .map(ClientCore::wake_at)
-                .chain(timers)
-                .chain(self.nodes.iter().map(JobNode::next_event));
-            let now = timers.flatten().fold(end, MonotonicTime::min).max(MonotonicTime(self.now.0 + 1));
+            let before = self.now;
+            let now = self.plan_next_event(end);
             hosts.observe(now, &mut self.nodes);
-            for (id, direction, delivery) in
-                self.network.advance(std::mem::replace(&mut self.now, now), now, &mut self.rng)
-            {
+            self.now = now;
+            for (id, direction, delivery) in self.network.advance(before, now, &mut self.rng) {
                 self.deliver(id, direction, delivery, hosts);
             }
-            while let Some((_, id)) =
-                self.timeouts.first().filter(|(time, id)| *time <= now || !self.exchanges.contains_key(id)).copied()
+            self.expire_timeouts();
+            while let Some(&(time, client)) = self.arrivals.first()
+                && time <= now
             {
-                self.timeouts.pop_first();
-                self.fail(id, NodeRequestError::Timeout(Duration::ZERO));
-            }
-            while let Some((_, client)) = self.arrivals.first().filter(|(time, _)| *time <= now).copied() {
                 self.arrivals.pop_first();
                 self.start_job(client, hosts);
             }
@@ -203,11 +223,41 @@ impl JobWorld {
         }
     }
 
+    /// Updates the network's rates, and returns the time of the next event, or `end` if that is earlier.
+    fn plan_next_event(&mut self, end: MonotonicTime) -> MonotonicTime {
+        let network_change = self.network.plan(self.now);
+        let events = [
+            network_change,
+            self.arrivals.first().map(|(time, _)| *time),
+            self.timeouts.first().map(|(time, _)| *time),
+            self.cores.iter().filter_map(ClientCore::wake_at).min(),
+            self.nodes.iter().filter_map(JobNode::next_event).min(),
+        ];
+        let earliest = events.into_iter().flatten().fold(end, MonotonicTime::min);
+        // The clock always advances by at least a microsecond.
+        earliest.max(MonotonicTime(self.now.0 + 1))
+    }
+
+    /// Fails the exchanges that have timed out, and discards the timeouts of closed ones along the way.
+    fn expire_timeouts(&mut self) {
+        while let Some(&(deadline, id)) = self.timeouts.first() {
+            if deadline > self.now && self.exchanges.contains_key(&id) {
+                break;
+            }
+            self.timeouts.pop_first();
+            self.fail(id, NodeRequestError::Timeout(Duration::ZERO));
+        }
+    }
+
     /// Changes the address of the clients' computer, which their drivers notice.
     pub fn change_client_address(&mut self) {
         let urls: Vec<NodeUrl> = (0..self.nodes.len()).map(|node| node.to_string().into()).collect();
-        (0..self.nodes.len()).for_each(|node| self.break_connections(node));
-        (0..self.cores.len()).for_each(|process| self.step(process, ClientInput::Disconnected(urls.clone())));
+        for node in 0..self.nodes.len() {
+            self.break_connections(node);
+        }
+        for process in 0..self.cores.len() {
+            self.step(process, ClientInput::Disconnected(urls.clone()));
+        }
     }
 
     /// Kills the open connections to a node silently, as a router that forgets them does. New ones work.
@@ -226,10 +276,15 @@ impl JobWorld {
             self.break_connections(node);
             let mut lost = Vec::new();
             for (id, exchange) in self.exchanges.iter_mut().filter(|(_, exchange)| exchange.node == node) {
-                (exchange.ticket, exchange.received) = (None, None);
-                lost.extend((self.network.reach(node) == Reach::Refusing).then_some(*id));
+                exchange.ticket = None;
+                exchange.received = None;
+                if self.network.reach(node) == Reach::Refusing {
+                    lost.push(*id);
+                }
             }
-            lost.into_iter().for_each(|id| self.fail(id, NodeRequestError::Broken("reset".into())));
+            for id in lost {
+                self.fail(id, NodeRequestError::Broken("reset".into()));
+            }
         }
     }
 
@@ -239,43 +294,47 @@ impl JobWorld {
     }
 
     fn start_job(&mut self, client: usize, hosts: &mut dyn Hosts) {
-        let (job, (size, cost)) = (self.jobs.len(), (self.workload.job)(&mut self.job_rng));
-        let (bytes, cost) = ((size * self.workload.bytes) as u64, cost * self.job_rng.random_range(1.0..1.04));
+        let job = self.jobs.len();
+        let (size, base_cost) = (self.workload.job)(&mut self.job_rng);
+        let bytes = (size * self.workload.bytes) as u64;
+        let cost = base_cost * self.job_rng.random_range(1.0..1.04);
         let process = client % self.cores.len();
         self.jobs.push(JobRecord { process, started_at: self.now, bytes, cost, ..JobRecord::default() });
         let node = match self.workload.balancer {
             Balancer::Ours => None,
-            Balancer::CoordinatorOnly => hosts.announce(self.now, 0, &[self.request(job)], Default::default())[0]
-                .placement
-                .map(|id| usize::from(id.0) - 1),
+            Balancer::CoordinatorOnly => {
+                let coordinator = 0;
+                let responses = hosts.announce(self.now, coordinator, &[self.request(job)], Default::default());
+                responses[0].placement.map(|id| usize::from(id.0) - 1)
+            }
             Balancer::LeastConnections => {
-                (job..job + self.nodes.len()).map(|turn| turn % self.nodes.len()).min_by_key(|node| {
-                    self.exchanges
-                        .values()
-                        .filter(|open| open.node == *node && matches!(open.request, Request::Job(..)))
-                        .count()
-                })
+                // Each job starts the search at the next node, so that ties are broken round-robin.
+                let candidates = (job..job + self.nodes.len()).map(|turn| turn % self.nodes.len());
+                candidates.min_by_key(|node| self.count_open_jobs(*node))
             }
         };
         self.call(process, job, Some(client), node.map(|node| node.to_string().into()));
     }
 
-    /// A job for a `preferred` node is sent there once, and not announced.
+    fn count_open_jobs(&self, node: usize) -> usize {
+        self.exchanges.values().filter(|open| open.node == node && matches!(open.request, Request::Job(..))).count()
+    }
+
+    /// Starts a call. A job for a `preferred` node is sent there once, and not announced.
     fn call(&mut self, process: usize, job: usize, client: Option<usize>, preferred: Option<NodeUrl>) {
-        let (id, announced) =
-            (self.cores[process].next_id(), AnnouncedJob { request: self.request(job), signer: None });
+        let id = self.cores[process].next_id();
+        let announced = AnnouncedJob { request: self.request(job), signer: None };
         let kind = if preferred.is_some() {
             CallKind::Trial(announced)
         } else {
             CallKind::Job(announced, PlacementPolicy::Load)
         };
-        self.calls.insert(id, (job, client));
-        self.step(
-            process,
-            ClientInput::Call(id, Box::new(CallSpec { kind, rules: self.rules, started_at: self.now, preferred })),
-        );
+        self.calls.insert(id, OpenCall { job, client });
+        let spec = CallSpec { kind, rules: self.rules, started_at: self.now, preferred };
+        self.step(process, ClientInput::Call(id, Box::new(spec)));
     }
 
+    /// Feeds an input to a process's core, and executes the effects.
     fn step(&mut self, process: usize, input: ClientInput) {
         let mut finished = Vec::new();
         for effect in self.cores[process].step(self.now, input) {
@@ -283,42 +342,69 @@ impl JobWorld {
                 ClientEffect::Announce(announcement) => self.open(process, Request::Announcement(announcement)),
                 ClientEffect::Probe(probe) => self.open(process, Request::Probe(probe)),
                 ClientEffect::Send(call, attempt) => self.open(process, Request::Job(call, attempt)),
-                ClientEffect::Cancel(_, id) => drop(self.close(id)),
+                ClientEffect::Cancel(_, id) => {
+                    self.close(id);
+                }
                 ClientEffect::Finish(call, outcome) => finished.push((call, outcome)),
                 ClientEffect::ReportWait(..) => {}
             }
         }
         let budget = self.cores[process].budget();
-        self.out_of_budget_at = self.out_of_budget_at.max((!budget.allows_hedge()).then_some(self.now));
-        self.out_of_trials_at = self.out_of_trials_at.max((!budget.allows_trial()).then_some(self.now));
-        finished.into_iter().for_each(|(call, outcome)| self.finish(process, call, *outcome));
+        if !budget.allows_hedge() {
+            self.out_of_budget_at = Some(self.now);
+        }
+        if !budget.allows_trial() {
+            self.out_of_trials_at = Some(self.now);
+        }
+        for (call, outcome) in finished {
+            self.finish(process, call, *outcome);
+        }
     }
 
+    /// Opens an exchange, and starts to send its request.
     fn open(&mut self, process: usize, request: Request) {
-        let (id, url, bytes, timeout) = match &request {
-            Request::Announcement(Announcement { id, url, timeout, .. }) => (*id, url, 0, Some(*timeout)),
-            Request::Probe(Probe { url, timeout, .. }) => (self.cores[process].next_id(), url, 0, Some(*timeout)),
+        let mut body_bytes = 0;
+        let (id, url) = match &request {
+            Request::Announcement(Announcement { id, url, timeout, .. }) => {
+                self.timeouts.insert((self.now + *timeout, *id));
+                (*id, url)
+            }
+            Request::Probe(Probe { url, timeout, .. }) => {
+                let id = self.cores[process].next_id();
+                self.timeouts.insert((self.now + *timeout, id));
+                (id, url)
+            }
             Request::Job(call, Attempt { id, url, .. }) => {
-                let (job, client) = self.calls[call];
+                let OpenCall { job, client } = self.calls[call];
                 self.uploads[process] += 1;
-                self.jobs[job].uploads.extend(client.map(|_| (url.parse().unwrap(), self.now)));
-                (*id, url, self.jobs[job].bytes, None)
+                if client.is_some() {
+                    self.jobs[job].uploads.push((url.parse().unwrap(), self.now));
+                }
+                body_bytes = self.jobs[job].bytes;
+                (*id, url)
             }
         };
         let node = url.parse().unwrap();
-        self.timeouts.extend(timeout.map(|timeout| (self.now + timeout, id)));
-        self.network.send(self.now, id, node, UP, bytes);
-        let (received, ticket, head, response, is_half_open) = Default::default();
-        self.exchanges.insert(id, Exchange { process, node, request, received, ticket, head, response, is_half_open });
+        self.network.send(self.now, id, node, UP, body_bytes);
+        let exchange = Exchange {
+            process,
+            node,
+            request,
+            received: None,
+            ticket: None,
+            head: None,
+            response: None,
+            is_half_open: false,
+        };
+        self.exchanges.insert(id, exchange);
     }
 
-    /// The node cancels the job only if it sees the connection close.
+    /// Closes an exchange from the client's side. The node cancels the job only if it sees the connection close.
     fn close(&mut self, id: ExchangeId) -> Option<Exchange> {
         let exchange = self.exchanges.remove(&id)?;
         self.network.close(id);
-        if let Some(ticket) =
-            exchange.ticket.filter(|_| !exchange.is_half_open && self.network.reach(exchange.node) == Reach::Open)
-        {
+        let node_sees_close = !exchange.is_half_open && self.network.reach(exchange.node) == Reach::Open;
+        if node_sees_close && let Some(ticket) = exchange.ticket {
             self.nodes[exchange.node].cancel(self.now, ticket);
         }
         Some(exchange)
@@ -334,34 +420,45 @@ impl JobWorld {
         self.step(process, input);
     }
 
+    /// Passes a part of a request to its node, or a part of a response to its client.
     fn deliver(&mut self, id: ExchangeId, direction: usize, delivery: Delivery, hosts: &mut dyn Hosts) {
         let Some(&Exchange { process, head, .. }) = self.exchanges.get(&id) else { return };
-        let input = match delivery {
-            Delivery::Refused => return self.fail(id, NodeRequestError::Connection("refused".into())),
-            _ if direction == UP => return self.serve(id, delivery, hosts),
-            Delivery::Head => head.map(|head| ClientInput::Progress(id, Progress::Response(head))),
-            Delivery::Body(bytes) => Some(ClientInput::Progress(id, Progress::Received(bytes))),
-            Delivery::End => self.close(id).unwrap().response,
-        };
-        input.into_iter().for_each(|input| self.step(process, input));
+        match delivery {
+            Delivery::Refused => self.fail(id, NodeRequestError::Connection("refused".into())),
+            _ if direction == UP => self.serve(id, delivery, hosts),
+            Delivery::Head => {
+                if let Some(head) = head {
+                    self.step(process, ClientInput::Progress(id, Progress::Response(head)));
+                }
+            }
+            Delivery::Body(bytes) => self.step(process, ClientInput::Progress(id, Progress::Received(bytes))),
+            Delivery::End => {
+                let exchange = self.close(id).unwrap();
+                if let Some(response) = exchange.response {
+                    self.step(process, response);
+                }
+            }
+        }
     }
 
+    /// Ends a call. Unless it was a trial, records the outcome and schedules the client's next job.
     fn finish(&mut self, process: usize, call: CallId, outcome: CallOutcome) {
-        while let Some((&id, _)) =
-            self.exchanges.iter().find(|(_, open)| matches!(open.request, Request::Job(of, _) if of == call))
-        {
+        while let Some((&id, _)) = self.exchanges.iter().find(|(_, open)| open.is_upload_of(call)) {
             self.close(id);
         }
-        let Some((job, Some(client))) = self.calls.remove(&call) else { return };
+        let Some(OpenCall { job, client: Some(client) }) = self.calls.remove(&call) else { return };
         let record = &mut self.jobs[job];
-        (record.ended_at, record.link_wait) = (Some(self.now), outcome.link_wait);
+        record.ended_at = Some(self.now);
+        record.link_wait = outcome.link_wait;
         record.node = outcome.result.ok().map(|url| url.parse().unwrap());
         record.is_by_coordinator =
             outcome.attempts.last().is_some_and(|last| last.placed_by == JobPlacementSource::Coordinator);
-        let pause = Duration::from_secs_f64(self.workload.pause * self.rng.random_range(0.0..2.0));
-        // A job can fail without taking any time.
-        let min_pause = Duration::from_millis(if record.node.is_some() { 0 } else { 10 });
-        self.arrivals.insert((self.now + pause.max(min_pause), client));
+
+        let mut pause = Duration::from_secs_f64(self.workload.pause * self.rng.random_range(0.0..2.0));
+        if record.node.is_none() {
+            pause = pause.max(MIN_PAUSE_AFTER_FAILURE);
+        }
+        self.arrivals.insert((self.now + pause, client));
         if outcome.trial.is_some() {
             self.call(process, job, None, outcome.trial);
         }

@@ -3,6 +3,8 @@
 //!
 //! Transfers share each link about fairly, and a full link delays small messages. Packet loss limits each connection's
 //! rate. A connection whose packets are dropped retransmits after ever longer pauses.
+//!
+//! The caller alternates between `plan`, which sets each transfer's rate, and `advance`, which moves the bytes.
 
 use std::time::Duration;
 
@@ -11,8 +13,12 @@ use image_cloud_client::api::client_core::{ExchangeId, RECORD_BYTES};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+/// One megabit per second, in bytes per second.
 pub const MBIT: f64 = 125_000.0;
+
+/// The direction from the clients to a node.
 pub(super) const UP: usize = 0;
+/// The direction from a node to the clients.
 pub(super) const DOWN: usize = 1;
 
 /// Linux's minimum retransmission timeout.
@@ -21,6 +27,7 @@ const RETRANSMISSION: Duration = Duration::from_millis(200);
 /// The segment size times the constant of Mathis's formula, for delayed acknowledgments.
 const MATHIS_BYTES: f64 = 1448.0 * 0.87;
 
+/// How a link or a host treats connections, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
     #[default]
@@ -33,6 +40,7 @@ pub enum Reach {
 pub struct NodeLink {
     pub rate: f64,
     pub round_trip: f64,
+    /// The probability that a packet is lost.
     pub loss: f64,
     pub reach: Reach,
 }
@@ -40,7 +48,7 @@ pub struct NodeLink {
 impl NodeLink {
     pub const FAST: NodeLink = NodeLink { rate: 1e5 * MBIT, round_trip: 0.001, loss: 0.0, reach: Reach::Open };
 
-    /// The most that one connection carries.
+    /// The highest rate of one connection, by Mathis's formula. It is infinite without loss.
     pub fn connection_rate(&self) -> f64 {
         MATHIS_BYTES / self.round_trip / self.loss.sqrt()
     }
@@ -52,17 +60,22 @@ struct Message {
     node: usize,
     direction: usize,
     bytes: u64,
+    /// How many of the bytes have arrived.
     arrived: f64,
+    /// `false` until the latency has passed, and while the message waits for a retransmission.
     is_moving: bool,
     /// When the message next starts, retransmits or changes its weight.
     check_at: MonotonicTime,
+    /// The pause after the next dropped packet.
     backoff: Duration,
+    /// The message's share of a link, relative to other messages. It varies around 1.
     weight: f64,
     rate: f64,
-    /// What the receiver has seen, once it has seen the head.
+    /// How many bytes of the body the receiver has seen. `None` until it has seen the head.
     delivered: Option<u64>,
 }
 
+/// The part of an HTTP message that has arrived, or the refusal of its connection.
 pub(super) enum Delivery {
     Head,
     Body(u64),
@@ -71,7 +84,7 @@ pub(super) enum Delivery {
 }
 
 pub struct Network {
-    /// Up and down.
+    /// The upload and download rates of the link that all clients share.
     pub client_link: [f64; 2],
     pub links: Vec<NodeLink>,
     /// What a full link adds to the round trip of a small message.
@@ -85,27 +98,30 @@ pub struct Network {
 
 impl Network {
     pub(super) fn new(nodes: usize) -> Network {
-        let (links, hosts) = (vec![NodeLink::FAST; nodes], vec![Reach::Open; nodes]);
-        Network { client_link: [1e6 * MBIT; 2], links, hosts, queue_delay: 0.0, jitter: 0.0, messages: Vec::new() }
+        Network {
+            client_link: [1e6 * MBIT; 2],
+            links: vec![NodeLink::FAST; nodes],
+            hosts: vec![Reach::Open; nodes],
+            queue_delay: 0.0,
+            jitter: 0.0,
+            messages: Vec::new(),
+        }
     }
 
+    /// Returns the reach of the node's link or of its host, whichever is worse.
     pub(super) fn reach(&self, node: usize) -> Reach {
         self.links[node].reach.max(self.hosts[node])
     }
 
-    /// Replaces the exchange's message.
+    /// Starts to send a message with a body of `bytes`. It replaces any earlier message of the exchange.
     pub(super) fn send(&mut self, at: MonotonicTime, id: ExchangeId, node: usize, direction: usize, bytes: u64) {
         self.close(id);
         let link = self.links[node];
-        // A connection that loss does not limit fills the queue, with at most its own bytes.
-        let is_queued = |other: &&Message| {
-            other.direction == direction && other.rate > 0.0 && other.rate < link.connection_rate() * other.weight
-        };
-        let queue =
-            self.messages.iter().filter(is_queued).map(|other| (other.bytes as f64 - other.arrived) / other.rate);
-        let queue = if bytes == 0 { queue.fold(0.0, f64::max).min(self.queue_delay / 2.0) } else { 0.0 };
-        let round_trip = link.round_trip + self.jitter * SmallRng::seed_from_u64(id).random::<f64>();
-        let check_at = at + Duration::from_secs_f64(round_trip / 2.0 + queue);
+        let queue_wait = if bytes == 0 { self.queue_wait(link, direction) } else { 0.0 };
+        // Seeding with the ID gives a request and its response the same jitter.
+        let jitter = self.jitter * SmallRng::seed_from_u64(id).random::<f64>();
+        let round_trip = link.round_trip + jitter;
+        let check_at = at + Duration::from_secs_f64(round_trip / 2.0 + queue_wait);
         self.messages.push(Message {
             id,
             node,
@@ -121,79 +137,139 @@ impl Network {
         });
     }
 
+    /// Returns how long a small message waits behind the transfers in its direction.
+    fn queue_wait(&self, link: NodeLink, direction: usize) -> f64 {
+        let mut wait: f64 = 0.0;
+        for other in self.messages.iter().filter(|other| other.direction == direction) {
+            // A transfer fills the queue unless packet loss limits its rate. It queues at most its remaining bytes.
+            let fills_queue = other.rate > 0.0 && other.rate < link.connection_rate() * other.weight;
+            if fills_queue {
+                wait = wait.max(other.remaining_bytes() / other.rate);
+            }
+        }
+        wait.min(self.queue_delay / 2.0)
+    }
+
     pub(super) fn close(&mut self, id: ExchangeId) {
         self.messages.retain(|message| message.id != id);
     }
 
     /// Gives each transfer its max-min fair rate, and returns when that next changes.
     pub(super) fn plan(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let mut weights = vec![[0.0; 2]; self.links.len()];
-        for message in
-            self.messages.iter().filter(|message| message.is_moving && self.reach(message.node) == Reach::Open)
-        {
-            weights[message.node][message.direction] += message.weight;
+        let rates = [self.rates_per_weight(UP), self.rates_per_weight(DOWN)];
+        for message in &mut self.messages {
+            message.rate =
+                if message.is_moving { rates[message.direction][message.node] * message.weight } else { 0.0 };
         }
-        let mut rates = vec![[0.0; 2]; self.links.len()];
-        for way in [UP, DOWN] {
-            let limit =
-                |node: usize| (self.links[node].rate / weights[node][way]).min(self.links[node].connection_rate());
-            let mut busy: Vec<usize> = (0..self.links.len()).filter(|node| weights[*node][way] > 0.0).collect();
-            busy.sort_by(|a, b| limit(*a).total_cmp(&limit(*b)));
-            let (mut left, mut sharing) = (self.client_link[way], weights.iter().map(|node| node[way]).sum::<f64>());
-            for node in busy {
-                rates[node][way] = limit(node).min(left / sharing);
-                (left, sharing) = (left - rates[node][way] * weights[node][way], sharing - weights[node][way]);
-            }
-        }
-        let next_change = |message: &mut Message| {
-            message.rate = rates[message.node][message.direction] * message.weight * f64::from(message.is_moving);
-            let micros = ((message.bytes as f64 - message.arrived).max(1e-3) / message.rate * 1e6 + 1.0) as u64;
-            message.check_at.min(MonotonicTime(now.0.saturating_add(micros)))
-        };
-        self.messages.iter_mut().map(next_change).min()
+        self.messages.iter().map(|message| message.next_change(now)).min()
     }
 
-    /// Moves the bytes at the planned rates. Receivers see whole TLS records.
+    /// Returns, for each node, the rate that a transfer of weight 1 gets in this direction.
+    fn rates_per_weight(&self, direction: usize) -> Vec<f64> {
+        let mut weights = vec![0.0; self.links.len()];
+        for message in &self.messages {
+            if message.direction == direction && message.is_moving && self.reach(message.node) == Reach::Open {
+                weights[message.node] += message.weight;
+            }
+        }
+
+        // The nodes whose own links allow the least come first, so that the others share what they leave unused.
+        let limit = |node: usize| (self.links[node].rate / weights[node]).min(self.links[node].connection_rate());
+        let mut busy_nodes: Vec<usize> = (0..self.links.len()).filter(|node| weights[*node] > 0.0).collect();
+        busy_nodes.sort_by(|a, b| limit(*a).total_cmp(&limit(*b)));
+
+        let mut rates = vec![0.0; self.links.len()];
+        let mut remaining_rate = self.client_link[direction];
+        let mut remaining_weight: f64 = weights.iter().sum();
+        for node in busy_nodes {
+            rates[node] = limit(node).min(remaining_rate / remaining_weight);
+            remaining_rate -= rates[node] * weights[node];
+            remaining_weight -= weights[node];
+        }
+        rates
+    }
+
+    /// Moves the bytes at the planned rates. Returns what has arrived, each with its exchange and direction.
     pub(super) fn advance(
         &mut self,
         before: MonotonicTime,
         now: MonotonicTime,
         rng: &mut SmallRng,
     ) -> Vec<(ExchangeId, usize, Delivery)> {
-        let (mut deliveries, elapsed) = (Vec::new(), now.since(before).as_secs_f64());
+        let elapsed = now.since(before).as_secs_f64();
+        let mut deliveries = Vec::new();
+        // A message is removed once it is refused or complete.
         self.messages.retain_mut(|message| {
-            let (id, direction, link) = (message.id, message.direction, &self.links[message.node]);
-            let mut deliver = |delivery| deliveries.push((id, direction, delivery));
             message.arrived += message.rate * elapsed;
             if now >= message.check_at {
+                let link = &self.links[message.node];
                 let reach = link.reach.max(self.hosts[message.node]);
                 if reach == Reach::Refusing {
-                    deliver(Delivery::Refused);
+                    deliveries.push((message.id, message.direction, Delivery::Refused));
                     return false;
                 }
-                message.is_moving = reach == Reach::Open && !rng.random_bool(link.loss);
-                let pause = if message.is_moving { RETRANSMISSION } else { message.backoff };
-                (message.check_at, message.backoff) = (now + pause, if message.is_moving { pause } else { 2 * pause });
-                if link.loss > 0.0 {
-                    message.weight = rng.random_range(0.3..1.7);
-                } else if message.delivered.is_none() {
-                    message.weight = rng.random_range(0.7..1.3);
-                }
+                message.transmit(now, reach, link.loss, rng);
             }
             if !message.is_moving {
                 return true;
             }
-            let is_complete = message.arrived >= message.bytes as f64;
-            let visible =
-                if is_complete { message.bytes } else { message.arrived as u64 / RECORD_BYTES * RECORD_BYTES };
-            let earlier = message.delivered.replace(visible);
-            let body = Some(visible - earlier.unwrap_or(0)).filter(|bytes| *bytes > 0).map(Delivery::Body);
-            [earlier.is_none().then_some(Delivery::Head), body, is_complete.then_some(Delivery::End)]
-                .into_iter()
-                .flatten()
-                .for_each(deliver);
-            !is_complete
+            message.deliver_arrived(&mut deliveries);
+            !message.is_complete()
         });
         deliveries
+    }
+}
+
+impl Message {
+    fn remaining_bytes(&self) -> f64 {
+        self.bytes as f64 - self.arrived
+    }
+
+    fn is_complete(&self) -> bool {
+        self.arrived >= self.bytes as f64
+    }
+
+    /// Returns the time of the next check, or of the completion at the current rate if that is earlier.
+    fn next_change(&self, now: MonotonicTime) -> MonotonicTime {
+        // The lower bound avoids 0 / 0: at a rate of zero, even an empty message takes forever.
+        let seconds_left = self.remaining_bytes().max(1e-3) / self.rate;
+        let micros_rounded_up = (seconds_left * 1e6 + 1.0) as u64;
+        self.check_at.min(MonotonicTime(now.0.saturating_add(micros_rounded_up)))
+    }
+
+    /// Decides whether the message's packets get through until the next check, and schedules that check.
+    fn transmit(&mut self, now: MonotonicTime, reach: Reach, loss: f64, rng: &mut SmallRng) {
+        self.is_moving = reach == Reach::Open && !rng.random_bool(loss);
+        if self.is_moving {
+            self.check_at = now + RETRANSMISSION;
+            self.backoff = RETRANSMISSION;
+        } else {
+            self.check_at = now + self.backoff;
+            self.backoff *= 2;
+        }
+
+        // With loss, a connection's share keeps changing. Without loss, it is fixed once the head has arrived.
+        if loss > 0.0 {
+            self.weight = rng.random_range(0.3..1.7);
+        } else if self.delivered.is_none() {
+            self.weight = rng.random_range(0.7..1.3);
+        }
+    }
+
+    /// Appends the parts that the receiver has not seen yet. It only sees whole TLS records.
+    fn deliver_arrived(&mut self, deliveries: &mut Vec<(ExchangeId, usize, Delivery)>) {
+        if self.delivered.is_none() {
+            deliveries.push((self.id, self.direction, Delivery::Head));
+        }
+        let whole_records = self.arrived as u64 / RECORD_BYTES;
+        let visible_bytes = if self.is_complete() { self.bytes } else { whole_records * RECORD_BYTES };
+        let new_bytes = visible_bytes - self.delivered.unwrap_or(0);
+        self.delivered = Some(visible_bytes);
+        if new_bytes > 0 {
+            deliveries.push((self.id, self.direction, Delivery::Body(new_bytes)));
+        }
+        if self.is_complete() {
+            deliveries.push((self.id, self.direction, Delivery::End));
+        }
     }
 }

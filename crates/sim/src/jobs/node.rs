@@ -1,4 +1,7 @@
 //! A node's real job queue, with simulated workers.
+//!
+//! A job is admitted when its upload starts, and queued when the upload ends. Once the queue gives it its turn, it
+//! waits in a mailbox until a worker starts it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,6 +12,9 @@ use image_cloud_client::api::client_core::ExchangeId;
 use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::job_scheduler::Ticket;
 use image_cloud_node::jobs::queue_state::JobQueueState;
+
+/// The size of each response in the queue's cache for repeated requests.
+const CACHED_RESPONSE_BYTES: u64 = 1;
 
 #[derive(Clone, Copy)]
 pub(super) struct AdmittedJob {
@@ -33,9 +39,15 @@ pub struct JobNode {
     pub queue: JobQueueState<()>,
     pub workers: u32,
     pub(super) jobs: BTreeMap<Ticket, AdmittedJob>,
+    /// The jobs whose turn has come, each with the time from which a worker can start it.
     mailbox: VecDeque<(MonotonicTime, Ticket)>,
-    /// The start and the end of each job on a worker.
-    running: BTreeMap<Ticket, (MonotonicTime, MonotonicTime)>,
+    running: BTreeMap<Ticket, RunningJob>,
+}
+
+#[derive(Clone, Copy)]
+struct RunningJob {
+    started_at: MonotonicTime,
+    ends_at: MonotonicTime,
 }
 
 impl JobNode {
@@ -44,8 +56,7 @@ impl JobNode {
             workers,
             waiting_per_worker: 256,
             transfer_bytes: 1 << 40,
-            // Each response counts as one byte.
-            repeat_bytes: 16,
+            repeat_bytes: 16 * CACHED_RESPONSE_BYTES,
             simulated_load: 0.0,
             smoothing: Duration::from_millis(500),
         };
@@ -62,45 +73,70 @@ impl JobNode {
         }
     }
 
+    fn has_free_worker(&self) -> bool {
+        self.running.len() < self.workers as usize
+    }
+
+    /// Returns when a job next starts or ends.
     pub(super) fn next_event(&self) -> Option<MonotonicTime> {
-        let start = self.mailbox.front().filter(|_| self.running.len() < self.workers as usize).map(|(time, _)| *time);
-        self.running.values().map(|(_, end)| *end).chain(start).min().filter(|_| !self.is_stalled)
+        if self.is_stalled {
+            return None;
+        }
+        let next_start = if self.has_free_worker() { self.mailbox.front().map(|(time, _)| *time) } else { None };
+        self.running.values().map(|running| running.ends_at).chain(next_start).min()
     }
 
     /// Cancels a job, unless it is running.
     pub(super) fn cancel(&mut self, now: MonotonicTime, ticket: Ticket) {
-        if !self.running.contains_key(&ticket) && self.jobs.remove(&ticket).is_some() {
+        if self.running.contains_key(&ticket) {
+            return;
+        }
+        if self.jobs.remove(&ticket).is_some() {
             self.queue.end(now, ticket, None);
         }
     }
 
-    /// Returns the jobs that have ended.
+    /// Finishes and starts the jobs that are due. Returns those that have finished or were rejected.
     pub(super) fn work(&mut self, now: MonotonicTime) -> Vec<(ExchangeId, JobResult)> {
         let mut ended = Vec::new();
-        while let Some((&ticket, &(start, _))) =
-            self.running.iter().find(|(_, (_, end))| *end <= now && !self.is_stalled)
+        while !self.is_stalled
+            && let Some((&ticket, &running)) = self.running.iter().find(|(_, running)| running.ends_at <= now)
         {
-            let job = self.running.remove(&ticket).and(self.jobs.remove(&ticket)).unwrap();
-            self.queue.end(now, ticket, Some(((), 1)));
-            ended.push((job.exchange, Ok((start.since(job.queued_at.unwrap()), now.since(start)))));
+            self.running.remove(&ticket);
+            let job = self.jobs.remove(&ticket).unwrap();
+            self.queue.end(now, ticket, Some(((), CACHED_RESPONSE_BYTES)));
+            let queue_time = running.started_at.since(job.queued_at.unwrap());
+            let work_time = now.since(running.started_at);
+            ended.push((job.exchange, Ok((queue_time, work_time))));
         }
+
         for (ticket, turn) in self.queue.take_turns() {
             match turn {
                 Ok(()) => self.mailbox.push_back((now + self.handoff, ticket)),
-                Err(problem) => ended.extend(self.jobs.remove(&ticket).map(|job| (job.exchange, Err(problem)))),
+                Err(problem) => {
+                    if let Some(job) = self.jobs.remove(&ticket) {
+                        ended.push((job.exchange, Err(problem)));
+                    }
+                }
             }
         }
-        while self.running.len() < self.workers as usize
-            && self.mailbox.front().is_some_and(|(time, _)| *time <= now)
-            && let Some((_, ticket)) = self.mailbox.pop_front()
-        {
-            if let Some(job) = self.jobs.get(&ticket) {
-                self.queue.start(now, ticket);
-                let delay = self.delays.pop_front().unwrap_or(0.0);
-                let time = Duration::from_secs_f64(self.job_time * job.cost + delay);
-                self.running.insert(ticket, (now, now + time));
-            }
-        }
+
+        self.start_ready_jobs(now);
         ended
+    }
+
+    fn start_ready_jobs(&mut self, now: MonotonicTime) {
+        while self.has_free_worker()
+            && let Some(&(ready_at, ticket)) = self.mailbox.front()
+            && ready_at <= now
+        {
+            self.mailbox.pop_front();
+            // The job may have been canceled while it was in the mailbox.
+            let Some(job) = self.jobs.get(&ticket) else { continue };
+            self.queue.start(now, ticket);
+            let delay = self.delays.pop_front().unwrap_or(0.0);
+            let time = Duration::from_secs_f64(self.job_time * job.cost + delay);
+            self.running.insert(ticket, RunningJob { started_at: now, ends_at: now + time });
+        }
     }
 }

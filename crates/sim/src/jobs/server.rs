@@ -16,66 +16,98 @@ use super::network::{DOWN, Delivery, UP};
 use super::node::AdmittedJob;
 use super::{Exchange, JobWorld, Request};
 
-/// What the HTTP client and the socket accept of an upload ahead of the network.
+/// The nodes' `http.connection_s`, in milliseconds.
+const CONNECTION_LIMIT_MS: u64 = 300_000;
+
+/// How often a duplicate upload checks whether the original request has ended.
+const DUPLICATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How many bytes of an upload the HTTP client and the socket buffer before they are sent.
 const BUFFERED_BYTES: u64 = 400_000;
 
 impl JobWorld {
+    /// Handles the part of a request that has just arrived at its node.
     pub(super) fn serve(&mut self, id: ExchangeId, delivery: Delivery, hosts: &mut dyn Hosts) {
-        let (now, &Exchange { process, node, ref request, received, ticket, .. }) = (self.now, &self.exchanges[&id]);
-        match (request, delivery, received) {
-            (Request::Announcement(announcement), Delivery::End, _) => {
+        let now = self.now;
+        let Exchange { process, node, ref request, .. } = self.exchanges[&id];
+        match (request, delivery) {
+            (Request::Announcement(announcement), Delivery::End) => {
                 let responses = hosts.announce(now, node, &announcement.requests, announcement.hints.clone());
                 let report = self.nodes[node].queue.report_to(now, process as u64, hosts.is_active(node));
                 self.respond(id, None, ClientInput::Announced(id, Ok((responses, Some(report)))));
             }
-            (Request::Probe(probe), Delivery::End, _) => {
-                let received = probe.uploads.iter().map(|id| self.exchanges.get(id)?.received).collect();
-                let limits =
-                    |limit: f64| Some(UploadTimeLimits { upload_ms: (limit * 1e3) as u64, connection_ms: 300_000 });
-                let report = self.workload.upload_limit.map(|limit| UploadReport { received, limits: limits(limit) });
+            (Request::Probe(probe), Delivery::End) => {
+                let report = self.report_uploads(&probe.uploads);
                 self.respond(id, None, ClientInput::Probed(probe.url.clone(), Ok(report)));
             }
-            (Request::Job(..), Delivery::Head, _) if !hosts.is_active(node) => {
+            (Request::Job(..), Delivery::Head) if !hosts.is_active(node) => {
                 self.end_job(id, Err(ProblemDetails::new(ProblemCode::NotActive, "")), hosts);
             }
-            (Request::Job(call, attempt), Delivery::Head, _) => {
-                let (job, deadline) = (self.calls[call].0, attempt.time_limit.map(|limit| now + limit));
+            (Request::Job(call, attempt), Delivery::Head) => {
+                let job = self.calls[call].job;
+                let deadline = attempt.time_limit.map(|limit| now + limit);
                 self.admit(id, job, JobTerms { client: process as u64, process: process as u64, deadline }, hosts);
             }
-            (Request::Job(call, _), Delivery::Body(bytes), Some(received)) => {
-                let is_buffering = received + BUFFERED_BYTES < self.jobs[self.calls[call].0].bytes;
-                self.exchanges.get_mut(&id).unwrap().received = Some(received + bytes);
-                if is_buffering {
-                    self.step(process, ClientInput::Progress(id, Progress::Buffered));
-                }
-            }
-            (Request::Job(..), Delivery::End, Some(_)) => {
-                let Some(ticket) = ticket else { return self.end_job(id, Ok(None), hosts) };
-                let job = self.nodes[node].jobs.get_mut(&ticket).unwrap();
-                (job.queued_at, self.longest_upload) = (Some(now), self.longest_upload.max(now.since(job.admitted_at)));
-                self.nodes[node].queue.enqueue(now, ticket);
-            }
+            (Request::Job(call, _), Delivery::Body(bytes)) => self.receive_body(id, self.calls[call].job, bytes),
+            (Request::Job(..), Delivery::End) => self.finish_upload(id, hosts),
             _ => {}
         }
     }
 
+    /// Returns how much of each upload has arrived, or `None` if the nodes do not report on uploads.
+    fn report_uploads(&self, uploads: &[ExchangeId]) -> Option<UploadReport> {
+        let upload_seconds = self.workload.upload_limit?;
+        let limits = UploadTimeLimits { upload_ms: (upload_seconds * 1e3) as u64, connection_ms: CONNECTION_LIMIT_MS };
+        let received = uploads.iter().map(|id| self.exchanges.get(id)?.received).collect();
+        Some(UploadReport { received, limits: Some(limits) })
+    }
+
+    /// Asks the node's queue to admit a job whose upload is starting.
     fn admit(&mut self, id: ExchangeId, job: usize, terms: JobTerms, hosts: &dyn Hosts) {
-        let (now, request, cost) = (self.now, self.request(job), self.jobs[job].cost);
-        let (exchange, bytes) = (self.exchanges.get_mut(&id).unwrap(), request.size_bytes);
+        let now = self.now;
+        let request = self.request(job);
+        let bytes = request.size_bytes;
+        let cost = self.jobs[job].cost;
+        let exchange = self.exchanges.get_mut(&id).unwrap();
         let node = &mut self.nodes[exchange.node];
         node.queue.supersede(now, request.request_id);
         match node.queue.admit(now, request.request_id, (bytes, JobWork::new(request.operation, bytes)), terms) {
             AdmissionOutcome::Admitted(ticket) => {
                 node.jobs.insert(ticket, AdmittedJob { exchange: id, cost, admitted_at: now, queued_at: None });
-                (exchange.ticket, exchange.received) = (Some(ticket), Some(0));
+                exchange.ticket = Some(ticket);
+                exchange.received = Some(0);
             }
             AdmissionOutcome::Repeated(()) => exchange.received = Some(0),
             // The body is not read until the other request has ended.
             AdmissionOutcome::InProgress => {
-                self.network.send(now + Duration::from_millis(50), id, exchange.node, UP, bytes);
+                self.network.send(now + DUPLICATE_POLL_INTERVAL, id, exchange.node, UP, bytes);
             }
             AdmissionOutcome::Rejected(problem) => self.end_job(id, Err(problem), hosts),
         }
+    }
+
+    fn receive_body(&mut self, id: ExchangeId, job: usize, bytes: u64) {
+        let Exchange { process, received: Some(received), .. } = self.exchanges[&id] else { return };
+        self.exchanges.get_mut(&id).unwrap().received = Some(received + bytes);
+        // The client sees progress only while it still has bytes to write into its buffers.
+        let is_buffering = received + BUFFERED_BYTES < self.jobs[job].bytes;
+        if is_buffering {
+            self.step(process, ClientInput::Progress(id, Progress::Buffered));
+        }
+    }
+
+    /// Queues a job whose upload is complete.
+    fn finish_upload(&mut self, id: ExchangeId, hosts: &dyn Hosts) {
+        let Exchange { node, ticket, received: Some(_), .. } = self.exchanges[&id] else { return };
+        let Some(ticket) = ticket else {
+            // A repeated request has no ticket, and gets the cached response.
+            self.end_job(id, Ok(None), hosts);
+            return;
+        };
+        let job = self.nodes[node].jobs.get_mut(&ticket).unwrap();
+        job.queued_at = Some(self.now);
+        self.longest_upload = self.longest_upload.max(self.now.since(job.admitted_at));
+        self.nodes[node].queue.enqueue(self.now, ticket);
     }
 
     pub(super) fn run_workers(&mut self, hosts: &dyn Hosts) {
@@ -86,6 +118,7 @@ impl JobWorld {
         }
     }
 
+    /// Responds to an upload. A success holds the times in the queue and on the worker, or `None` if it was cached.
     fn end_job(
         &mut self,
         id: ExchangeId,
@@ -95,19 +128,30 @@ impl JobWorld {
         let Some(&Exchange { process, node, request: Request::Job(call, _), .. }) = self.exchanges.get(&id) else {
             return;
         };
-        let head = result.as_ref().ok().map(|queue_and_work| ResponseHead {
-            bytes: (self.jobs[self.calls[&call].0].bytes as f64 * self.workload.response_ratio) as u64,
-            node: Some(NodeId(node as u16 + 1)),
-            report: Some(self.nodes[node].queue.report_to(self.now, process as u64, hosts.is_active(node))),
-            queue_and_work: *queue_and_work,
-        });
-        let result = result.map(drop).map_err(|problem| NodeRequestError::Refused(Box::new(problem)));
-        self.respond(id, head, ClientInput::Ended(call, id, result));
+        match result {
+            Ok(queue_and_work) => {
+                let job = self.calls[&call].job;
+                let head = ResponseHead {
+                    bytes: (self.jobs[job].bytes as f64 * self.workload.response_ratio) as u64,
+                    node: Some(NodeId(node as u16 + 1)),
+                    report: Some(self.nodes[node].queue.report_to(self.now, process as u64, hosts.is_active(node))),
+                    queue_and_work,
+                };
+                self.respond(id, Some(head), ClientInput::Ended(call, id, Ok(())));
+            }
+            Err(problem) => {
+                let error = NodeRequestError::Refused(Box::new(problem));
+                self.respond(id, None, ClientInput::Ended(call, id, Err(error)));
+            }
+        }
     }
 
     fn respond(&mut self, id: ExchangeId, head: Option<ResponseHead>, response: ClientInput) {
         let exchange = self.exchanges.get_mut(&id).unwrap();
-        (exchange.head, exchange.response, exchange.received, exchange.ticket) = (head, Some(response), None, None);
+        exchange.head = head;
+        exchange.response = Some(response);
+        exchange.received = None;
+        exchange.ticket = None;
         if !exchange.is_half_open {
             self.network.send(self.now, id, exchange.node, DOWN, head.map_or(0, |head| head.bytes));
         }

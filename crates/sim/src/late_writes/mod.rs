@@ -3,7 +3,8 @@
 //! The property: each write is applied at most once, and exactly once if it was acknowledged. Every write increments a
 //! key of its own to show that. `random_faults/long_pause.rs` runs the pause.
 //!
-//! Only the way of a write runs on a paused process's own clocks. Its Raft and its election see the simulator's clock.
+//! Only the code that sends and forwards a write uses a paused process's own clocks. Raft and the election keep using
+//! the simulator's clock.
 
 mod nodes;
 mod process;
@@ -29,13 +30,13 @@ use crate::runtime::SimRuntime;
 
 const WRITE_COUNT: u64 = 12;
 
-/// The IDs lie between those of the other simulated clients.
+/// The first request ID, chosen so that no ID collides with those of the other simulated clients.
 const FIRST_ID: u64 = 1 << 20;
 
 /// The writes start within this time, and the pause in its middle.
 pub(crate) const START_WINDOW: Duration = Duration::from_millis(400);
 
-/// As in the real client.
+/// The time after which a call also tries the next node, as in the real client.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// Long enough for an election and a few lost responses.
@@ -44,10 +45,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Which of the three rules against late writes are in effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LateWriteRules {
-    /// Off stands for a cluster before version 13, or for one so busy that it has evicted the write.
+    /// The ledger recognizes a write that it applied long ago. `false` models a cluster before version 13, or one so
+    /// busy that it has evicted the write.
     pub ledger_remembers: bool,
+    /// Nodes reject requests that may have waited through a pause.
     pub nodes_check_pauses: bool,
-    /// Off for released clients and curl.
+    /// Clients stop retrying a write once its [`RetryWindow`] closes. `false` models released clients and curl.
     pub clients_limit_retries: bool,
 }
 
@@ -81,7 +84,7 @@ impl LateWrites {
         writes
     }
 
-    /// Pauses a node, or else the client.
+    /// Pauses a node, or the client if `node` is `None`.
     pub fn pause(&self, node: Option<usize>) {
         self.process(node).pause();
     }
@@ -109,7 +112,7 @@ impl LateWrites {
         Ok(())
     }
 
-    /// Runs a command, and runs it again with the same ID if its error advises that.
+    /// Acts as a user who runs a write command, and repeats it with the same ID if the error message advises a retry.
     async fn write_as_user(&self, id: u64, targets: &[usize]) {
         let write = Write { id, operations: vec![KvOperation::Add { key: key(id), by: 1, floor: None }] };
         let mut window = RetryWindow::default();
@@ -142,7 +145,7 @@ impl LateWrites {
     }
 }
 
-/// Never resolves if all attempts fail.
+/// Returns the first response of any attempt. Never resolves if all attempts fail.
 async fn first_response(attempts: &mut FuturesUnordered<impl Future<Output = Option<KvResponse>>>) -> KvResponse {
     while let Some(result) = attempts.next().await {
         if let Some(response) = result {

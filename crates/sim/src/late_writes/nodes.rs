@@ -1,5 +1,9 @@
-//! The way of a write through the nodes, with each place where it can wait. The product's forwarding, backoff
-//! and `PauseDetector` decide.
+//! The path of a write through the nodes, with each place where it can wait during a pause: the node's socket, its
+//! retry loop and its connection to the leader. The production forwarding, backoff and `PauseDetector` make the
+//! decisions.
+//!
+//! An [`Arrival`] records when a connection or a request arrived, relative to the pauses. It is stale if the request
+//! may have waited through one.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -55,7 +59,7 @@ impl SimNodes {
         nodes
     }
 
-    /// Stands for the clock threads and the heartbeats.
+    /// Lets the running nodes observe themselves and each other, as their clock threads and heartbeats would.
     async fn observe_periodically(self: Arc<Self>) {
         loop {
             let running: Vec<usize> = self.world.slots().filter(|node| !self.processes[*node].is_paused()).collect();
@@ -68,6 +72,7 @@ impl SimNodes {
         }
     }
 
+    /// Records that `observer` sees `observed` running now, and returns a copy of the updated detector.
     fn observe(&self, observer: usize, observed: usize) -> PauseDetector {
         let mut detector = self.detectors[observer][observed].lock().unwrap();
         detector.observe(self.processes[observer].now_with_sleep());
@@ -94,6 +99,7 @@ impl SimNodes {
         SimRuntime::spawn(exchange).await.unwrap()
     }
 
+    /// Retries a client's write until it succeeds, becomes stale or times out. `connection` is `None` if it is new.
     async fn serve(self: &Arc<Self>, node: usize, connection: Option<Arrival>, write: Write) -> Option<KvResponse> {
         let process = &self.processes[node];
         let connection = connection.unwrap_or_else(|| self.observe(node, node).connection_arrival());
@@ -109,7 +115,8 @@ impl SimNodes {
                 }
                 let now = process.monotonic_now();
                 let backoff = backoff.get_or_insert_with(|| HoldBackoff::new(now));
-                process.sleep(backoff.next_delay(now)?).await;
+                let delay = backoff.next_delay(now)?;
+                process.sleep(delay).await;
             }
         };
         process.timeout(REQUEST_TIMEOUT, attempts).await?
@@ -134,7 +141,10 @@ impl SimNodes {
             sender.run(sender.sleep(RETRANSMISSION_DELAY)).await;
         }
         let has_arrived = self.world.transmit(node, leader, SimMessageBody::Forwarded).await;
-        if !has_arrived || (self.checks_pauses && self.observe(leader, node).is_stale(connection)) {
+        if !has_arrived {
+            return None;
+        }
+        if self.checks_pauses && self.observe(leader, node).is_stale(connection) {
             return None;
         }
         let handling = async {

@@ -16,7 +16,7 @@ use crate::runtime::{SimRuntime, now};
 pub enum PauseKind {
     /// SIGSTOP: all clocks keep running, so the timeouts have expired when the process resumes.
     Signal,
-    /// A closed lid: the monotonic clock stops, and the timeouts with it.
+    /// A laptop is suspended: the monotonic clock stops, and the timeouts with it.
     Lid,
 }
 
@@ -27,6 +27,7 @@ pub(super) struct SimProcess(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     paused_at: Option<MonotonicTime>,
+    /// The tasks to wake when the pause ends.
     waiting: Vec<Waker>,
     /// Time that has passed for this process, but was not simulated.
     skipped: Duration,
@@ -57,7 +58,7 @@ impl SimProcess {
         self.0.lock().unwrap().paused_at.is_some()
     }
 
-    /// Reads the clocks that count sleep. The wall clock is stuck, so that no rule can depend on it.
+    /// Reads the uptime, including time spent suspended. The wall clock is always zero, so nothing can depend on it.
     pub fn now_with_sleep(&self) -> ClockReading {
         let uptime = Duration::from_micros(now().0) + self.0.lock().unwrap().skipped;
         ClockReading::new(uptime, 0)

@@ -22,15 +22,24 @@ impl SimCluster {
         if !self.world.transmit(from, to, body).await {
             return false;
         }
+
         let rejection = {
-            let (me, node) = (self.world.member(to), &self.nodes.lock().unwrap()[to]);
-            let Some(core) = &node.core else { return false };
-            let (membership, confirmed) = (core.peers.membership(), &AckedLogPositions::default());
-            AdmissionContext { me, nodes: &node.configured, membership, confirmed, old_copy: None }
-                .check_handshake(&hello, sender.node)
+            let me = self.world.member(to);
+            let nodes = self.nodes.lock().unwrap();
+            let Some(core) = &nodes[to].core else { return false };
+            let receiver = AdmissionContext {
+                me,
+                nodes: &nodes[to].configured,
+                membership: core.peers.membership(),
+                confirmed: &AckedLogPositions::default(),
+                old_copy: None,
+            };
+            receiver.check_handshake(&hello, sender.node)
         };
         let Some(rejection) = rejection else { return true };
-        if self.world.member(from) == sender && !self.world.is_cut(to, from) {
+
+        let rejection_reaches_sender = self.world.member(from) == sender && !self.world.is_cut(to, from);
+        if rejection_reaches_sender {
             match rejection {
                 HandshakeRejection::Removed { .. } => self.kill(from),
                 HandshakeRejection::NotAMember { .. } => self.send_input(from, ElectionInput::NotAMember),
@@ -40,9 +49,13 @@ impl SimCluster {
         false
     }
 
+    /// Builds the sender's handshake. Returns `None` if the sender is not running or has no route to slot `to`.
     fn handshake(&self, sender: MemberId, to: usize, purpose: PeerTrafficClass) -> Option<PeerHandshakeRequest> {
-        let (listener, node) = (self.world.member(to), &self.nodes.lock().unwrap()[index_of(sender.node)]);
-        // Heartbeats use every connection, but only one incarnation listens in a slot.
+        let listener = self.world.member(to);
+        let nodes = self.nodes.lock().unwrap();
+        let node = &nodes[index_of(sender.node)];
+        // Heartbeats go to every known incarnation of a node, so they use the route to the listening one if it exists.
+        // Other messages go to the incarnation that the sender considers current.
         let mut key = node.routes.to_member(listener);
         if purpose != PeerTrafficClass::Heartbeat || !node.routes.contains(key) {
             key = node.routes.to_node(listener.node);
@@ -50,9 +63,15 @@ impl SimCluster {
         if node.core.is_none() || !node.routes.contains(key) {
             return None;
         }
-        let (to, incarnation) = key;
-        // The simulator has no stale copies of disks, which are all that the term and the log position reveal.
-        let (term, last_log) = (Term::default(), LogPosition::default());
-        Some(PeerHandshakeRequest { member: sender, to, incarnation, purpose, term, last_log })
+        let (receiver, incarnation) = key;
+        // The term and the log position only serve to detect stale copies of disks, which the simulator does not have.
+        Some(PeerHandshakeRequest {
+            member: sender,
+            to: receiver,
+            incarnation,
+            purpose,
+            term: Term::default(),
+            last_log: LogPosition::default(),
+        })
     }
 }

@@ -34,7 +34,9 @@ impl NodeHost for SimHost<'_> {
     }
 
     fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>) {
-        let (cluster, index, epoch) = (self.cluster.clone(), self.index, self.epoch);
+        let cluster = self.cluster.clone();
+        let index = self.index;
+        let epoch = self.epoch;
         SimRuntime::spawn(async move {
             if let Some(input) = task.await
                 && cluster.world.wait_until_scheduled(index, epoch).await
@@ -45,7 +47,9 @@ impl NodeHost for SimHost<'_> {
     }
 
     fn send(&self, to: NodeId, message: ElectionMessage) {
-        let (cluster, from, to) = (self.cluster.clone(), self.index, index_of(to));
+        let cluster = self.cluster.clone();
+        let from = self.index;
+        let to = index_of(to);
         if let ElectionMessage::Coordinator { leadership, .. } = &message {
             cluster.nodes.lock().unwrap()[from].announced = Some(*leadership);
             cluster.winners.lock().unwrap().insert(*leadership);
@@ -60,7 +64,8 @@ impl NodeHost for SimHost<'_> {
     }
 
     fn probe(&self, node: NodeId, timeout: Duration) -> BoxFuture<'static, PortProbeOutcome> {
-        let (world, from) = (self.cluster.world.clone(), self.index);
+        let world = self.cluster.world.clone();
+        let from = self.index;
         Box::pin(async move { world.probe(from, index_of(node), timeout).await })
     }
 
@@ -70,12 +75,17 @@ impl NodeHost for SimHost<'_> {
         _: StateSync,
         timeout: Duration,
     ) -> BoxFuture<'static, Option<StateSyncResponse>> {
-        let (cluster, from, to) = (self.cluster.clone(), self.index, index_of(peer));
+        let cluster = self.cluster.clone();
+        let from = self.index;
+        let to = index_of(peer);
         let sender = self.group.me();
         let exchange = async move {
-            cluster.deliver(sender, to, PeerTrafficClass::Control, SimMessageBody::StateSync).await.then_some(())?;
+            if !cluster.deliver(sender, to, PeerTrafficClass::Control, SimMessageBody::StateSync).await {
+                return None;
+            }
             let response = cluster.inspect(to, NodeCore::sync_state)?;
-            cluster.world.transmit(to, from, SimMessageBody::StateSync).await.then_some(response)
+            let has_arrived = cluster.world.transmit(to, from, SimMessageBody::StateSync).await;
+            has_arrived.then_some(response)
         };
         Box::pin(async move { SimRuntime::timeout(timeout, exchange).await.ok().flatten() })
     }

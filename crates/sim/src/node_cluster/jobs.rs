@@ -15,6 +15,7 @@ use crate::jobs::hosts::Hosts;
 use crate::jobs::network::Reach;
 use crate::raft_cluster::index_of;
 
+/// Answers job announcements with the real cores, and records any placement on a suspected or inactive node.
 struct ClusterHosts<'a> {
     cluster: &'a SimCluster,
     violation: Option<InvariantViolation>,
@@ -36,13 +37,20 @@ impl Hosts for ClusterHosts<'_> {
             return Vec::new();
         };
         let responses = core.on_announcement(now(), requests, hints.clone(), NodeLoad::default());
-        let assigned = responses.iter().enumerate().filter(|(job, _)| !matches!(hints.chosen.get(*job), Some(Some(_))));
-        for target in assigned.filter_map(|(_, response)| response.placement) {
-            let is_active = match index_of(target) == node {
-                true => core.recovery.state() == NodeState::Active,
-                false => heard.iter().any(|(member, state)| member.node == target && *state == NodeState::Active),
+        for (job, response) in responses.iter().enumerate() {
+            let is_chosen_by_client = hints.chosen.get(job).is_some_and(Option::is_some);
+            if is_chosen_by_client {
+                continue;
+            }
+            let Some(target) = response.placement else { continue };
+            let is_local = index_of(target) == node;
+            let is_active = if is_local {
+                core.recovery.state() == NodeState::Active
+            } else {
+                heard.iter().any(|(member, state)| member.node == target && *state == NodeState::Active)
             };
-            if !is_active || (index_of(target) != node && core.election.suspects(target)) {
+            let is_suspected = !is_local && core.election.suspects(target);
+            if !is_active || is_suspected {
                 let details = format!(
                     "n{} assigned a job to n{target}, which is {}",
                     node + 1,
@@ -61,23 +69,31 @@ impl SimCluster {
         let Some(jobs) = &mut *self.jobs.lock().unwrap() else { return Ok(()) };
         let mut hosts = ClusterHosts { cluster: self, violation: None };
         for index in 0..jobs.world.nodes.len() {
-            let epoch = self.inspect(index, |_| ()).map(|()| self.world.epoch(index));
-            let previous = std::mem::replace(&mut self.nodes.lock().unwrap()[index].job_epoch, epoch);
+            let is_running = self.is_running(index);
+            let epoch = is_running.then(|| self.world.epoch(index));
+            let previous_epoch = std::mem::replace(&mut self.nodes.lock().unwrap()[index].job_epoch, epoch);
+            let has_process_changed = previous_epoch != epoch;
+            let has_exited = previous_epoch.is_some() && has_process_changed;
             let reach = if self.world.ignores_clients(index) {
                 Reach::Dropping
+            } else if is_running {
+                Reach::Open
             } else {
-                epoch.map_or(Reach::Refusing, |_| Reach::Open)
+                Reach::Refusing
             };
-            jobs.world.set_host(index, reach, previous.is_some() && previous != epoch);
-            if reach != Reach::Open || previous != epoch || !hosts.is_active(index) {
+            jobs.world.set_host(index, reach, has_exited);
+            if reach != Reach::Open || has_process_changed || !hosts.is_active(index) {
                 jobs.record_outage(index);
             }
         }
         jobs.world.run_for(now().since(jobs.world.now).as_secs_f64(), &mut hosts);
-        hosts.violation.map_or(Ok(()), Err)
+        match hosts.violation {
+            Some(violation) => Err(violation),
+            None => Ok(()),
+        }
     }
 
-    /// Asks a node to place a job for a new client, whose hints cannot hide a mistake.
+    /// Asks a node to place a job without a client's hints, which could hide a mistake. Returns the chosen node.
     pub(crate) fn place_job(&self, index: usize) -> Result<Option<usize>, InvariantViolation> {
         let request =
             EncryptionRequest { request_id: RequestId([0; 16]), operation: ImageJobKind::Seal, size_bytes: 1000 };
@@ -86,9 +102,13 @@ impl SimCluster {
             .announce(now(), index, &[request], PlacementHints::default())
             .pop()
             .and_then(|response| response.placement);
-        hosts.violation.map_or(Ok(placement.map(index_of)), Err)
+        match hosts.violation {
+            Some(violation) => Err(violation),
+            None => Ok(placement.map(index_of)),
+        }
     }
 
+    /// Sets extra load that counts towards the node's instantaneous load, but not towards its average.
     pub(crate) fn set_burst(&self, index: usize, load: f64) {
         self.nodes.lock().unwrap()[index].burst = load;
     }

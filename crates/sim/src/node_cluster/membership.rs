@@ -18,20 +18,35 @@ const STEP_DOWN_DELAY: Duration = Duration::from_millis(100);
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A leader that would remove itself steps down instead, so a change can need a second attempt on its successor.
+const CHANGE_ATTEMPTS: usize = 2;
+
+#[derive(Clone, Copy)]
+enum SlotChange {
+    Add,
+    Remove,
+}
+
 impl SimCluster {
     /// Whether the slot has held a node, and no node has applied the removal of its current incarnation.
     pub(crate) fn should_run(&self, index: usize) -> bool {
-        let (world, member) = (&self.world, self.world.member(index));
-        let mut groups = world.slots().filter_map(|other| world.running_group(other));
-        let is_used = index < world.size || member != crate::raft_cluster::member(index);
-        is_used && !groups.any(|(group, _)| group.machine().applied().state.removed().any(|removed| removed == member))
+        let member = self.world.member(index);
+        // A spare slot keeps its initial incarnation until a node is added there.
+        let is_unused_spare = index >= self.world.size && member == crate::raft_cluster::member(index);
+        if is_unused_spare {
+            return false;
+        }
+        let mut groups = self.world.slots().filter_map(|other| self.world.running_group(other));
+        let is_removed =
+            groups.any(|(group, _)| group.machine().applied().state.removed().any(|removed| removed == member));
+        !is_removed
     }
 
     /// Kills the node and empties its disk.
     pub(crate) fn wipe(&self, index: usize) {
         self.kill(index);
         self.world.replace_disk(index);
-        // With fewer configured nodes, the empty ones could bootstrap a second cluster.
+        // In a cluster of one or two, nodes with empty disks could bootstrap a second cluster, so they use `--join`.
         if self.world.size < NODES {
             self.nodes.lock().unwrap()[index].configured.clear();
         }
@@ -44,49 +59,54 @@ impl SimCluster {
             self.nodes.lock().unwrap()[index].configured.clear();
         }
         self.start(index).await;
-        SimRuntime::spawn(self.clone().change_members(index, true));
+        SimRuntime::spawn(self.clone().change_members(index, SlotChange::Add));
     }
 
     /// Removes the slot's member, in the background.
     pub(crate) fn remove(&self, index: usize) {
-        SimRuntime::spawn(self.clone().change_members(index, false));
+        SimRuntime::spawn(self.clone().change_members(index, SlotChange::Remove));
     }
 
     /// Makes the leader remove several voters at once, in the background. This takes a joint configuration, as any
     /// change by a leader before release 0.6.0 does.
     pub(crate) fn remove_jointly(&self, indexes: &[usize]) {
-        let leaves = indexes.iter().map(|index| self.world.member(*index)).collect();
+        let leaving = indexes.iter().map(|index| self.world.member(*index)).collect();
         if let Some((group, _)) = self.world.leader().and_then(|(leader, _)| self.world.running_group(leader)) {
-            SimRuntime::spawn(async move { group.change_voters(&group.membership(), None, &leaves).await });
+            SimRuntime::spawn(async move { group.change_voters(&group.membership(), None, &leaving).await });
         }
     }
 
-    async fn change_members(self, index: usize, is_addition: bool) -> Option<()> {
-        let (world, joining) = (&self.world, self.world.member(index));
-        for _ in 0..2 {
-            let (leader, _) = world.leader()?;
-            let (group, _) = world.running_group(leader)?;
+    /// Asks the leader to add or remove the slot's member. Gives up silently if the change fails.
+    async fn change_members(self, index: usize, slot_change: SlotChange) {
+        let world = &self.world;
+        let member = world.member(index);
+        for _ in 0..CHANGE_ATTEMPTS {
+            let Some((leader, _)) = world.leader() else { return };
+            let Some((group, _)) = world.running_group(leader) else { return };
             let membership = group.membership();
-            let node = joining.node;
-            let request = if is_addition {
-                let is_known = membership.nodes().contains(&node);
-                let change = if is_known { MembershipChangeKind::Replace } else { MembershipChangeKind::Add };
-                ValidatedMembershipChange::Admit { change, node, place: addresses_of(index), wait: CATCH_UP_TIMEOUT }
-            } else {
-                ValidatedMembershipChange::Remove { node }
+            let node = member.node;
+            let request = match slot_change {
+                SlotChange::Add => {
+                    let is_known = membership.nodes().contains(&node);
+                    let change = if is_known { MembershipChangeKind::Replace } else { MembershipChangeKind::Add };
+                    ValidatedMembershipChange::Admit {
+                        change,
+                        node,
+                        place: addresses_of(index),
+                        wait: CATCH_UP_TIMEOUT,
+                    }
+                }
+                SlotChange::Remove => ValidatedMembershipChange::Remove { node },
             };
-            let identify = |_, place| async move {
-                Ok(HandshakeNodeStatus { member: joining, place, last_log: world.last_log(index) })
-            };
+            let identify =
+                |_, place| async move { Ok(HandshakeNodeStatus { member, place, last_log: world.last_log(index) }) };
             match member_changes::execute(&group, &membership, request, identify, || world.wall_time()).await {
-                Ok(_) => return Some(()),
                 Err(ChangeError::LeaderIsLeaving) => {
                     self.send_input(leader, ElectionInput::GiveUpLead { until: now() + ABSTAIN_WINDOW });
                     SimRuntime::sleep(STEP_DOWN_DELAY).await;
                 }
-                Err(_) => return None,
+                Ok(_) | Err(_) => return,
             }
         }
-        None
     }
 }

@@ -1,5 +1,8 @@
 //! Complete nodes in virtual time: the production cores, their executor and Raft on a simulated network, clock and
 //! disk. This module feeds the cores, as the node actor does.
+//!
+//! A node is identified by the `index` of its slot in the [`SimWorld`]. The slot's `epoch` changes whenever its process
+//! exits, which stops the tasks of that process.
 
 mod connections;
 mod host;
@@ -69,7 +72,7 @@ struct SimNode {
     burst: f64,
     /// The state in the last heartbeat from each peer.
     heard: BTreeMap<MemberId, NodeState>,
-    /// The process to which the job queue belongs.
+    /// The epoch of the process that owns the job queue.
     job_epoch: Option<u64>,
     throttle: HeartbeatThrottle,
     routes: PeerRoutes,
@@ -85,15 +88,15 @@ impl SimCluster {
     ) -> SimCluster {
         let configured: Vec<NodeId> = (0..world.size).map(|index| member(index).node).collect();
         let nodes = world.slots().map(|_| SimNode { configured: configured.clone(), ..SimNode::default() }).collect();
-        let (nodes, winners) = (Arc::new(Mutex::new(nodes)), Arc::default());
+
         let settings =
             Arc::new(ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(member(0), configured) });
         SimCluster {
             world,
-            nodes,
+            nodes: Arc::new(Mutex::new(nodes)),
             settings,
             observer,
-            winners,
+            winners: Arc::default(),
             jobs: Arc::default(),
             records_elections: true,
             version: ClusterVersion::NEWEST,
@@ -105,7 +108,7 @@ impl SimCluster {
         change(Arc::make_mut(&mut self.settings));
     }
 
-    /// Keeps election records (E7) out of the log, so that a trace shows only the election itself.
+    /// Keeps election records out of the log, so that a trace shows only the election itself.
     pub fn without_election_history(self) -> SimCluster {
         SimCluster { records_elections: false, ..self }
     }
@@ -123,17 +126,42 @@ impl SimCluster {
             // Once Raft responds, it has published the state from its disk.
             let _ = group.log_end().await;
         }
-        let (local_id, nodes) = (group.me(), self.nodes.lock().unwrap()[index].configured.clone());
-        let peers = nodes.iter().copied().filter(|node| *node != local_id.node);
-        let routes = PeerRoutes::configured(peers.clone());
-        let peers = peers.collect();
-        let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
-        let first_start = if nodes.is_empty() { BootstrapMode::Never } else { BootstrapMode::Everybody };
+
+        let local_id = group.me();
+        let nodes = self.nodes.lock().unwrap()[index].configured.clone();
+        let routes = PeerRoutes::configured(nodes.iter().copied().filter(|node| *node != local_id.node));
         let seed = self.world.random(|rng| rng.random());
         // Stagger the nodes' timers, as with real processes.
         let phase =
             self.world.random(|rng| Duration::from_micros(rng.random_range(0..HEARTBEAT_INTERVAL.as_micros() as u64)));
-        let settings = NodeCoreSettings {
+        let settings = self.core_settings(local_id, nodes);
+        {
+            let node = &mut self.nodes.lock().unwrap()[index];
+            node.routes = routes;
+            node.core = Some(NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, phase));
+            node.membership_positions = [0; 3];
+        }
+
+        // A real node knows its log and its load before it handles the first message.
+        self.sync_raft_view(index, epoch);
+        self.report_load(index);
+        SimRuntime::spawn(self.clone().send_heartbeats(index, epoch, phase));
+        let cluster = self.clone();
+        let mut metrics = group.raft().server_metrics();
+        SimRuntime::spawn(async move {
+            use openraft::async_runtime::watch::WatchReceiver;
+            while metrics.changed().await.is_ok() && cluster.world.wait_until_scheduled(index, epoch).await {
+                cluster.sync_raft_view(index, epoch);
+            }
+        });
+    }
+
+    /// Returns the settings of a node whose configuration file lists `nodes`.
+    fn core_settings(&self, local_id: MemberId, nodes: Vec<NodeId>) -> NodeCoreSettings {
+        let peers = nodes.iter().copied().filter(|node| *node != local_id.node).collect();
+        let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
+        let first_start = if nodes.is_empty() { BootstrapMode::Never } else { BootstrapMode::Everybody };
+        NodeCoreSettings {
             election: ElectionSettings { me: local_id, nodes, first_start, ..ElectionSettings::clone(&self.settings) },
             liveness: failure_detector::FailureDetectorSettings::new(peers),
             recovery: node_lifecycle::NodeRecoverySettings::new(local_id.node),
@@ -145,24 +173,7 @@ impl SimCluster {
                 longest: Duration::ZERO,
             },
             configured,
-        };
-        {
-            let node = &mut self.nodes.lock().unwrap()[index];
-            node.routes = routes;
-            (node.core, node.membership_positions) =
-                (Some(NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, phase)), [0; 3]);
         }
-        // A real node knows its log and its load before it handles the first message.
-        self.sync_raft_view(index, epoch);
-        self.report_load(index);
-        SimRuntime::spawn(self.clone().send_heartbeats(index, epoch, phase));
-        let (cluster, mut server) = (self.clone(), group.raft().server_metrics());
-        SimRuntime::spawn(async move {
-            use openraft::async_runtime::watch::WatchReceiver;
-            while server.changed().await.is_ok() && cluster.world.wait_until_scheduled(index, epoch).await {
-                cluster.sync_raft_view(index, epoch);
-            }
-        });
     }
 
     /// Kills the process. Connected peers see the connection close after a short delay.
@@ -174,8 +185,10 @@ impl SimCluster {
         let is_connected =
             |other: &usize| self.world.running_group(*other).is_some() && !self.world.is_cut(index, *other);
         for other in self.world.slots().filter(is_connected) {
-            let (cluster, micros) = (self.clone(), self.world.random(|rng| rng.random_range(200..1_500)));
-            let (member, epoch) = (self.world.member(index), self.world.epoch(other));
+            let cluster = self.clone();
+            let micros = self.world.random(|rng| rng.random_range(200..1_500));
+            let member = self.world.member(index);
+            let epoch = self.world.epoch(other);
             SimRuntime::spawn(async move {
                 SimRuntime::sleep(Duration::from_micros(micros) + cluster.world.round_trip_delay(index, other)).await;
                 if cluster.world.wait_until_scheduled(other, epoch).await {
@@ -219,7 +232,8 @@ impl SimCluster {
     pub fn set_load(&self, index: usize, load: f64, load_jitter: f64) {
         {
             let mut nodes = self.nodes.lock().unwrap();
-            (nodes[index].load, nodes[index].load_jitter) = (load, load_jitter);
+            nodes[index].load = load;
+            nodes[index].load_jitter = load_jitter;
         }
         self.report_load(index);
     }
@@ -241,28 +255,39 @@ impl SimCluster {
         self.nodes.lock().unwrap()[index].core.as_ref().map(inspect)
     }
 
+    fn is_running(&self, index: usize) -> bool {
+        self.nodes.lock().unwrap()[index].core.is_some()
+    }
+
+    /// Like [`Self::inspect`], but the closure may change the core.
+    fn with_core<T>(&self, index: usize, change: impl FnOnce(&mut NodeCore) -> T) -> Option<T> {
+        self.nodes.lock().unwrap()[index].core.as_mut().map(change)
+    }
+
     /// Returns the leadership that a running node announced for itself, unless the node has seen it superseded.
     pub fn leadership(&self, index: usize) -> Option<ElectedCoordinator> {
         let nodes = self.nodes.lock().unwrap();
         let known = nodes[index].core.as_ref()?.election.coordinator();
-        nodes[index]
-            .announced
-            .filter(|announced| known.is_none_or(|known| known.term < announced.term || known == *announced))
+        let announced = nodes[index].announced?;
+        let is_current = known.is_none_or(|known| known.term < announced.term || known == announced);
+        is_current.then_some(announced)
     }
 
     /// Returns the coordinator reported by a majority of the initial number of nodes, if it is running.
     pub fn coordinator(&self) -> Option<ElectedCoordinator> {
         let coordinator_of = |index| self.inspect(index, |core| core.election.coordinator()).flatten();
         let reported: Vec<ElectedCoordinator> = self.world.slots().filter_map(coordinator_of).collect();
-        let has_majority = |candidate: &ElectedCoordinator| {
-            reported.iter().filter(|other| *other == candidate).count() > self.world.size / 2
-        };
-        let is_running = |candidate: &ElectedCoordinator| self.inspect(index_of(candidate.node), |_| ()).is_some();
-        reported.iter().copied().find(|candidate| has_majority(candidate) && is_running(candidate))
+        for candidate in &reported {
+            let supporters = reported.iter().filter(|other| *other == candidate).count();
+            if supporters > self.world.size / 2 && self.is_running(index_of(candidate.node)) {
+                return Some(*candidate);
+            }
+        }
+        None
     }
 
-    /// Checks rule E7 on a settled cluster: the coordinator's history lists every announced election once, in order.
-    /// Returns that history.
+    /// Checks election rule E7 on a settled cluster: the coordinator's history lists every announced election once, in
+    /// order. Returns that history.
     pub fn check_election_history(&self) -> Result<Vec<ElectionResult>, String> {
         let coordinator = self.coordinator().and_then(|leader| self.world.running_group(index_of(leader.node)));
         let (group, _) = coordinator.ok_or("there is no coordinator")?;
@@ -277,10 +302,11 @@ impl SimCluster {
 
     /// Feeds an input to a running node's core and executes the resulting effects.
     fn drive(&self, index: usize, input: impl FnOnce(&mut NodeCore) -> Vec<NodeCoreEffect>) {
-        let Some((group, epoch)) = self.world.running_group(index).filter(|_| !self.world.is_paused(index)) else {
+        let Some((group, epoch)) = self.world.running_group(index) else { return };
+        if self.world.is_paused(index) {
             return;
-        };
-        let Some(effects) = self.nodes.lock().unwrap()[index].core.as_mut().map(input) else { return };
+        }
+        let Some(effects) = self.with_core(index, input) else { return };
         let host = SimHost { cluster: self, index, epoch, group };
         for effect in effects {
             if !self.skips_vote(&effect) {
@@ -290,27 +316,38 @@ impl SimCluster {
                 observer(self, index, &effect);
             }
         }
-        let last_recorded = || host.group.machine().last_recorded_election();
-        let due = |core: &mut NodeCore| core.election_to_record(now(), last_recorded);
-        let result = self.nodes.lock().unwrap()[index].core.as_mut().filter(|_| self.records_elections).and_then(due);
-        if let Some(result) = result {
-            executor::propose(&host, RaftCommand::RecordElection(result));
+        if self.records_elections {
+            self.propose_election_record(&host);
         }
-        let due = self.nodes.lock().unwrap()[index].core.as_mut().and_then(|core| core.schedule_tick(now()));
-        if let Some(due) = due {
-            let cluster = self.clone();
-            SimRuntime::spawn(async move {
-                SimRuntime::sleep(due.since(now())).await;
-                if cluster.world.wait_until_scheduled(index, epoch).await
-                    && cluster.inspect(index, NodeCore::tick_due) == Some(Some(due))
-                {
-                    cluster.tick(index, epoch);
-                }
-            });
+        self.schedule_tick(index, epoch);
+    }
+
+    /// Proposes the next election result that the node's core wants in the log, if any.
+    fn propose_election_record(&self, host: &SimHost<'_>) {
+        let last_recorded = || host.group.machine().last_recorded_election();
+        let result = self.with_core(host.index, |core| core.election_to_record(now(), last_recorded)).flatten();
+        if let Some(result) = result {
+            executor::propose(host, RaftCommand::RecordElection(result));
         }
     }
 
-    /// With voting disabled, a nomination alone wins the election.
+    /// Starts a timer for the core's next tick, if the core asks for one.
+    fn schedule_tick(&self, index: usize, epoch: u64) {
+        let Some(due) = self.with_core(index, |core| core.schedule_tick(now())).flatten() else { return };
+        let cluster = self.clone();
+        SimRuntime::spawn(async move {
+            SimRuntime::sleep(due.since(now())).await;
+            if !cluster.world.wait_until_scheduled(index, epoch).await {
+                return;
+            }
+            // The core may have rescheduled the tick in the meantime.
+            if cluster.inspect(index, NodeCore::tick_due).flatten() == Some(due) {
+                cluster.tick(index, epoch);
+            }
+        });
+    }
+
+    /// Whether the effect is a campaign to skip. With voting disabled, a nomination alone wins the election.
     fn skips_vote(&self, effect: &NodeCoreEffect) -> bool {
         let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
             return false;
@@ -327,7 +364,8 @@ impl SimCluster {
                 return;
             }
             self.broadcast_heartbeat(index, sequence, &mut filter);
-            SimRuntime::sleep(((now() - phase).next_multiple_of(HEARTBEAT_INTERVAL) + phase).since(now())).await;
+            let next_heartbeat_at = (now() - phase).next_multiple_of(HEARTBEAT_INTERVAL) + phase;
+            SimRuntime::sleep(next_heartbeat_at.since(now())).await;
         }
     }
 
@@ -341,17 +379,18 @@ impl SimCluster {
 
     /// Returns the number of workers and the load.
     fn sample_load(&self, index: usize) -> (u32, LoadSample) {
-        let (load, load_jitter, burst) = {
-            let nodes = self.nodes.lock().unwrap();
-            (nodes[index].load, nodes[index].load_jitter, nodes[index].burst)
-        };
+        let SimNode { load: base_load, load_jitter, burst, .. } = self.nodes.lock().unwrap()[index];
         let jitter =
             if load_jitter > 0.0 { self.world.random(|rng| rng.random_range(-load_jitter..load_jitter)) } else { 0.0 };
-        let load = NodeLoad::from((load + jitter).max(0.0));
-        let (workers, sample) = self
-            .sample_job_queue(index, load)
-            .unwrap_or((1, LoadSample { load, pressure: load, ..LoadSample::default() }));
-        (workers, LoadSample { pressure: (f64::from(sample.pressure) + burst).into(), ..sample })
+        let load = NodeLoad::from((base_load + jitter).max(0.0));
+        let (workers, mut sample) = match self.sample_job_queue(index, load) {
+            Some(sampled) => sampled,
+            // A node without a job queue reports one worker.
+            None => (1, LoadSample { load, pressure: load, ..LoadSample::default() }),
+        };
+        // A burst only shows in the pressure, which is the instantaneous load.
+        sample.pressure = NodeLoad::from(f64::from(sample.pressure) + burst);
+        (workers, sample)
     }
 
     fn broadcast_heartbeat(&self, index: usize, sequence: u64, filter: &mut HeartbeatFilter) {
@@ -380,7 +419,9 @@ impl SimCluster {
         }
         for to in self.world.slots().filter(|to| *to != index) {
             let Some(rate) = plan.rate(self.world.member(to).node) else { continue };
-            let (cluster, heartbeat, acks) = (self.clone(), heartbeat.clone(), acks.clone());
+            let cluster = self.clone();
+            let heartbeat = heartbeat.clone();
+            let acks = acks.clone();
             let sparse_interval = (rate == HeartbeatRate::Sparse).then_some(plan.sparse_interval);
             SimRuntime::spawn(async move {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
@@ -393,10 +434,17 @@ impl SimCluster {
         }
     }
 
+    /// Passes changes of Raft's membership and state to the core.
     fn sync_raft_view(&self, index: usize, epoch: u64) {
-        let Some((group, _)) = self.world.running_group(index).filter(|(_, current)| *current == epoch) else { return };
-        let (view, positions) = (group.view(), group.membership_positions());
-        if std::mem::replace(&mut self.nodes.lock().unwrap()[index].membership_positions, positions) != positions {
+        let Some((group, current_epoch)) = self.world.running_group(index) else { return };
+        if current_epoch != epoch {
+            return;
+        }
+        let view = group.view();
+        let positions = group.membership_positions();
+        let known_positions = self.nodes.lock().unwrap()[index].membership_positions;
+        if positions != known_positions {
+            self.nodes.lock().unwrap()[index].membership_positions = positions;
             let membership = group.membership();
             if let Some(routes) = PeerRoutes::from_membership(group.me(), &membership) {
                 self.nodes.lock().unwrap()[index].routes = routes;

@@ -10,7 +10,7 @@ use image_cloud_node::raft::types::{Entry, Payload, RaftCommand, log_position};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState};
 
-use super::{SimRaftGroup, SimWorld, index_of, test_command};
+use super::{NodeProgress, SimRaftGroup, SimWorld, index_of, test_command};
 use crate::invariants::{InvariantViolation, RaftInvariant, RaftNodeObservation};
 
 /// The runtime's timers can fire up to one tick late.
@@ -61,33 +61,39 @@ impl SimWorld {
             return Err(violation);
         }
         // Observations are expensive, and an idle cluster yields the same one again.
-        let progress: Vec<[u64; 3]> = self.slots().map(|index| self.progress(index)).collect();
-        if std::mem::replace(&mut self.state().checked, progress.clone()) == progress {
+        let progress: Vec<NodeProgress> = self.slots().map(|index| self.progress(index)).collect();
+        if self.state().checked == progress {
             return Ok(());
         }
+        self.state().checked = progress;
         let nodes: Vec<_> = self.slots().map(|index| (self.member(index), self.observe(index))).collect();
         self.invariants.lock().unwrap().check(&nodes)
     }
 
-    /// Returns counters of which one changes whenever the node's log, vote or state does.
-    fn progress(&self, index: usize) -> [u64; 3] {
+    fn progress(&self, index: usize) -> NodeProgress {
         let applied = self.running_group(index).and_then(|(group, _)| group.machine().applied().last);
-        [self.epoch(index), self.disk(index).lock().write_count, log_position(applied).length]
+        NodeProgress {
+            epoch: self.epoch(index),
+            disk_writes: self.disk(index).lock().write_count,
+            applied_entries: log_position(applied).length,
+        }
     }
 
     /// Returns the voters of the last committed membership, and of each later one in any log. A joint membership
     /// yields two sets. Requires a recent [`SimWorld::check`].
     pub(crate) fn voter_sets(&self) -> BTreeSet<BTreeSet<MemberId>> {
-        let voter_sets = |entry: &Entry| match &entry.payload {
-            Payload::Membership(membership) => membership.get_joint_config().clone(),
-            _ => Vec::new(),
-        };
         let invariants = self.invariants.lock().unwrap();
-        let committed = invariants.committed_entries().rfind(|entry| !voter_sets(entry).is_empty());
-        let mut sets: BTreeSet<_> = committed.into_iter().flat_map(voter_sets).collect();
-        for disk in self.slots().map(|index| self.disk(index)) {
-            let first = committed.map_or(0, |entry| entry.log_id.index() + 1);
-            sets.extend(disk.lock().visible.entries.range(first..).flat_map(|(_, entry)| voter_sets(entry)));
+        let mut sets = BTreeSet::new();
+        let mut first_later_index = 0;
+        if let Some(committed) = invariants.committed_entries().rfind(|entry| !voter_sets_in(entry).is_empty()) {
+            sets.extend(voter_sets_in(committed));
+            first_later_index = committed.log_id.index() + 1;
+        }
+        for index in self.slots() {
+            let disk = self.disk(index);
+            for (_, entry) in disk.lock().visible.entries.range(first_later_index..) {
+                sets.extend(voter_sets_in(entry));
+            }
         }
         sets
     }
@@ -97,16 +103,22 @@ impl SimWorld {
         let epoch = self.epoch(index);
         let disk = self.disk(index);
         let mut disk = disk.lock();
-        let just_purged = std::mem::take(&mut disk.purged);
-        let (log, purged) = (disk.visible.entries.clone(), disk.visible.purged);
+        let newly_purged = std::mem::take(&mut disk.purged);
         let vote_term = disk.visible.vote.map_or(0, |vote| vote.leader_id().term);
-        let mut observed =
-            RaftNodeObservation { epoch, log, purged, newly_purged: just_purged, ..RaftNodeObservation::default() };
+        let mut observed = RaftNodeObservation {
+            epoch,
+            log: disk.visible.entries.clone(),
+            purged: disk.visible.purged,
+            newly_purged,
+            ..RaftNodeObservation::default()
+        };
         if let Some((group, _)) = running_group {
             // Reported status lags behind the disk: a leader that has voted in a later term is no longer the leader.
             let status = group.raft().server_metrics().borrow_watched().clone();
             let is_leader = status.state == ServerState::Leader && status.vote.is_committed();
-            observed.leader_term = Some(status.vote.leader_id().term).filter(|term| is_leader && *term == vote_term);
+            if is_leader && status.vote.leader_id().term == vote_term {
+                observed.leader_term = Some(vote_term);
+            }
             let committed = group.raft().data_metrics().borrow_watched().local_committed;
             observed.committed = committed.map(|id| (id, vote_term));
             observed.applied = Some(group.machine().applied().clone());
@@ -117,6 +129,11 @@ impl SimWorld {
     /// Checks the final state, once all nodes have applied the same entries: every acknowledged command is present and
     /// all replicas are equal.
     pub fn check_final_state(&self) -> Result<(), InvariantViolation> {
+        self.check_durability()?;
+        self.check_replicas_agree()
+    }
+
+    fn check_durability(&self) -> Result<(), InvariantViolation> {
         let invariants = self.invariants.lock().unwrap();
         for (number, acked_position) in self.acknowledged.lock().unwrap().iter() {
             let committed = invariants.committed(acked_position.length - 1);
@@ -137,6 +154,10 @@ impl SimWorld {
                 return Err(InvariantViolation::new(RaftInvariant::Durability, details));
             }
         }
+        Ok(())
+    }
+
+    fn check_replicas_agree(&self) -> Result<(), InvariantViolation> {
         let no_progress = |message: &str| InvariantViolation::new(RaftInvariant::Progress, message.to_owned());
         let (leader, _) = self.leader().ok_or_else(|| no_progress("no leader"))?;
         let membership = self.running_group(leader).map(|(group, _)| group.membership()).unwrap_or_default();
@@ -149,9 +170,9 @@ impl SimWorld {
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
             return Err(no_progress("the replicas differ"));
         }
-        if states.iter().any(Option::is_none)
-            || states[0].as_ref().is_none_or(|applied| applied.state.cluster_id().is_none())
-        {
+        let is_member_missing = states.iter().any(Option::is_none);
+        let has_cluster_id = states[0].as_ref().is_some_and(|applied| applied.state.cluster_id().is_some());
+        if is_member_missing || !has_cluster_id {
             return Err(no_progress("a voter is missing, or the cluster has no ID"));
         }
         Ok(())
@@ -175,4 +196,12 @@ impl SimWorld {
 fn contains_write(entry: &Entry, id: RequestId) -> bool {
     let Payload::Normal(RaftCommand::Ledger { writes, .. }) = &entry.payload else { return false };
     writes.iter().any(|write| write.id == id)
+}
+
+/// Returns the voter sets of a membership entry. Other entries have none.
+fn voter_sets_in(entry: &Entry) -> Vec<BTreeSet<MemberId>> {
+    match &entry.payload {
+        Payload::Membership(membership) => membership.get_joint_config().clone(),
+        _ => Vec::new(),
+    }
 }

@@ -95,7 +95,7 @@ impl ProposalClocks for SimWorld {
         Some(self.wall_time())
     }
 
-    /// Like Raft's timers, the write queue keeps running while its process is paused.
+    /// Never reports a pause. Like Raft's timers, the write queue keeps running while its process is paused.
     fn observe_pauses(&self) -> PauseDetector {
         PauseDetector::new(ClockReading::new(Duration::ZERO, 0))
     }

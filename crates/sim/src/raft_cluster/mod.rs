@@ -1,5 +1,8 @@
 //! The simulated cluster: real Raft `RaftGroup`s (campaigns, networking, state machine) on a network with delays, loss
 //! and partitions, with crashing nodes. Its invariants must hold at all times.
+//!
+//! Each node runs in a *slot*, which stands for one computer and is identified by its index. A slot gets a new *epoch*
+//! whenever its process exits, and its member gets a new *incarnation* whenever its disk is replaced.
 
 mod checks;
 mod ledger;
@@ -44,25 +47,9 @@ pub const MAX_NODES: usize = 7;
 /// Number of slots for nodes that are added later.
 const SPARE_SLOTS: usize = 2;
 
+const FIRST_INCARNATION: u64 = 100;
+
 type SimRaftGroup = RaftGroup<SimRuntime>;
-
-pub fn member(index: usize) -> MemberId {
-    MemberId { node: NodeId(index as u16 + 1), incarnation: Incarnation(index as u64 + 100) }
-}
-
-pub fn index_of(node: NodeId) -> usize {
-    usize::from(node.0) - 1
-}
-
-/// Returns the members of a cluster of [`NODES`] nodes. The simulated network ignores their addresses.
-pub fn members() -> BTreeMap<MemberId, MemberAddresses> {
-    (0..NODES).map(|index| (member(index), addresses_of(index))).collect()
-}
-
-pub(crate) fn addresses_of(index: usize) -> MemberAddresses {
-    let address = |port: usize| SocketAddr::from(([127, 0, 0, 1], port as u16));
-    MemberAddresses::new(address(1 + index), address(1001 + index))
-}
 
 /// One computer.
 struct SimSlot {
@@ -76,12 +63,29 @@ struct SimSlot {
     is_failed: bool,
     /// A computer without power does not even refuse connections.
     is_powered_off: bool,
-    /// While the process is paused, whatever waits for it, in order of arrival.
+    /// `Some` while the process is paused, with a sender for each waiting task. Dropping them wakes the tasks in order.
     waiting: Option<Vec<oneshot::Sender<()>>>,
     sync_timer: Arc<StallTimer>,
     write_queue: Arc<OnceLock<ProposalQueue>>,
     /// Held while a [`test_command`] is in flight, because Raft times only one entry.
     commit_lock: Arc<futures::lock::Mutex<()>>,
+}
+
+impl SimSlot {
+    fn new(index: usize, disk_seed: u64, fsync_mode: FsyncMode) -> SimSlot {
+        SimSlot {
+            member: member(index),
+            disk: SharedSimDisk::new(disk_seed, fsync_mode),
+            group: None,
+            epoch: 0,
+            is_failed: false,
+            is_powered_off: false,
+            waiting: None,
+            sync_timer: Arc::default(),
+            write_queue: Arc::default(),
+            commit_lock: Arc::default(),
+        }
+    }
 }
 
 struct SimWorldState {
@@ -95,13 +99,22 @@ struct SimWorldState {
     /// Total messages sent, of any kind.
     messages_sent: u64,
     /// The progress of each node at the last check.
-    checked: Vec<[u64; 3]>,
+    checked: Vec<NodeProgress>,
     /// Time that has passed for the ledger, but was not simulated.
     skipped_time: Duration,
     /// The ID and commit index of each recorded ledger write.
     acknowledged_writes: Vec<(RequestId, u64)>,
 }
 
+/// At least one of these counters changes whenever a node's log, vote or state does.
+#[derive(PartialEq)]
+struct NodeProgress {
+    epoch: u64,
+    disk_writes: u64,
+    applied_entries: u64,
+}
+
+/// A handle to the slots and the network between them. Clones share the same state.
 #[derive(Clone)]
 pub struct SimWorld {
     state: Arc<Mutex<SimWorldState>>,
@@ -121,19 +134,8 @@ impl SimWorld {
 
     pub fn with_size(size: usize, seed: u64, fsync_mode: FsyncMode) -> SimWorld {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let slot = |index| SimSlot {
-            member: member(index),
-            disk: SharedSimDisk::new(rng.random(), fsync_mode),
-            group: None,
-            epoch: 0,
-            is_failed: false,
-            is_powered_off: false,
-            waiting: None,
-            sync_timer: Arc::default(),
-            write_queue: Arc::default(),
-            commit_lock: Arc::default(),
-        };
-        let slots = (0..MAX_NODES.min(size + SPARE_SLOTS)).map(slot).collect();
+        let slots =
+            (0..MAX_NODES.min(size + SPARE_SLOTS)).map(|index| SimSlot::new(index, rng.random(), fsync_mode)).collect();
         let state = SimWorldState {
             rng,
             slots,
@@ -182,9 +184,11 @@ impl SimWorld {
     pub(crate) fn replace_disk(&self, index: usize) {
         let mut state = self.state();
         state.disks_created += 1;
-        let (seed, incarnation) = (state.rng.random(), Incarnation(100 + state.disks_created));
+        let seed = state.rng.random();
+        let incarnation = Incarnation(FIRST_INCARNATION + state.disks_created);
         let slot = &mut state.slots[index];
-        (slot.disk, slot.member.incarnation) = (SharedSimDisk::new(seed, self.fsync_mode), incarnation);
+        slot.disk = SharedSimDisk::new(seed, self.fsync_mode);
+        slot.member.incarnation = incarnation;
     }
 
     /// Returns how long the node's current sync has been running, and reports it to the timer that Raft reads.
@@ -203,6 +207,7 @@ impl SimWorld {
         self.state().slots[index].epoch
     }
 
+    /// Returns the node's Raft group and its epoch, or `None` if the node is not running.
     pub fn running_group(&self, index: usize) -> Option<(SimRaftGroup, u64)> {
         let state = self.state();
         let slot = &state.slots[index];
@@ -216,22 +221,23 @@ impl SimWorld {
         let transport = Arc::new(SimTransport { world: self.clone(), from: index, epoch });
         let disk = self.disk(index);
         let machine = StateMachine::load(Arc::new(disk.clone())).expect("simulated snapshots are always readable");
-        let group =
-            match SimRaftGroup::start(&settings, SnapshotPolicy::LogsSinceLast(25), transport, disk.open(), machine)
-                .await
-            {
-                Ok(group) => group,
-                Err(error) => {
-                    let details = format!("node {} failed to start: {error}", self.member(index));
-                    return self.record_violation(InvariantViolation::new(RaftInvariant::Progress, details));
-                }
-            };
+        let snapshot_policy = SnapshotPolicy::LogsSinceLast(25);
+        let group = match SimRaftGroup::start(&settings, snapshot_policy, transport, disk.open(), machine).await {
+            Ok(group) => group,
+            Err(error) => {
+                let details = format!("node {} failed to start: {error}", self.member(index));
+                self.record_violation(InvariantViolation::new(RaftInvariant::Progress, details));
+                return;
+            }
+        };
         let sync_timer = Arc::<StallTimer>::default();
         let group = group.with_timers(now, sync_timer.clone());
         {
             let slot = &mut self.state().slots[index];
-            (slot.group, slot.is_powered_off) = (Some(group.clone()), false);
-            (slot.sync_timer, slot.commit_lock) = (sync_timer, Arc::default());
+            slot.group = Some(group.clone());
+            slot.is_powered_off = false;
+            slot.sync_timer = sync_timer;
+            slot.commit_lock = Arc::default();
         }
         SimRuntime::spawn(group.clone().finish_abandoned_changes());
         SimRuntime::spawn(self.clone().monitor_leadership(index, epoch, group));
@@ -242,7 +248,8 @@ impl SimWorld {
             let mut state = self.state();
             let slot = &mut state.slots[index];
             slot.epoch += 1;
-            (slot.is_failed, slot.waiting) = (false, None);
+            slot.is_failed = false;
+            slot.waiting = None;
             slot.write_queue = Arc::default();
             slot.group.take()
         };
@@ -254,6 +261,7 @@ impl SimWorld {
 
     /// Drops the nodes after a run, because their transports refer to this world.
     pub(crate) fn release(&self) {
+        // Take the slots out first, so that they are dropped without holding the lock.
         let slots = std::mem::take(&mut self.state().slots);
         drop(slots);
     }
@@ -268,7 +276,11 @@ impl SimWorld {
     /// connections. Raft's timers keep running, but whatever they send waits too.
     pub(crate) fn set_paused(&self, index: usize, is_paused: bool) {
         let slot = &mut self.state().slots[index];
-        slot.waiting = (is_paused && slot.group.is_some()).then(|| slot.waiting.take().unwrap_or_default());
+        if is_paused && slot.group.is_some() {
+            slot.waiting.get_or_insert_default();
+        } else {
+            slot.waiting = None;
+        }
     }
 
     pub(crate) fn is_paused(&self, index: usize) -> bool {
@@ -281,7 +293,10 @@ impl SimWorld {
             let resumed = {
                 let slot = &mut self.state().slots[index];
                 let is_alive = slot.epoch == epoch && slot.group.is_some();
-                let Some(waiting) = slot.waiting.as_mut().filter(|_| is_alive) else { return is_alive };
+                if !is_alive {
+                    return false;
+                }
+                let Some(waiting) = &mut slot.waiting else { return true };
                 let (sender, resumed) = oneshot::channel();
                 waiting.push(sender);
                 resumed
@@ -310,9 +325,8 @@ impl SimWorld {
     }
 
     pub fn last_log(&self, index: usize) -> LogPosition {
-        self.running_group(index).map_or(LogPosition::default(), |(group, _)| {
-            log_position(group.raft().data_metrics().borrow_watched().last_log)
-        })
+        let Some((group, _)) = self.running_group(index) else { return LogPosition::default() };
+        log_position(group.raft().data_metrics().borrow_watched().last_log)
     }
 
     /// Returns the latest leadership known to a node.
@@ -345,7 +359,9 @@ impl SimWorld {
     /// Starts a campaign in the background, as the election core does.
     pub fn campaign(&self, index: usize, campaign: CampaignKind, vacancy: Option<ElectedCoordinator>) {
         // The core never campaigns unless the node is a voter according to its own log.
-        if let Some((group, _)) = self.running_group(index).filter(|_| self.is_voter(index)) {
+        if let Some((group, _)) = self.running_group(index)
+            && self.is_voter(index)
+        {
             let world = self.clone();
             SimRuntime::spawn(async move {
                 world.await_bounded(2 * LOCAL_RAFT_TIMEOUT, group.campaign(campaign, vacancy)).await
@@ -387,7 +403,8 @@ impl SimWorld {
     }
 }
 
-/// Builds a ledger write that changes no key, so that the clients' history need not include it. Its ID lies above theirs.
+/// Builds a ledger write that changes no key, so that the clients' history need not include it. Request IDs count down
+/// from the maximum, so that they do not collide with those of the clients.
 pub fn test_write(number: u64) -> LedgerWriteCommand {
     let id = RequestId((u128::MAX - u128::from(number)).to_be_bytes());
     LedgerWriteCommand::kv(id, vec![KvOperation::Require { key: "unused".into(), expect: KvPrecondition::Absent }])
@@ -407,4 +424,23 @@ pub fn test_command(number: u64) -> RaftCommand {
         took_micros: number,
         handed_over_to: None,
     })
+}
+
+/// Returns the member that a slot starts with.
+pub fn member(index: usize) -> MemberId {
+    MemberId { node: NodeId(index as u16 + 1), incarnation: Incarnation(index as u64 + FIRST_INCARNATION) }
+}
+
+pub fn index_of(node: NodeId) -> usize {
+    usize::from(node.0) - 1
+}
+
+/// Returns the members of a cluster of [`NODES`] nodes. The simulated network ignores their addresses.
+pub fn members() -> BTreeMap<MemberId, MemberAddresses> {
+    (0..NODES).map(|index| (member(index), addresses_of(index))).collect()
+}
+
+pub(crate) fn addresses_of(index: usize) -> MemberAddresses {
+    let address = |port: usize| SocketAddr::from(([127, 0, 0, 1], port as u16));
+    MemberAddresses::new(address(1 + index), address(1001 + index))
 }

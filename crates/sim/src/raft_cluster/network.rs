@@ -37,6 +37,14 @@ pub(super) struct SimLink {
     requests: usize,
 }
 
+impl SimLink {
+    /// Queues a message behind the delayed ones, and returns its own delay.
+    fn delay_next_message(&mut self, now: MonotonicTime) -> Duration {
+        self.delayed_until = self.delayed_until.max(now + self.delay);
+        self.delayed_until.since(now)
+    }
+}
+
 /// A message between two nodes, identified by slot index.
 #[derive(Clone)]
 pub struct SimMessage {
@@ -75,6 +83,7 @@ pub trait NetworkModel: Send + Sync {
     fn on_arrival(&self, message: &SimMessage, is_received: bool);
 }
 
+/// The Raft transport of the process that runs in slot `from` during `epoch`.
 pub(super) struct SimTransport {
     pub world: SimWorld,
     pub from: usize,
@@ -84,39 +93,48 @@ pub(super) struct SimTransport {
 impl RaftTransport for SimTransport {
     fn call(
         &self,
-        to: MemberId,
+        receiver: MemberId,
         _: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
-        let (world, from, epoch) = (self.world.clone(), self.from, self.epoch);
-        let (sender, receiver) = (world.member(from), to);
-        let to = index_of(to.node);
+        let world = self.world.clone();
+        let from = self.from;
+        let epoch = self.epoch;
+        let sender = world.member(from);
+        let to = index_of(receiver.node);
         world.state().links[from][to].requests += 1;
         let request: Arc<[u8]> = request.into();
+
+        // The exchange yields `None` if the request or the response is lost. The call then times out.
         let exchange = async move {
             if world.running_group(to).is_none() && world.is_host_reachable(from, to) {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
                 return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
             }
-            world.wait_until_scheduled(from, epoch).await.then_some(())?;
+            if !world.wait_until_scheduled(from, epoch).await {
+                return None;
+            }
             let is_delivered = world.transmit(from, to, SimMessageBody::Request(request.clone())).await;
-            (is_delivered && world.epoch(from) == epoch).then_some(())?;
-            // The connection is refused if a different incarnation is listening, or if the receiver knows that the
-            // sender was removed.
-            let accepts = |group: &SimRaftGroup| {
-                group.me() == receiver && !group.machine().applied().state.removed().any(|removed| removed == sender)
-            };
-            let Some(target) = world.ledger(to).filter(|target| accepts(target.raft())) else {
+            if !is_delivered || world.epoch(from) != epoch {
+                return None;
+            }
+
+            let Some(target) = world.ledger(to).filter(|target| accepts_connection(target.raft(), sender, receiver))
+            else {
                 return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
             };
             let target_epoch = world.epoch(to);
             let handle_write = |write| handle_forwarded_write(&target, write);
             let response = target.raft().receive(sender, request.to_vec(), handle_write).await;
             let body = SimMessageBody::Response(request, response.as_slice().into());
-            (world.wait_until_scheduled(to, target_epoch).await && world.transmit(to, from, body).await)
-                .then_some(Ok(response))
+            if !world.wait_until_scheduled(to, target_epoch).await {
+                return None;
+            }
+            let is_response_delivered = world.transmit(to, from, body).await;
+            is_response_delivered.then_some(Ok(response))
         };
+
         Box::pin(async move {
             // The request stays in flight after the sender has stopped waiting for the response.
             let exchange = SimRuntime::spawn(exchange);
@@ -138,25 +156,41 @@ impl SimWorld {
     /// Waits for the message's latency, and for a paused receiver. Returns `true` if it is delivered to a node that
     /// stayed up throughout.
     pub async fn transmit(&self, from: usize, to: usize, body: SimMessageBody) -> bool {
-        let (message, delay, epoch) = {
-            let state = &mut *self.state();
-            let link = &mut state.links[from][to];
-            let is_lost = state.rng.random_bool(link.loss_rate);
-            let latency = Some(Duration::from_micros(state.rng.random_range(100..3_000))).filter(|_| !is_lost);
-            state.messages_sent += 1;
-            let (is_cut, now) = (link.is_cut || state.slots[from].is_failed, now());
-            link.delayed_until = link.delayed_until.max(now + link.delay);
-            let message = SimMessage { number: state.messages_sent, from, to, body, is_cut, latency };
-            (message, link.delayed_until.since(now), state.slots[to].epoch)
+        let message = self.new_message(from, to, body);
+        let delay = self.state().links[from][to].delay_next_message(now());
+        let epoch = self.epoch(to);
+        let latency = match &self.network {
+            Some(network) => network.on_send(&message),
+            None => message.latency,
         };
-        let latency = self.network.as_ref().map_or(message.latency, |network| network.on_send(&message));
-        let Some(latency) = latency.filter(|_| !message.is_cut) else { return false };
+        let Some(latency) = latency else { return false };
+        if message.is_cut {
+            return false;
+        }
+
         SimRuntime::sleep(delay + latency).await;
         let is_received = self.wait_until_scheduled(to, epoch).await && !self.state().slots[to].is_failed;
         if let Some(network) = &self.network {
             network.on_arrival(&message, is_received);
         }
         is_received
+    }
+
+    /// Numbers a message, and draws its latency and whether it is lost.
+    fn new_message(&self, from: usize, to: usize, body: SimMessageBody) -> SimMessage {
+        let mut state = self.state();
+        let link = state.links[from][to];
+        let is_lost = state.rng.random_bool(link.loss_rate);
+        let latency = Duration::from_micros(state.rng.random_range(100..3_000));
+        state.messages_sent += 1;
+        SimMessage {
+            number: state.messages_sent,
+            from,
+            to,
+            body,
+            is_cut: link.is_cut || state.slots[from].is_failed,
+            latency: if is_lost { None } else { Some(latency) },
+        }
     }
 
     /// Tries to connect to a node's port.
@@ -179,7 +213,8 @@ impl SimWorld {
     /// Whether the computer at `to` has power, and a link to `from` in both directions.
     pub(crate) fn is_host_reachable(&self, from: usize, to: usize) -> bool {
         let state = self.state();
-        !(state.slots[to].is_powered_off || state.links[from][to].is_cut || state.links[to][from].is_cut)
+        let is_cut = state.links[from][to].is_cut || state.links[to][from].is_cut;
+        !state.slots[to].is_powered_off && !is_cut
     }
 
     pub(crate) fn round_trip_delay(&self, from: usize, to: usize) -> Duration {
@@ -200,7 +235,8 @@ impl SimWorld {
     /// Cuts or heals a link in both directions.
     pub fn set_cut(&self, node: usize, other: usize, is_cut: bool) {
         let links = &mut self.state().links;
-        (links[node][other].is_cut, links[other][node].is_cut) = (is_cut, is_cut);
+        links[node][other].is_cut = is_cut;
+        links[other][node].is_cut = is_cut;
     }
 
     /// Drops all messages from and to a node, or stops doing so. Its port still accepts connections.
@@ -229,8 +265,13 @@ impl SimWorld {
     /// Ends the faults of all links between these slots.
     pub(crate) fn heal_links(&self, slots: &[usize]) {
         let links = &mut self.state().links;
-        for (from, to) in slots.iter().flat_map(|from| slots.iter().map(move |to| (*from, *to))) {
-            links[from][to] = SimLink { is_cut: false, loss_rate: 0.0, delay: Duration::ZERO, ..links[from][to] };
+        for &from in slots {
+            for &to in slots {
+                let link = &mut links[from][to];
+                link.is_cut = false;
+                link.loss_rate = 0.0;
+                link.delay = Duration::ZERO;
+            }
         }
     }
 
@@ -242,4 +283,9 @@ impl SimWorld {
     pub fn request_count(&self, from: usize, to: usize) -> usize {
         self.state().links[from][to].requests
     }
+}
+
+/// A node refuses a connection that is meant for another incarnation, or whose sender it knows to be removed.
+fn accepts_connection(listener: &SimRaftGroup, sender: MemberId, receiver: MemberId) -> bool {
+    listener.me() == receiver && !listener.machine().applied().state.removed().any(|removed| removed == sender)
 }

@@ -1,4 +1,6 @@
 //! Draws a run's configuration and its faults, as script commands.
+//!
+//! The order of the random draws determines what a seed does. A value that is repeated in a list is more likely.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +27,8 @@ pub(super) enum FaultKind {
     Load,
     Membership,
     Wipe,
-    /// Raft must be safe whoever campaigns, even on a false agreement that the leader has failed.
+    /// Forces a campaign or a leadership transfer. Raft must stay safe even if the nodes wrongly agree that the leader
+    /// has failed.
     Campaign,
 }
 
@@ -65,6 +68,7 @@ pub(super) struct Scenario {
     pub transfers_quickly: bool,
     /// Whether the cluster starts at version 10, and finishes its upgrade amid the faults.
     pub is_upgrading: bool,
+    /// Number of steps, each of which may start or end one fault.
     pub steps: u32,
     /// The longest time between two steps, in milliseconds.
     pub max_gap_ms: u64,
@@ -76,10 +80,16 @@ impl Scenario {
     pub fn random(rng: &mut SmallRng) -> Scenario {
         let share = pick(rng, &[0.15, 0.3, 0.6]);
         let mut faults: Vec<FaultKind> = FAULT_KINDS.into_iter().filter(|_| rng.random_bool(share)).collect();
-        // Partial partitions have by far the most variants.
+        // Every scenario has at least one kind of fault.
         faults.push(pick(rng, &FAULT_KINDS));
-        faults.extend([FaultKind::OneWayCut, FaultKind::TwoWayCut].into_iter().filter(|_| rng.random_bool(0.3)));
-        let (steps, max_gap_ms) = pick(rng, &[(80, 100), (25, 400), (6, 1_500)]);
+        // Partial partitions have by far the most variants, so they get an extra chance.
+        for kind in [FaultKind::OneWayCut, FaultKind::TwoWayCut] {
+            if rng.random_bool(0.3) {
+                faults.push(kind);
+            }
+        }
+
+        let (max_steps, max_gap_ms) = pick(rng, &[(80, 100), (25, 400), (6, 1_500)]);
         let size = pick(rng, &[1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7]);
         let is_upgrading = rng.random_bool(0.1);
         Scenario {
@@ -89,7 +99,7 @@ impl Scenario {
             uses_raft_strategy: rng.random_bool(0.2),
             transfers_quickly: rng.random_bool(0.7),
             is_upgrading,
-            steps: if rng.random_bool(0.25) { 0 } else { rng.random_range(1..=steps) },
+            steps: if rng.random_bool(0.25) { 0 } else { rng.random_range(1..=max_steps) },
             max_gap_ms,
             burst: pick(rng, &[0, 2, 4, 8, 16]),
             has_jobs: rng.random(),
@@ -121,22 +131,25 @@ impl Scenario {
         Duration::from_millis(rng.random_range(0..self.max_gap_ms))
     }
 
-    /// Returns commands that break each link and disk independently. Faults of single nodes rarely add up to such a mesh.
+    /// Returns commands that break each link and disk independently. The steps affect one node at a time, so they
+    /// rarely produce such an irregular pattern.
     pub fn scramble(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
         let mut commands = Vec::new();
         for kind in [FaultKind::OneWayCut, FaultKind::TwoWayCut, FaultKind::Delay, FaultKind::SlowDisk] {
             let share = if self.faults.contains(&kind) { pick(rng, &[0.0, 0.15, 0.3, 0.5]) } else { 0.0 };
             for index in world.slots() {
                 let peers: Vec<usize> = world.slots().filter(|peer| *peer != index && rng.random_bool(share)).collect();
-                let (node, others) = (names(&[index]), names(&peers));
-                commands.extend(match kind {
-                    FaultKind::SlowDisk => {
-                        rng.random_bool(share).then(|| format!("disk {node} {}", pick(rng, &DISK_SPEEDS)))
-                    }
-                    _ if peers.is_empty() => None,
-                    FaultKind::OneWayCut => Some(format!("cut {node} -> {others}")),
-                    FaultKind::TwoWayCut => Some(format!("cut {node} <-> {others}")),
-                    _ => Some(format!("slow {node} -> {others} {}ms", pick(rng, &DELAYS_MS))),
+                let node = names(&[index]);
+                let others = names(&peers);
+                let is_affected = if kind == FaultKind::SlowDisk { rng.random_bool(share) } else { !peers.is_empty() };
+                if !is_affected {
+                    continue;
+                }
+                commands.push(match kind {
+                    FaultKind::SlowDisk => format!("disk {node} {}", pick(rng, &DISK_SPEEDS)),
+                    FaultKind::OneWayCut => format!("cut {node} -> {others}"),
+                    FaultKind::TwoWayCut => format!("cut {node} <-> {others}"),
+                    _ => format!("slow {node} -> {others} {}ms", pick(rng, &DELAYS_MS)),
                 });
             }
         }
@@ -148,12 +161,10 @@ impl Scenario {
         let world = &cluster.world;
         let nodes: Vec<usize> = world.slots().filter(|index| cluster.should_run(*index)).collect();
         let leader = world.leader().map(|(leader, _)| leader);
-        let index = leader.filter(|_| rng.random_bool(0.25)).or(nodes.choose(rng).copied())?;
-        let (node, other) = (names(&[index]), names(&[*nodes.choose(rng)?]));
-        // A single link, or the links to any number of peers.
-        let peers: Vec<usize> = nodes.iter().copied().filter(|peer| *peer != index).collect();
-        let count = if rng.random() { 1 } else { rng.random_range(1..=nodes.len()) };
-        let peers = names(&peers.sample(rng, count).copied().collect::<Vec<_>>());
+        let index = choose_target(rng, &nodes, leader)?;
+        let node = names(&[index]);
+        let other = names(&[*nodes.choose(rng)?]);
+        let peers = names(&choose_peers(rng, &nodes, index));
         let arrow = pick(rng, &["->", "<-", "<->"]);
         let down: Vec<usize> = nodes.iter().copied().filter(|index| world.running_group(*index).is_none()).collect();
         let ends_fault = rng.random_bool(0.4);
@@ -186,6 +197,7 @@ impl Scenario {
             Load => format!("load {node}={}", random_load(rng)),
             Membership if ends_fault => format!("remove {node}"),
             Membership => format!("add {}", names(&[rng.random_range(world.slots())])),
+            // Only one disk is lost at a time, and only if the other voters still form a majority.
             Wipe => match lost_node(cluster) {
                 Some(lost) => format!("add {}", names(&[lost])),
                 None if world.voter_sets().iter().all(|voters| voters.len() >= 3) => format!("wipe {node}"),
@@ -200,18 +212,32 @@ impl Scenario {
     }
 }
 
+/// Chooses the node that a fault affects, with a bias towards the leader.
+fn choose_target(rng: &mut SmallRng, nodes: &[usize], leader: Option<usize>) -> Option<usize> {
+    let targets_leader = leader.is_some() && rng.random_bool(0.25);
+    let random_node = nodes.choose(rng).copied();
+    if targets_leader { leader } else { random_node }
+}
+
+/// Chooses the other ends of the target's faulty links: either a single peer, or any number of them.
+fn choose_peers(rng: &mut SmallRng, nodes: &[usize], target: usize) -> Vec<usize> {
+    let peers: Vec<usize> = nodes.iter().copied().filter(|peer| *peer != target).collect();
+    let count = if rng.random() { 1 } else { rng.random_range(1..=nodes.len()) };
+    peers.sample(rng, count).copied().collect()
+}
+
 /// Returns a slot whose voter has lost its disk, and has not been replaced.
 fn lost_node(cluster: &SimCluster) -> Option<usize> {
     let voters: BTreeSet<_> = cluster.world.voter_sets().into_iter().flatten().collect();
-    voters
-        .into_iter()
-        .find_map(|voter| Some(index_of(voter.node)).filter(|index| cluster.world.member(*index) != voter))
+    let lost = voters.into_iter().find(|voter| cluster.world.member(index_of(voter.node)) != *voter)?;
+    Some(index_of(lost.node))
 }
 
 pub(super) fn random_load(rng: &mut SmallRng) -> f64 {
     pick(rng, &[0.0, 0.2, 2.0, 5.0, 20.0])
 }
 
+/// Formats slot indexes as a script's node names, e.g. `n1 n3`.
 pub(super) fn names(nodes: &[usize]) -> String {
     nodes.iter().map(|index| format!("n{}", index + 1)).collect::<Vec<_>>().join(" ")
 }

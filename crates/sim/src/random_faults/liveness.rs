@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::runtime::SimRuntime;
 use futures::FutureExt;
+use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::NodeState;
 use openraft::AsyncRuntime;
@@ -20,8 +21,8 @@ use crate::runtime::now;
 /// Time within which a client of the majority must complete a write and a read.
 pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The term has settled after this long without a change. It exceeds the dead-man switch plus Raft's election timeout,
-/// and the longest shortened cooldown.
+/// The term has settled after this long without a change. This exceeds the time until Raft's own elections take over
+/// (the dead-man switch) plus their timeout. It also exceeds the longest cooldown in a run with quick transfers.
 const QUIET_WINDOW: Duration = Duration::from_secs(6);
 
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,20 +42,27 @@ impl Run {
         while let Some(majority) = self.choose_majority() {
             self.note(&format!("# Only {} are healed.", names(&majority)));
             self.heal(&majority).await?;
+            // Jobs need only one usable node.
             self.heal_jobs(&majority[..1]);
             match self.check_progress_and_stability(&majority).await {
                 // A membership change that was under way has ended the majority, so another is needed.
                 Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
                     if !self.is_majority(&majority) => {}
-                result => return result.and_then(|()| self.check_job_completion(majority[0])).map(|()| true),
+                Err(violation) => return Err(violation),
+                Ok(()) => {
+                    self.check_job_completion(majority[0])?;
+                    return Ok(true);
+                }
             }
         }
         Ok(false)
     }
 
+    /// Whether the nodes are a majority of every membership that may be in effect.
     fn is_majority(&self, nodes: &[usize]) -> bool {
         self.world.voter_sets().iter().all(|voters| {
-            nodes.iter().filter(|index| voters.contains(&self.world.member(**index))).count() >= majority(voters.len())
+            let included = nodes.iter().filter(|index| voters.contains(&self.world.member(**index))).count();
+            included >= majority(voters.len())
         })
     }
 
@@ -64,11 +72,16 @@ impl Run {
         let is_voter = |index: &usize| voter_sets.iter().any(|voters| voters.contains(&self.world.member(*index)));
         let mut voters: Vec<usize> = self.world.slots().filter(is_voter).collect();
         voters.shuffle(&mut self.rng);
-        // A coordinator outside the majority keeps its faults.
-        let leader = self.world.leader().map(|(leader, _)| leader).filter(|_| self.rng.random());
-        voters.sort_by_key(|index| Some(*index) == leader);
+        // Half of the time the leader is sorted last, so that it tends to stay outside the majority and keep its
+        // faults.
+        if let Some((leader, _)) = self.world.leader()
+            && self.rng.random()
+        {
+            voters.sort_by_key(|index| *index == leader);
+        }
         let count = (1..=voters.len()).find(|count| self.is_majority(&voters[..*count]))?;
-        voters.truncate(count + usize::from(self.rng.random_bool(0.1)));
+        let has_extra_voter = self.rng.random_bool(0.1);
+        voters.truncate(if has_extra_voter { count + 1 } else { count });
         voters.sort_unstable();
         Some(voters)
     }
@@ -107,23 +120,35 @@ impl Run {
 
         self.wait(DETECTION_DELAY.saturating_sub(now().since(healed_at))).await?;
         self.transfers.lock().unwrap().clear();
-        let (mut term, mut changed_at) = (None, now());
-        let has_settled = |run: &Run| {
-            let latest = majority.iter().map(|index| run.nodes.cluster.inspect(*index, |core| core.raft.term)).max();
-            if std::mem::replace(&mut term, latest) != latest {
+        let settled = self.wait_for_stable_term(majority).await;
+        // A bad transfer is reported first, because it can be the reason why the term did not settle.
+        self.check_transfer_targets()?;
+        settled?;
+        self.write_and_read(majority, PROGRESS_TIMEOUT).await
+    }
+
+    /// Waits until the highest term among these nodes has not changed for [`QUIET_WINDOW`].
+    async fn wait_for_stable_term(&mut self, nodes: &[usize]) -> Checked {
+        let mut term = None;
+        let mut changed_at = now();
+        self.expect_within(SETTLE_TIMEOUT, RaftInvariant::Stability, "the term did not settle", |run| {
+            let latest = nodes.iter().map(|index| run.nodes.cluster.inspect(*index, |core| core.raft.term)).max();
+            if latest != term {
+                term = latest;
                 changed_at = now();
             }
             now().since(changed_at) >= QUIET_WINDOW
-        };
-        let settled =
-            self.expect_within(SETTLE_TIMEOUT, RaftInvariant::Stability, "the term did not settle", has_settled).await;
+        })
+        .await
+    }
+
+    fn check_transfer_targets(&self) -> Checked {
         let transfers = self.transfers.lock().unwrap().clone();
         if let Some((from, to)) = transfers.into_iter().find(|(_, to)| !self.can_lead(*to)) {
             let details = format!("n{} transferred leadership to n{}, which reaches no majority", from + 1, to + 1);
             return Err(InvariantViolation::new(RaftInvariant::Stability, details));
         }
-        settled?;
-        self.write_and_read(majority, PROGRESS_TIMEOUT).await
+        Ok(())
     }
 
     pub(super) async fn write_and_read(&mut self, nodes: &[usize], timeout: Duration) -> Checked {
@@ -135,18 +160,21 @@ impl Run {
 
     /// Whether the node has working links to a majority of some membership.
     fn can_lead(&self, index: usize) -> bool {
-        let world = &self.world;
         self.world.voter_sets().iter().any(|voters| {
-            let reachable = voters.iter().filter(|voter| {
-                let peer = index_of(voter.node);
-                world.member(peer) == **voter
-                    && self.all(&[peer], |core| !core.has_failed())
-                    && !world.is_paused(peer)
-                    && world.is_host_reachable(index, peer)
-                    && world.round_trip_delay(index, peer) < MAX_ROUND_TRIP
-            });
+            let reachable = voters.iter().filter(|voter| self.can_reach(index, **voter));
             reachable.count() >= majority(voters.len())
         })
+    }
+
+    /// Whether the voter is responsive, and the node has a fast enough link to it.
+    fn can_reach(&self, index: usize, voter: MemberId) -> bool {
+        let world = &self.world;
+        let peer = index_of(voter.node);
+        let has_its_disk = world.member(peer) == voter;
+        let is_responsive = self.all(&[peer], |core| !core.has_failed()) && !world.is_paused(peer);
+        let has_fast_link =
+            world.is_host_reachable(index, peer) && world.round_trip_delay(index, peer) < MAX_ROUND_TRIP;
+        has_its_disk && is_responsive && has_fast_link
     }
 
     /// Heals everything, and checks that the nodes come to agree.
@@ -162,6 +190,12 @@ impl Run {
         self.check_healed_cluster()
     }
 
+    /// Whether the node is running and does not suspect the peer.
+    fn trusts(&self, index: usize, peer: usize) -> bool {
+        self.all(&[index], |core| !core.election.suspects(self.world.member(peer).node))
+    }
+
+    /// Checks that the replicas are equal, and that all voters trust each other and follow the leader.
     pub(super) fn check_healed_cluster(&self) -> Checked {
         self.world.check_final_state()?;
         let leadership = self.world.leader().map(|(_, leadership)| leadership);
@@ -172,9 +206,7 @@ impl Run {
             .collect();
         for index in voters.iter().copied() {
             let node = names(&[index]);
-            let is_suspected =
-                |peer: &&usize| !self.all(&[index], |core| !core.election.suspects(self.world.member(**peer).node));
-            if let Some(peer) = voters.iter().find(is_suspected) {
+            if let Some(peer) = voters.iter().find(|peer| !self.trusts(index, **peer)) {
                 return Err(InvariantViolation::new(
                     RaftInvariant::Accuracy,
                     format!("{node} still suspects n{}", peer + 1),

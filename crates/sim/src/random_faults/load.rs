@@ -1,5 +1,8 @@
 //! The checks of everything that depends on load: jobs, placements and nominations.
+//!
+//! A placement assigns a job to a node, by instantaneous load. A nomination proposes the next leader, by averaged load.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use image_cloud_base::protocol::status::NodeState;
@@ -12,53 +15,76 @@ use super::{Checked, Run};
 use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::jobs::faults::{FaultyJobs, JobFault};
 
-/// Pending placements and frozen loads expire within this time.
+/// The shares are not checked if that takes longer than this. The job simulation without Raft covers such workloads.
+const MAX_SHARE_CHECK_TIME: Duration = Duration::from_secs(18);
+
+/// The time until new loads take full effect: recent placements and the loads frozen for an election expire within it.
 const LOAD_DELAY: Duration = Duration::from_millis(1200);
 
 impl Run {
+    /// Calls `action` on the jobs, or returns `None` if the run has none.
     fn with_jobs<T>(&self, action: impl FnOnce(&mut FaultyJobs) -> T) -> Option<T> {
         self.nodes.cluster.jobs.lock().unwrap().as_mut().map(action)
     }
 
     fn check_jobs(&self, check: impl FnOnce(&mut FaultyJobs) -> Result<(), String>) -> Checked {
-        self.with_jobs(check)
-            .unwrap_or(Ok(()))
-            .map_err(|details| InvariantViolation::new(RaftInvariant::JobProgress, details))
+        let Some(result) = self.with_jobs(check) else { return Ok(()) };
+        result.map_err(|details| InvariantViolation::new(RaftInvariant::JobProgress, details))
     }
 
-    /// A run without jobs still asks for placements, which would disturb the shares of real jobs.
+    /// Runs the jobs up to the present. A run without jobs checks one placement instead. A run with jobs must not do
+    /// that, because the extra placements would distort the nodes' shares.
     pub(super) fn run_jobs(&self) -> Checked {
-        if let Some((leader, _)) = self.world.leader().filter(|_| !self.scenario.has_jobs) {
+        if !self.scenario.has_jobs
+            && let Some((leader, _)) = self.world.leader()
+        {
             self.nodes.cluster.place_job(leader)?;
         }
         self.nodes.cluster.run_jobs()
     }
 
+    /// Sometimes changes the job fault of one node.
     pub(super) fn inject_job_fault(&mut self) {
-        let inject = |jobs: &mut FaultyJobs| self.rng.random_bool(0.3).then(|| jobs.inject_random(&mut self.rng));
-        let fault = self.nodes.cluster.jobs.lock().unwrap().as_mut().and_then(inject);
-        fault.into_iter().for_each(|fault| self.note(&format!("# {fault}.")));
+        let fault = {
+            let mut jobs = self.nodes.cluster.jobs.lock().unwrap();
+            let Some(jobs) = jobs.as_mut() else { return };
+            if !self.rng.random_bool(0.3) {
+                return;
+            }
+            jobs.inject_random(&mut self.rng)
+        };
+        self.note(&format!("# {fault}."));
     }
 
     pub(super) fn heal_jobs(&self, nodes: &[usize]) {
-        self.with_jobs(|jobs| nodes.iter().for_each(|node| jobs.inject(*node, JobFault::None)));
+        self.with_jobs(|jobs| {
+            for node in nodes {
+                jobs.inject(*node, JobFault::None);
+            }
+        });
     }
 
-    pub(super) fn check_job_completion(&self, usable: usize) -> Checked {
-        let (is_usable, load) = (self.active_voters().contains(&usable), self.nodes.cluster.load(usable));
-        self.check_jobs(|jobs| if is_usable { jobs.check_completion(load) } else { Ok(()) })
+    /// Checks that jobs have completed promptly, provided that the healed node is an Active voter.
+    pub(super) fn check_job_completion(&self, healed_node: usize) -> Checked {
+        if !self.active_voters().contains(&healed_node) {
+            return Ok(());
+        }
+        let load = self.nodes.cluster.load(healed_node);
+        self.check_jobs(|jobs| jobs.check_completion(load))
     }
 
-    /// Checks that the nodes of a healed cluster share the jobs, and then ends them.
+    /// Checks that the nodes of a healed cluster share the jobs, and then stops the jobs.
     pub(super) async fn check_job_shares(&mut self) -> Checked {
-        let (slots, voters) = (Vec::from_iter(self.world.slots()), self.active_voters());
+        let slots: Vec<usize> = self.world.slots().collect();
+        let voters = self.active_voters();
         let Some(time) = self.with_jobs(|jobs| jobs.recovery_time() + jobs.sampling_time(voters.len())) else {
             return Ok(());
         };
-        // Longer runs are left to the simulation without Raft.
-        if time <= Duration::from_secs(18) {
+        if time <= MAX_SHARE_CHECK_TIME {
             self.heal_jobs(&slots);
-            slots.iter().for_each(|node| self.nodes.cluster.set_load(*node, 0.0, 0.0));
+            for node in &slots {
+                self.nodes.cluster.set_load(*node, 0.0, 0.0);
+            }
             self.note("# All job faults and loads end.");
             self.wait(time).await?;
             self.check_jobs(|jobs| jobs.check_shares(&voters))?;
@@ -68,26 +94,29 @@ impl Run {
         Ok(())
     }
 
-    /// Gives a healed cluster averaged and instantaneous loads in opposite orders. Placement must follow the latter, and
-    /// the next election the former.
+    /// Gives a healed cluster averaged and instantaneous loads in opposite orders. Placement must follow the
+    /// instantaneous loads, and the next election the averaged ones.
     pub(super) async fn check_choices_by_load(&mut self) -> Checked {
         let mut nodes = self.active_voters();
-        // This postpones the entry that an idle leader appends, which could leave the top node with a shorter log.
+        // An idle leader eventually appends an entry of its own. If it did so just before it is killed, the
+        // least-loaded node could lose its rank because of a shorter log. A write postpones that entry.
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
         nodes.shuffle(&mut self.rng);
         self.note(&format!("# Averaged loads rise, and instantaneous ones fall, in the order {}.", names(&nodes)));
         for index in self.world.slots() {
             let rank = nodes.iter().position(|node| *node == index).unwrap_or(0) as f64;
-            // The differences are too small for a transfer, and too large for pending placements to make up.
+            // The averages differ too little to cause a leadership transfer. The bursts differ so much that recent
+            // placements cannot change their order.
             self.nodes.cluster.set_load(index, rank / 10.0, 0.0);
             self.nodes.cluster.set_burst(index, 700.0 - 100.0 * rank);
         }
         self.wait(LOAD_DELAY).await?;
-        let is_steady = self.check_healed_cluster().is_ok()
-            && self.world.voter_sets().iter().all(|voters| {
-                voters.len() == nodes.len() && nodes.iter().all(|node| voters.contains(&self.world.member(*node)))
-            });
-        let Some((leader, _)) = self.world.leader().filter(|_| is_steady) else { return Ok(()) };
+
+        let is_steady = self.check_healed_cluster().is_ok() && self.are_exactly_the_voters(&nodes);
+        if !is_steady {
+            return Ok(());
+        }
+        let Some((leader, _)) = self.world.leader() else { return Ok(()) };
         let placed = self.nodes.cluster.place_job(leader)?;
         if placed != nodes.last().copied() {
             return Err(InvariantViolation::new(
@@ -95,6 +124,8 @@ impl Run {
                 format!("a job went to {}", names(placed.as_slice())),
             ));
         }
+
+        // A nomination needs a majority that survives the leader, and does not occur in Raft's own elections.
         if nodes.len() < 3 || self.scenario.uses_raft_strategy {
             return Ok(());
         }
@@ -107,11 +138,16 @@ impl Run {
             .await
     }
 
+    fn are_exactly_the_voters(&self, nodes: &[usize]) -> bool {
+        let members: BTreeSet<_> = nodes.iter().map(|node| self.world.member(*node)).collect();
+        self.world.voter_sets().iter().all(|voters| *voters == members)
+    }
+
     pub(super) fn active_voters(&self) -> Vec<usize> {
-        let is_active = |index| {
-            self.nodes.cluster.should_run(index)
-                && self.all(&[index], |core| core.recovery.state() == NodeState::Active)
-        };
-        self.world.slots().filter(|index| self.world.is_voter(*index) && is_active(*index)).collect()
+        self.world
+            .slots()
+            .filter(|index| self.world.is_voter(*index) && self.nodes.cluster.should_run(*index))
+            .filter(|index| self.all(&[*index], |core| core.recovery.state() == NodeState::Active))
+            .collect()
     }
 }

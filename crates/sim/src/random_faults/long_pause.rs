@@ -16,6 +16,11 @@ use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::late_writes::{LateWriteRules, LateWrites, PauseKind, START_WINDOW};
 use crate::runtime::now;
 
+const MIN_PAUSE_SECONDS: u64 = 15;
+const MAX_SIMULATED_SECONDS: u64 = 180;
+const WEEK_SECONDS: u64 = 7 * 86_400;
+
+/// The process that is paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sleeper {
     Coordinator,
@@ -34,7 +39,7 @@ pub struct LongPause {
 }
 
 impl LongPause {
-    /// Draws a pause with only one rule that can help, or with all three.
+    /// Draws a pause and the rules against late writes: either a single rule that must suffice, or all three.
     pub(super) fn random(rng: &mut SmallRng) -> LongPause {
         let sleeper = pick(rng, &[Sleeper::Coordinator, Sleeper::Follower, Sleeper::Client]);
         let own_rule = LateWriteRules {
@@ -46,11 +51,12 @@ impl LongPause {
         let all_rules =
             LateWriteRules { ledger_remembers: true, nodes_check_pauses: true, clients_limit_retries: true };
         let skips_idle_time = rng.random_bool(0.9);
-        let max_seconds = if skips_idle_time { pick(rng, &[180, 7 * 86_400]) } else { 180 };
+        let max_seconds =
+            if skips_idle_time { pick(rng, &[MAX_SIMULATED_SECONDS, WEEK_SECONDS]) } else { MAX_SIMULATED_SECONDS };
         LongPause {
             sleeper,
             kind: pick(rng, &[PauseKind::Signal, PauseKind::Lid]),
-            length: Duration::from_secs(rng.random_range(15..max_seconds)),
+            length: Duration::from_secs(rng.random_range(MIN_PAUSE_SECONDS..max_seconds)),
             skips_idle_time,
             rules: pick(rng, &[own_rule, own_rule, ledger_rule, all_rules]),
         }
@@ -58,6 +64,7 @@ impl LongPause {
 }
 
 impl Run {
+    /// Runs the pause, and checks that no write is applied twice and no acknowledged write is lost.
     pub(super) async fn check_long_pause(&mut self, pause: LongPause) -> Checked {
         self.note(&format!("# {pause:?}"));
         if pause.rules.ledger_remembers {
@@ -74,7 +81,7 @@ impl Run {
             self.execute(&format!("pause {}", names(&[node]))).await;
             self.wait_for_writes(&writes).await?;
         }
-        // The other nodes' requests end, and they see a gap in the heartbeats.
+        // Wait until the other nodes' requests have timed out, and they have seen a gap in the heartbeats.
         self.wait(REQUEST_TIMEOUT.max(MIN_PAUSE)).await?;
         let idle_time = pause.length.saturating_sub(now().since(paused_at));
         let skipped = if pause.skips_idle_time { idle_time } else { Duration::ZERO };
@@ -100,6 +107,7 @@ impl Run {
         let leader = self.world.leader().map(|(leader, _)| leader);
         let mut targets = self.active_voters();
         targets.shuffle(&mut self.rng);
+        // `false` sorts first, so these keys move the leader to the front and to the back, respectively.
         match sleeper {
             Sleeper::Coordinator => targets.sort_by_key(|node| Some(*node) != leader),
             Sleeper::Follower => targets.sort_by_key(|node| Some(*node) == leader),
@@ -113,20 +121,22 @@ impl Run {
         self.expect_within(PROGRESS_TIMEOUT, RaftInvariant::Progress, "the writes did not end", are_finished).await
     }
 
-    /// Repeats the command, because a leadership transfer may lose it.
+    /// Raises the cluster version so that the ledger remembers old writes. Repeats the `upgrade` command,
+    /// because a leadership transfer may lose it.
     async fn finish_upgrade(&mut self) -> Checked {
-        let is_upgraded = |run: &Run| {
-            let mut groups = run.world.slots().filter_map(|node| run.world.running_group(node));
-            groups.any(|(group, _)| group.machine().applied().state.cluster_version() >= ClusterVersion::WRITE_HISTORY)
-        };
         for _ in 0..PROGRESS_TIMEOUT.as_secs() {
             if let Some((leader, _)) = self.world.leader() {
                 self.execute(&format!("upgrade {}", names(&[leader]))).await;
             }
-            if self.wait_until(Duration::from_secs(1), is_upgraded).await? {
+            if self.wait_until(Duration::from_secs(1), Run::is_any_node_upgraded).await? {
                 return Ok(());
             }
         }
         Err(InvariantViolation::new(RaftInvariant::Progress, "the upgrade did not finish".to_owned()))
+    }
+
+    fn is_any_node_upgraded(&self) -> bool {
+        let mut groups = self.world.slots().filter_map(|node| self.world.running_group(node));
+        groups.any(|(group, _)| group.machine().applied().state.cluster_version() >= ClusterVersion::WRITE_HISTORY)
     }
 }

@@ -1,5 +1,5 @@
-//! One seeded run of a whole cluster: bootstrap, random faults, and then the liveness checks of `liveness.rs`. `load.rs`
-//! checks jobs, placements and nominations. Some seeds add a pause of minutes or days (`long_pause.rs`).
+//! One seeded run of a whole cluster: bootstrap, random faults, and then the liveness checks of `liveness.rs`.
+//! `load.rs` checks jobs, placements and nominations. Some seeds add a pause of minutes or days (`long_pause.rs`).
 //!
 //! The safety checks hold throughout, and the clients' history must be linearizable.
 
@@ -25,7 +25,7 @@ use rand::{RngExt, SeedableRng};
 use self::faults::{Scenario, names, random_load};
 pub use self::long_pause::{LongPause, Sleeper};
 use crate::disk::FsyncMode;
-use crate::history::{check_by_commit_index, check_by_search};
+use crate::history::{LinearizabilityError, RecordedKvCall, check_by_commit_index, check_by_search};
 use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::jobs::faults::FaultyJobs;
 use crate::kv_clients::{InjectedClientBug, SimClients};
@@ -97,6 +97,7 @@ pub fn simulate(seed: u64, bug: Option<InjectedBug>, level: TraceLevel) -> RunOu
     let mut rng = SmallRng::seed_from_u64(seed);
     let scenario = if bug.is_some() { Scenario::for_injected_bug() } else { Scenario::random(&mut rng) };
     let has_long_pause = bug.is_none() && seed.is_multiple_of(SEEDS_PER_LONG_PAUSE);
+    // The pause has its own generator, so that it does not change the seed's other draws.
     let long_pause = has_long_pause.then(|| LongPause::random(&mut SmallRng::seed_from_u64(!seed)));
     run_plan(seed, rng, Plan { scenario, bug, long_pause, checks_liveness: bug.is_none() }, level)
 }
@@ -120,25 +121,13 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
     let fsync_mode = if bug == Some(InjectedBug::FalseFsync) { FsyncMode::Lossy } else { FsyncMode::Durable };
     let client_bug = if let Some(InjectedBug::Client(bug)) = bug { bug } else { InjectedClientBug::None };
     let mut world = SimWorld::with_size(scenario.size, rng.random(), fsync_mode);
-    let (trace, transfers) = (Arc::new(Trace::passive()), Arc::<Mutex<Vec<_>>>::default());
+    let trace = Arc::new(Trace::passive());
     if level == TraceLevel::Messages {
         world = world.with_network(trace.clone());
     }
-    let campaigns = Arc::<Mutex<Vec<_>>>::default();
-    let observer: EffectObserver = {
-        let (trace, transfers, campaigns) = (trace.clone(), transfers.clone(), campaigns.clone());
-        Arc::new(move |_, index, effect| {
-            if let NodeCoreEffect::Election(ElectionEffect::HandOver { to, .. }) = effect {
-                transfers.lock().unwrap().push((index, index_of(to.node)));
-            }
-            if let NodeCoreEffect::Election(ElectionEffect::Campaign { .. }) = effect {
-                campaigns.lock().unwrap().push(index);
-            }
-            if level != TraceLevel::None {
-                trace.record(index, effect);
-            }
-        })
-    };
+    let transfers = Transfers::default();
+    let campaigns = Campaigns::default();
+    let observer = observe_effects(level, trace.clone(), transfers.clone(), campaigns.clone());
     let cluster = SimCluster::new(world, Vec::new(), Some(observer));
     let mut run = Run {
         transcript: vec![format!("# {scenario:?}"), format!("nodes {}", scenario.size)],
@@ -164,16 +153,36 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
     RunOutcome { result: result.map(|()| run.stats), transcript: run.transcript }
 }
 
+/// Returns an observer that records the nodes' transfers and campaigns, and traces their effects.
+fn observe_effects(level: TraceLevel, trace: Arc<Trace>, transfers: Transfers, campaigns: Campaigns) -> EffectObserver {
+    Arc::new(move |_, index, effect| {
+        if let NodeCoreEffect::Election(ElectionEffect::HandOver { to, .. }) = effect {
+            transfers.lock().unwrap().push((index, index_of(to.node)));
+        }
+        if let NodeCoreEffect::Election(ElectionEffect::Campaign { .. }) = effect {
+            campaigns.lock().unwrap().push(index);
+        }
+        if level != TraceLevel::None {
+            trace.record(index, effect);
+        }
+    })
+}
+
+/// The source and target of each leadership transfer that the election has requested.
+type Transfers = Arc<Mutex<Vec<(usize, usize)>>>;
+
+/// Each node that has accepted a nomination.
+type Campaigns = Arc<Mutex<Vec<usize>>>;
+
 struct Run {
     scenario: Scenario,
     rng: SmallRng,
     nodes: ScriptedNodes,
     world: SimWorld,
     clients: SimClients,
-    /// The source and target of each leadership transfer that the election has requested.
-    transfers: Arc<Mutex<Vec<(usize, usize)>>>,
-    /// Each node that has accepted a nomination.
-    campaigns: Arc<Mutex<Vec<usize>>>,
+    transfers: Transfers,
+    campaigns: Campaigns,
+    /// Cleared to stop [`write_continuously`].
     is_writing: Arc<Mutex<bool>>,
     /// Since when each node should have accepted jobs, but has not.
     recovering_since: [Option<MonotonicTime>; MAX_NODES],
@@ -186,28 +195,12 @@ impl Run {
     async fn run(&mut self, checks_liveness: bool, long_pause: Option<LongPause>) -> Checked {
         self.bootstrap().await?;
         let initial_voters = self.world.voter_sets();
-        if self.scenario.has_busy_clients {
-            self.clients.start();
-            *self.is_writing.lock().unwrap() = true;
-            SimRuntime::spawn(write_continuously(self.world.clone(), self.is_writing.clone()));
+        self.start_workload().await?;
+        self.inject_faults().await?;
+
+        if checks_liveness && self.has_heartbeat_acks() {
+            self.stats.has_majority = self.check_one_majority().await?;
         }
-        if self.scenario.has_jobs {
-            let jobs = FaultyJobs::random(now(), &mut self.rng, self.world.slots().len());
-            *self.nodes.cluster.jobs.lock().unwrap() = Some(jobs);
-            self.wait(Duration::from_secs(1)).await?;
-        }
-        for step in 0..self.scenario.steps + self.scenario.burst {
-            self.inject_job_fault();
-            if let Some(command) = self.scenario.next_command(&mut self.rng, &self.nodes.cluster) {
-                self.execute(&command).await;
-            }
-            let gap = if step < self.scenario.steps { self.scenario.gap(&mut self.rng) } else { Duration::ZERO };
-            self.wait(gap).await?;
-        }
-        for command in self.scenario.scramble(&mut self.rng, &self.world) {
-            self.execute(&command).await;
-        }
-        self.stats.has_majority = checks_liveness && self.has_heartbeat_acks() && self.check_one_majority().await?;
         // Lost disks can leave no majority at all.
         let can_converge = self.choose_majority().is_some();
         if can_converge {
@@ -216,17 +209,8 @@ impl Run {
         }
 
         let calls = self.clients.history();
-        let not_linearizable = |error: crate::history::LinearizabilityError| {
-            InvariantViolation::new(RaftInvariant::Linearizability, error.0)
-        };
-        // This checker needs the final read.
-        if can_converge {
-            check_by_commit_index::check(&calls).map_err(not_linearizable)?;
-        }
-        if calls.iter().filter(|call| call.response.is_none() && !call.request.is_read()).count() <= MAX_UNKNOWN_WRITES
-        {
-            check_by_search::check(&calls).map_err(not_linearizable)?;
-        }
+        check_linearizability(&calls, can_converge)
+            .map_err(|error| InvariantViolation::new(RaftInvariant::Linearizability, error.0))?;
         let mut hasher = DefaultHasher::new();
         (format!("{calls:?}"), self.world.acknowledged_writes()).hash(&mut hasher);
         self.stats = RunStats {
@@ -236,6 +220,7 @@ impl Run {
             has_changed_members: self.world.voter_sets() != initial_voters,
             ..self.stats
         };
+
         if can_converge && let Some(pause) = long_pause {
             self.check_long_pause(pause).await?;
         }
@@ -268,11 +253,45 @@ impl Run {
         self.wait(gap).await
     }
 
-    /// Whether no node is left at version 10, which does not guarantee progress in a partial partition.
+    async fn start_workload(&mut self) -> Checked {
+        if self.scenario.has_busy_clients {
+            self.clients.start();
+            *self.is_writing.lock().unwrap() = true;
+            SimRuntime::spawn(write_continuously(self.world.clone(), self.is_writing.clone()));
+        }
+        if self.scenario.has_jobs {
+            let jobs = FaultyJobs::random(now(), &mut self.rng, self.world.slots().len());
+            *self.nodes.cluster.jobs.lock().unwrap() = Some(jobs);
+            self.wait(Duration::from_secs(1)).await?;
+        }
+        Ok(())
+    }
+
+    async fn inject_faults(&mut self) -> Checked {
+        for step in 0..self.scenario.steps + self.scenario.burst {
+            self.inject_job_fault();
+            if let Some(command) = self.scenario.next_command(&mut self.rng, &self.nodes.cluster) {
+                self.execute(&command).await;
+            }
+            let gap = if step < self.scenario.steps { self.scenario.gap(&mut self.rng) } else { Duration::ZERO };
+            self.wait(gap).await?;
+        }
+        for command in self.scenario.scramble(&mut self.rng, &self.world) {
+            self.execute(&command).await;
+        }
+        Ok(())
+    }
+
+    /// Whether every node acknowledges heartbeats. Version 10 does not, so it may stall in a partial partition.
     fn has_heartbeat_acks(&self) -> bool {
-        let version = |index| Some(self.world.running_group(index)?.0.machine().applied().state.cluster_version());
+        if !self.scenario.is_upgrading {
+            return true;
+        }
         let mut nodes = self.world.slots().filter(|index| self.nodes.cluster.should_run(*index));
-        !self.scenario.is_upgrading || nodes.all(|index| version(index) >= Some(ClusterVersion::HEARTBEAT_ACKS))
+        nodes.all(|index| {
+            let Some((group, _)) = self.world.running_group(index) else { return false };
+            group.machine().applied().state.cluster_version() >= ClusterVersion::HEARTBEAT_ACKS
+        })
     }
 
     /// Whether all of these nodes are running and satisfy the condition.
@@ -293,13 +312,17 @@ impl Run {
     }
 
     fn flush_trace(&mut self) {
-        let elapsed = now().since(std::mem::replace(&mut self.traced_until, now()));
-        self.transcript.extend((!elapsed.is_zero()).then(|| format!("wait {}ms", elapsed.as_millis())));
+        let elapsed = now().since(self.traced_until);
+        self.traced_until = now();
+        if !elapsed.is_zero() {
+            self.transcript.push(format!("wait {}ms", elapsed.as_millis()));
+        }
         self.transcript.extend(self.nodes.trace.take_lines());
     }
 
     async fn wait(&mut self, duration: Duration) -> Checked {
-        self.wait_until(duration, |_| false).await.map(drop)
+        self.wait_until(duration, |_| false).await?;
+        Ok(())
     }
 
     /// Advances the clock, with the checks that hold at all times. Returns whether `condition` held before the timeout.
@@ -320,6 +343,7 @@ impl Run {
         }
     }
 
+    /// Waits for `condition`, and reports a violation of `invariant` on timeout.
     async fn expect_within(
         &mut self,
         timeout: Duration,
@@ -328,19 +352,23 @@ impl Run {
         condition: impl FnMut(&Run) -> bool,
     ) -> Checked {
         let holds = self.wait_until(timeout, condition).await?;
-        holds.then_some(()).ok_or_else(|| InvariantViolation::new(invariant, format!("{failure} within {timeout:?}")))
+        if holds { Ok(()) } else { Err(InvariantViolation::new(invariant, format!("{failure} within {timeout:?}"))) }
     }
 
-    /// A node can know that it is a member only from its own log.
+    /// Checks that no voter stays Recovering, and so rejects jobs, for too long. A node counts as a voter only if its
+    /// own log says so, because it has no other way to know.
     fn check_job_availability(&mut self) -> Checked {
         for index in self.world.slots() {
             let member = self.world.member(index);
-            let is_recovering =
-                |core: &NodeCore| core.recovery.state() == NodeState::Recovering && core.raft.voters.contains(&member);
-            let is_recovering = self.all(&[index], is_recovering) && !self.world.is_paused(index);
-            let since = &mut self.recovering_since[index];
-            *since = since.or(Some(now())).filter(|_| is_recovering);
-            if since.is_some_and(|since| now().since(since) > JOBS_TIMEOUT) {
+            let is_recovering_voter = self.all(&[index], |core| {
+                core.recovery.state() == NodeState::Recovering && core.raft.voters.contains(&member)
+            });
+            if !is_recovering_voter || self.world.is_paused(index) {
+                self.recovering_since[index] = None;
+                continue;
+            }
+            let since = *self.recovering_since[index].get_or_insert(now());
+            if now().since(since) > JOBS_TIMEOUT {
                 let details = format!("n{} has been Recovering for {JOBS_TIMEOUT:?}", index + 1);
                 return Err(InvariantViolation::new(RaftInvariant::JobAvailability, details));
             }
@@ -351,11 +379,25 @@ impl Run {
 
 /// Writes on whichever node is leader.
 async fn write_continuously(world: SimWorld, is_writing: Arc<Mutex<bool>>) {
-    for number in (1..).take_while(|_| *is_writing.lock().unwrap()) {
+    let mut number = 0;
+    while *is_writing.lock().unwrap() {
+        number += 1;
         if let Some((leader, _)) = world.leader() {
             let write = world.write_and_record(leader, test_write(number));
             let _ = SimRuntime::timeout(Duration::from_micros(MAX_WRITE_GAP_MICROS), write).await;
         }
         SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..MAX_WRITE_GAP_MICROS)))).await;
     }
+}
+
+/// Runs the checkers that suit the history. The check by commit index needs the final read of a converged cluster.
+fn check_linearizability(calls: &[RecordedKvCall], has_final_read: bool) -> Result<(), LinearizabilityError> {
+    if has_final_read {
+        check_by_commit_index::check(calls)?;
+    }
+    let unknown_writes = calls.iter().filter(|call| call.response.is_none() && !call.request.is_read()).count();
+    if unknown_writes <= MAX_UNKNOWN_WRITES {
+        check_by_search::check(calls)?;
+    }
+    Ok(())
 }

@@ -2,7 +2,8 @@
 //!
 //! A seed determines the whole run: there is one thread, tasks run in the order in which they were woken, and all
 //! randomness is seeded. tokio's paused clock would round every delay up to a millisecond, which is longer than most
-//! simulated latencies. Its channels need no runtime, and are reused, apart from `watch`.
+//! simulated latencies. tokio's channels need no runtime, so they are reused. Only `watch` is replaced, because it
+//! wakes its receivers in random order.
 
 mod scheduler;
 mod time;
@@ -76,7 +77,12 @@ impl AsyncRuntime for SimRuntime {
     {
         let (sender, receiver) = oneshot::channel();
         // A panic ends only its task, as it does in tokio.
-        let task = AssertUnwindSafe(future).catch_unwind().map(|output| drop(output.map(|output| sender.send(output))));
+        let task = AssertUnwindSafe(future).catch_unwind().map(|output| {
+            if let Ok(output) = output {
+                // Sending fails if the handle was dropped.
+                let _ = sender.send(output);
+            }
+        });
         scheduler::spawn(Box::pin(task));
         JoinHandle(receiver)
     }

@@ -43,7 +43,8 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        if !self.is_queued.swap(true, Ordering::Relaxed) {
+        let was_queued = self.is_queued.swap(true, Ordering::Relaxed);
+        if !was_queued {
             self.queue.lock().unwrap().push_back(self.clone());
         }
     }
@@ -91,6 +92,7 @@ impl Drop for Shutdown {
     }
 }
 
+/// Runs `root` and the tasks that it spawns, until `root` completes.
 pub(super) fn run<F: Future>(seed: u64, root: F) -> F::Output {
     let scheduler = Scheduler {
         elapsed: Duration::ZERO,
@@ -101,20 +103,24 @@ pub(super) fn run<F: Future>(seed: u64, root: F) -> F::Output {
         queue: RunQueue::default(),
     };
     scheduler.enqueue(ROOT_TASK);
-    assert!(CURRENT.replace(Some(scheduler)).is_none(), "simulations cannot be nested");
+    let previous = CURRENT.replace(Some(scheduler));
+    assert!(previous.is_none(), "simulations cannot be nested");
     let _shutdown = Shutdown;
     let mut root = pin!(root);
     loop {
-        let waker = with_scheduler(Scheduler::next_task);
-        let (id, waker) = (waker.task, Waker::from(waker));
+        let task_waker = with_scheduler(Scheduler::next_task);
+        let id = task_waker.task;
+        let waker = Waker::from(task_waker);
         let context = &mut Context::from_waker(&waker);
         if id == ROOT_TASK {
             if let Poll::Ready(output) = root.as_mut().poll(context) {
                 return output;
             }
-        } else if let Some(mut task) = with_scheduler(|scheduler| scheduler.tasks.remove(&id))
-            && task.as_mut().poll(context).is_pending()
-        {
+            continue;
+        }
+        // A task can still be woken after it has finished.
+        let Some(mut task) = with_scheduler(|scheduler| scheduler.tasks.remove(&id)) else { continue };
+        if task.as_mut().poll(context).is_pending() {
             with_scheduler(|scheduler| scheduler.tasks.insert(id, task));
         }
     }
@@ -147,5 +153,8 @@ pub(super) fn set_timer(key: &mut Option<TimerKey>, deadline: Duration, waker: &
 
 /// Cancels a timer, which may have outlived its simulation.
 pub(super) fn cancel_timer(key: TimerKey) {
-    CURRENT.with_borrow_mut(|current| current.as_mut().map(|scheduler| scheduler.timers.remove(&key)));
+    CURRENT.with_borrow_mut(|current| {
+        let scheduler = current.as_mut()?;
+        scheduler.timers.remove(&key)
+    });
 }

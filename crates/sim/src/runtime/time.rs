@@ -100,7 +100,9 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        self.timer.into_iter().for_each(scheduler::cancel_timer);
+        if let Some(timer) = self.timer {
+            scheduler::cancel_timer(timer);
+        }
     }
 }
 

@@ -23,45 +23,10 @@ use crate::raft_cluster::{MAX_NODES, NODES, SimWorld};
 
 pub const SEED: u64 = 1;
 
+/// A simulated cluster that executes script commands.
 pub struct ScriptedNodes {
     pub(crate) cluster: SimCluster,
     pub(crate) trace: Arc<Trace>,
-}
-
-fn parse_node(word: &str) -> usize {
-    let number = word.strip_prefix('n').and_then(|number| number.parse::<usize>().ok());
-    number
-        .filter(|number| (1..=MAX_NODES).contains(number))
-        .unwrap_or_else(|| panic!("expected n1 to n7, found {word}"))
-        - 1
-}
-
-fn parse_nodes(words: &[&str]) -> Vec<usize> {
-    words.iter().copied().map(parse_node).collect()
-}
-
-/// Parses `n1 -> n2 n3` or `n1 <-> n2 n3` into (sender, receiver) pairs.
-fn parse_links(words: &[&str]) -> Vec<(usize, usize)> {
-    let [from, arrow @ ("->" | "<-" | "<->"), others @ ..] = words else {
-        panic!("expected links such as n1 -> n2, found {words:?}")
-    };
-    let from = parse_node(from);
-    let directions = |to| [arrow.ends_with('>').then_some((from, to)), arrow.starts_with('<').then_some((to, from))];
-    parse_nodes(others).into_iter().flat_map(directions).flatten().collect()
-}
-
-fn parse_duration(word: &str) -> Duration {
-    let millis = word.strip_suffix("ms").and_then(|number| number.parse().ok()).map(Duration::from_millis);
-    let seconds = || word.strip_suffix('s')?.parse().ok().map(Duration::from_secs);
-    millis.or_else(seconds).unwrap_or_else(|| panic!("expected a duration such as 20ms or 3s, found {word}"))
-}
-
-fn parse_rule(word: &str) -> ElectionRule {
-    match word {
-        "frozen-loads" => ElectionRule::FreezeLoads,
-        "voting" => ElectionRule::AnnounceConfirmed,
-        _ => panic!("expected frozen-loads or voting, found {word}"),
-    }
 }
 
 impl Default for ScriptedNodes {
@@ -82,9 +47,11 @@ impl ScriptedNodes {
 
     /// Executes one line, and returns its output.
     pub async fn execute(&mut self, line: &str) -> Vec<String> {
-        let (cluster, trace) = (self.cluster.clone(), self.trace.clone());
+        let cluster = self.cluster.clone();
+        let trace = self.trace.clone();
         let world = &cluster.world;
         match line.split_whitespace().collect::<Vec<_>>()[..] {
+            // Configuration.
             ["nodes", count] => *self = ScriptedNodes::with_size(count.parse().unwrap()),
             ["disable", ref rules @ ..] => {
                 self.cluster.configure(|settings| settings.broken = rules.iter().copied().map(parse_rule).collect());
@@ -92,9 +59,11 @@ impl ScriptedNodes {
             ["version", number] => self.cluster.version = ClusterVersion(number.parse().unwrap()),
             ["strategy", "raft"] => self.cluster.configure(|settings| settings.strategy = ElectionStrategy::Raft),
             ["hold", hold, "cooldown", cooldown] => self.cluster.configure(|settings| {
-                (settings.hand_over_hold, settings.hand_over_cool_down) =
-                    (parse_duration(hold), parse_duration(cooldown));
+                settings.hand_over_hold = parse_duration(hold);
+                settings.hand_over_cool_down = parse_duration(cooldown);
             }),
+
+            // Processes and membership.
             ["cluster", ref loads @ ..] => return self.start_cluster(loads).await,
             ["load", ref loads @ ..] => self.set_loads(loads),
             ["start", ref nodes @ ..] => {
@@ -125,6 +94,8 @@ impl ScriptedNodes {
                 cluster.send_input(parse_node(node), FailureInjectorInput::Command(parse_duration(time)));
             }
             ["stop", node] => cluster.stop(parse_node(node), "shutdown"),
+
+            // Raft and its disk.
             ["upgrade", node] => {
                 if let Some((group, _)) = world.running_group(parse_node(node)) {
                     SimRuntime::spawn(async move { group.propose(RaftCommand::Level(ClusterVersion::NEWEST)).await });
@@ -133,7 +104,10 @@ impl ScriptedNodes {
             ["write", node] => world.propose(parse_node(node), 0),
             ["disk", node, speed] => {
                 let disk = world.disk(parse_node(node));
-                let latency = (!["fast", "stalled"].contains(&speed)).then(|| parse_duration(speed));
+                let latency = match speed {
+                    "fast" | "stalled" => None,
+                    time => Some(parse_duration(time)),
+                };
                 disk.set_stalled(speed == "stalled");
                 disk.set_sync_latency(latency.map(|latency| latency..=latency));
             }
@@ -146,16 +120,24 @@ impl ScriptedNodes {
                 );
             }
             ["transfer", from, "->", to] => world.transfer_leadership(parse_node(from), world.member(parse_node(to))),
+
+            // Network faults.
             ["partition", node] => world.isolate(parse_node(node), true),
             ["cut", ref links @ ..] => {
-                parse_links(links).into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
+                for (from, to) in parse_links(links) {
+                    world.cut_one_way(from, to);
+                }
             }
             ["slow", ref links @ .., time] => {
-                parse_links(links).into_iter().for_each(|(from, to)| world.set_delay(from, to, parse_duration(time)));
+                for (from, to) in parse_links(links) {
+                    world.set_delay(from, to, parse_duration(time));
+                }
             }
             ["lose", ref links @ .., percent] => {
                 let rate = percent.trim_end_matches('%').parse::<f64>().unwrap() / 100.0;
-                parse_links(links).into_iter().for_each(|(from, to)| world.set_loss_rate(from, to, rate));
+                for (from, to) in parse_links(links) {
+                    world.set_loss_rate(from, to, rate);
+                }
             }
             ["drop", kind, from, "->", to] => trace.add_fault(kind, parse_node(from), parse_node(to), None),
             ["delay", kind, from, "->", to, time] => {
@@ -166,6 +148,8 @@ impl ScriptedNodes {
                 trace.clear_faults();
             }
             ["heal", ref nodes @ ..] => world.heal_links(&parse_nodes(nodes)),
+
+            // Time and output.
             ["messages", state @ ("on" | "off")] => trace.show_messages(state == "on"),
             ["wait", time] => {
                 SimRuntime::sleep(parse_duration(time)).await;
@@ -205,17 +189,71 @@ impl ScriptedNodes {
     }
 
     fn status(&self) -> Vec<String> {
-        let describe = |index: usize, core: &NodeCore| {
-            let coordinator = core.election.coordinator().map_or("none".to_owned(), describe_leadership);
-            let (state, log) = (core.recovery.state(), describe_log(core.raft.last_log));
-            format!("n{} {state:?}, {log}, coordinator {coordinator}", index + 1)
-        };
-        let line = |index| self.cluster.inspect(index, |core| describe(index, core));
-        self.cluster
-            .world
-            .slots()
-            .filter(|index| self.cluster.should_run(*index))
-            .map(|index| line(index).unwrap_or_else(|| format!("n{} down", index + 1)))
-            .collect()
+        let mut lines = Vec::new();
+        for index in self.cluster.world.slots().filter(|index| self.cluster.should_run(*index)) {
+            let line = self.cluster.inspect(index, |core| describe_node(index, core));
+            lines.push(line.unwrap_or_else(|| format!("n{} down", index + 1)));
+        }
+        lines
     }
+}
+
+/// Parses a node name such as `n1` into its slot index.
+fn parse_node(word: &str) -> usize {
+    let number = word.strip_prefix('n').and_then(|number| number.parse::<usize>().ok());
+    match number {
+        Some(number @ 1..=MAX_NODES) => number - 1,
+        _ => panic!("expected n1 to n7, found {word}"),
+    }
+}
+
+fn parse_nodes(words: &[&str]) -> Vec<usize> {
+    words.iter().copied().map(parse_node).collect()
+}
+
+/// Parses `n1 -> n2 n3` or `n1 <-> n2 n3` into (sender, receiver) pairs.
+fn parse_links(words: &[&str]) -> Vec<(usize, usize)> {
+    let [first, arrow @ ("->" | "<-" | "<->"), others @ ..] = words else {
+        panic!("expected links such as n1 -> n2, found {words:?}")
+    };
+    let node = parse_node(first);
+    let mut links = Vec::new();
+    for other in parse_nodes(others) {
+        if arrow.ends_with('>') {
+            links.push((node, other));
+        }
+        if arrow.starts_with('<') {
+            links.push((other, node));
+        }
+    }
+    links
+}
+
+fn parse_duration(word: &str) -> Duration {
+    if let Some(number) = word.strip_suffix("ms")
+        && let Ok(millis) = number.parse()
+    {
+        return Duration::from_millis(millis);
+    }
+    if let Some(number) = word.strip_suffix('s')
+        && let Ok(seconds) = number.parse()
+    {
+        return Duration::from_secs(seconds);
+    }
+    panic!("expected a duration such as 20ms or 3s, found {word}")
+}
+
+fn parse_rule(word: &str) -> ElectionRule {
+    match word {
+        "frozen-loads" => ElectionRule::FreezeLoads,
+        "voting" => ElectionRule::AnnounceConfirmed,
+        _ => panic!("expected frozen-loads or voting, found {word}"),
+    }
+}
+
+fn describe_node(index: usize, core: &NodeCore) -> String {
+    let coordinator = core.election.coordinator().map_or("none".to_owned(), describe_leadership);
+    let state = core.recovery.state();
+    let log = describe_log(core.raft.last_log);
+    format!("n{} {state:?}, {log}, coordinator {coordinator}", index + 1)
 }

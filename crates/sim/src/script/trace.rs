@@ -27,21 +27,41 @@ pub struct Trace(Mutex<TraceState>);
 #[derive(Default)]
 struct TraceState {
     started_at: MonotonicTime,
-    /// Each distinct line with its first time and its count.
-    lines: Vec<(Duration, String, usize)>,
+    lines: Vec<TraceLine>,
     hides_messages: bool,
     /// Whether messages keep their random latency and loss.
     is_random: bool,
     running: BTreeSet<usize>,
-    /// The extra delay by message kind, sender and receiver. `None` drops the message.
-    faults: BTreeMap<(String, usize, usize), Option<Duration>>,
+    /// The faults by message kind, sender and receiver.
+    faults: BTreeMap<(String, usize, usize), MessageFault>,
+}
+
+#[derive(Clone, Copy)]
+enum MessageFault {
+    Drop,
+    Delay(Duration),
+}
+
+/// A line of the trace. Repeats of the same text are only counted.
+struct TraceLine {
+    first_time: Duration,
+    text: String,
+    count: usize,
+}
+
+impl TraceLine {
+    fn format(self) -> String {
+        let TraceLine { first_time, text, count } = self;
+        let repeats = if count > 1 { format!(" ({count} times)") } else { String::new() };
+        format!("{:>5}ms {text}{repeats}", first_time.as_millis())
+    }
 }
 
 impl TraceState {
     fn add_line(&mut self, text: String) {
-        match self.lines.iter_mut().find(|(_, other, _)| *other == text) {
-            Some((.., count)) => *count += 1,
-            None => self.lines.push((now().since(self.started_at), text, 1)),
+        match self.lines.iter_mut().find(|line| line.text == text) {
+            Some(line) => line.count += 1,
+            None => self.lines.push(TraceLine { first_time: now().since(self.started_at), text, count: 1 }),
         }
     }
 }
@@ -56,6 +76,7 @@ impl Trace {
         self.0.lock().unwrap()
     }
 
+    /// Discards the lines so far, and measures later times from now.
     pub fn restart_clock(&self) {
         self.take_lines();
         self.state().started_at = now();
@@ -67,12 +88,17 @@ impl Trace {
 
     pub fn set_running(&self, index: usize, is_running: bool) {
         let running = &mut self.state().running;
-        running.remove(&index);
-        running.extend(is_running.then_some(index));
+        if is_running {
+            running.insert(index);
+        } else {
+            running.remove(&index);
+        }
     }
 
+    /// Delays all messages of this kind on a link, or drops them if `delay` is `None`.
     pub fn add_fault(&self, kind: &str, from: usize, to: usize, delay: Option<Duration>) {
-        self.state().faults.insert((kind.to_owned(), from, to), delay);
+        let fault = delay.map_or(MessageFault::Drop, MessageFault::Delay);
+        self.state().faults.insert((kind.to_owned(), from, to), fault);
     }
 
     pub fn clear_faults(&self) {
@@ -86,34 +112,36 @@ impl Trace {
     }
 
     pub fn take_lines(&self) -> Vec<String> {
-        let format_line = |(time, text, count): (Duration, String, usize)| {
-            let repeats = if count > 1 { format!(" ({count} times)") } else { String::new() };
-            format!("{:>5}ms {text}{repeats}", time.as_millis())
-        };
-        self.state().lines.drain(..).map(format_line).collect()
+        self.state().lines.drain(..).map(TraceLine::format).collect()
     }
 }
 
 impl NetworkModel for Trace {
-    fn on_send(&self, SimMessage { from, to, body, is_cut, latency, .. }: &SimMessage) -> Option<Duration> {
+    fn on_send(&self, message: &SimMessage) -> Option<Duration> {
+        let SimMessage { from, to, body, is_cut, latency, .. } = message;
         let mut state = self.state();
         // Each link has its own latency, so that no two events are simultaneous.
         let fixed_latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
         let latency = latency.map(|random_latency| if state.is_random { random_latency } else { fixed_latency });
         let Some((kind, details)) = describe_message(body) else { return latency };
-        let fault = state.faults.get(&(kind.to_owned(), *from, *to)).copied();
-        let delay = fault.unwrap_or(Some(Duration::ZERO)).filter(|_| !is_cut && latency.is_some());
-        if let Some(details) = details.filter(|_| !state.hides_messages && state.running.contains(to)) {
-            let fate = if delay.is_none() {
-                " [lost]"
-            } else if fault.is_some() {
-                " [delayed]"
-            } else {
-                ""
+
+        let is_lost = *is_cut || latency.is_none();
+        let fault =
+            if is_lost { Some(MessageFault::Drop) } else { state.faults.get(&(kind.to_owned(), *from, *to)).copied() };
+        let is_shown = !state.hides_messages && state.running.contains(to);
+        if is_shown && let Some(details) = details {
+            let fate = match fault {
+                Some(MessageFault::Drop) => " [lost]",
+                Some(MessageFault::Delay(_)) => " [delayed]",
+                None => "",
             };
             state.add_line(format!("n{} -> n{} {kind}{details}{fate}", from + 1, to + 1));
         }
-        Some(latency? + delay?)
+        match fault {
+            Some(MessageFault::Drop) => None,
+            Some(MessageFault::Delay(delay)) => Some(latency? + delay),
+            None => latency,
+        }
     }
 
     fn on_arrival(&self, _: &SimMessage, _: bool) {}
@@ -136,16 +164,13 @@ pub fn describe_election(result: &ElectionResult) -> String {
     let votes: Vec<_> = result.votes.iter().map(|node| format!(" n{node}")).collect();
     let votes = if votes.is_empty() { " none".to_owned() } else { votes.concat() };
     let successor = result.handed_over_to.map(|node| format!(", then transferred to n{node}")).unwrap_or_default();
-    let (winner, ranking) = (describe_leadership(result.coordinator), describe_ranking(&result.standings));
+    let winner = describe_leadership(result.coordinator);
+    let ranking = describe_ranking(&result.standings);
     format!("{winner}: {}; {ranking}, votes{votes}{successor}", result.cause)
 }
 
 /// Returns a message's kind, and its details unless it is too frequent to show.
 fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<String>)> {
-    let request = |bytes: &[u8]| codec::decode::<RaftRequestEnvelope>(bytes).ok().map(|envelope| envelope.request);
-    let ballot = |RequestVoteRequest { vote, last_log, .. }: RequestVoteRequest| {
-        Some(format!(": term {}, {}", vote.leader_id().term, describe_log(log_position(last_log))))
-    };
     Some(match body {
         SimMessageBody::Heartbeat(_) => ("Heartbeat", None),
         SimMessageBody::StateSync => ("StateSync", None),
@@ -154,15 +179,15 @@ fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<Strin
             let (kind, details) = describe_election_message(message);
             (kind, Some(details))
         }
-        SimMessageBody::Request(bytes) => match request(bytes)? {
+        SimMessageBody::Request(bytes) => match decode_request(bytes)? {
             RaftRpcRequest::Append(append) if append.entries.is_empty() => ("RaftHeartbeat", None),
             RaftRpcRequest::Append(_) => ("AppendEntries", None),
-            RaftRpcRequest::Vote(vote) => ("RequestVote", ballot(vote)),
-            RaftRpcRequest::PreVote(vote) => ("RequestPreVote", ballot(vote)),
+            RaftRpcRequest::Vote(vote) => ("RequestVote", Some(describe_vote_request(&vote))),
+            RaftRpcRequest::PreVote(vote) => ("RequestPreVote", Some(describe_vote_request(&vote))),
             RaftRpcRequest::Transfer(transfer) => ("TransferLeader", Some(format!(": to n{}", transfer.to.node))),
             _ => return None,
         },
-        SimMessageBody::Response(bytes, response) => match (request(bytes)?, codec::decode(response).ok()?) {
+        SimMessageBody::Response(bytes, response) => match (decode_request(bytes)?, codec::decode(response).ok()?) {
             (RaftRpcRequest::Vote(request), RaftRpcResponse::Vote(vote)) => {
                 ("Vote", Some(describe_vote(&request, &vote)))
             }
@@ -174,12 +199,21 @@ fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<Strin
     })
 }
 
+fn decode_request(bytes: &[u8]) -> Option<RaftRpcRequest> {
+    codec::decode::<RaftRequestEnvelope>(bytes).ok().map(|envelope| envelope.request)
+}
+
+fn describe_vote_request(request: &RequestVoteRequest) -> String {
+    format!(": term {}, {}", request.vote.leader_id().term, describe_log(log_position(request.last_log)))
+}
+
 fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -> String {
-    let (term, given) = (request.vote.leader_id().term, response.vote.leader_id());
+    let term = request.vote.leader_id().term;
+    let own_vote = response.vote.leader_id();
     let decision = if response.is_granted {
         "granted".to_owned()
-    } else if given.term >= term && given != request.vote.leader_id() {
-        format!("rejected, already voted for n{} in term {}", given.voted_for.node, given.term)
+    } else if own_vote.term >= term && own_vote != request.vote.leader_id() {
+        format!("rejected, already voted for n{} in term {}", own_vote.voted_for.node, own_vote.term)
     } else if response.last_log > request.last_log {
         format!("rejected, own {} is newer", describe_log(log_position(response.last_log)))
     } else {
