@@ -1,10 +1,11 @@
 //! Human-readable descriptions of node-to-node messages.
 
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
+use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ProbeVerdict};
 use image_cloud_base::units::format::format_list;
 use image_cloud_node::raft::messages::{
-    AppendRequest, AppendResponse, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteResponse,
+    AppendRequest, AppendResponse, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest,
+    RequestVoteResponse,
 };
 use image_cloud_node::raft::types::LogId;
 use serde::Serialize;
@@ -57,6 +58,7 @@ impl MessageKind {
         }
     }
 
+    /// Describes a message of this kind. Always returns `Some`, because the callers return `None` for hidden messages.
     fn describe(self, text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
         Some(MessageDescription { kind: self, text: text.into(), explanation: explanation.into() })
     }
@@ -95,20 +97,17 @@ pub fn describe_message(
 
 /// Describes where a log ends. Indexes start at 1, as in the Raft paper.
 fn describe_log_end(last: Option<&LogId>) -> String {
-    last.map_or_else(
-        || "is empty".to_owned(),
-        |last| {
-            format!("ends with an entry from term {} at index {}", last.committed_leader_id().term, last.index() + 1)
-        },
-    )
+    let Some(last) = last else { return "is empty".to_owned() };
+    format!("ends with an entry from term {} at index {}", last.committed_leader_id().term, last.index() + 1)
 }
 
 /// Explains why the voter's log is more up to date than the candidate's (Raft paper, section 5.4.1).
 fn explain_stale_log(voter: Option<&LogId>, candidate: Option<&LogId>) -> String {
     let term = |last: Option<&LogId>| last.map(|last| last.committed_leader_id().term);
-    let rule = match term(voter) == term(candidate) {
-        true => "The last terms are equal, so the longer log is more up to date.",
-        false => "The log whose last entry has the later term is more up to date, regardless of length.",
+    let rule = if term(voter) == term(candidate) {
+        "The last terms are equal, so the longer log is more up to date."
+    } else {
+        "The log whose last entry has the later term is more up to date, regardless of length."
     };
     format!(
         "The voter's log {}, and the candidate's log {}. {rule}",
@@ -180,22 +179,9 @@ fn describe_raft_response(
         }
         (
             RaftRpcRequest::Vote(vote_request) | RaftRpcRequest::PreVote(vote_request),
-            RaftRpcResponse::Vote(RequestVoteResponse { vote, last_log, .. }),
+            RaftRpcResponse::Vote(rejection),
         ) => {
-            let (term, voted_for) = (vote.leader_id().term, vote.leader_id().voted_for.node.0);
-            let explanation = if term > vote_request.vote.leader_id().term {
-                format!("The request is stale: the voter is already in term {term}.")
-            } else if term == vote_request.vote.leader_id().term && voted_for == voter {
-                format!("The voter has already voted for itself in term {term}. Each node has one vote per term.")
-            } else if term == vote_request.vote.leader_id().term && voted_for != candidate {
-                format!(
-                    "The voter has already voted for node {voted_for} in term {term}. Each node has one vote per term."
-                )
-            } else if *last_log > vote_request.last_log {
-                explain_stale_log(last_log.as_ref(), vote_request.last_log.as_ref())
-            } else {
-                "The voter was recently in contact with a leader.".to_owned()
-            };
+            let explanation = explain_rejected_vote(vote_request, rejection, voter, candidate);
             match request {
                 RaftRpcRequest::PreVote(_) => MessageKind::PreVoteResponse.describe("Pre-vote rejected", explanation),
                 _ => MessageKind::VoteRejected.describe("Vote rejected", explanation),
@@ -243,35 +229,16 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
                 ProbeVerdict::RaftSilent => "leader's Raft unresponsive",
                 ProbeVerdict::Unknown => "leader status unknown",
             };
-            MessageKind::LoadResponse.describe(
-                format!("LoadResponse: load {}, {verdict}", standing.load),
-                match freezes_loads {
-                    true => {
-                        "The sender reports the same load throughout this election, so every caller ranks the nodes \
-                         identically."
-                    }
-                    false => {
-                        "In this run, the sender may rank the nodes using a different load than the one it reported."
-                    }
-                },
-            )
+            let explanation = if freezes_loads {
+                "The sender reports the same load throughout this election, so every caller ranks the nodes \
+                 identically."
+            } else {
+                "In this run, the sender may rank the nodes using a different load than the one it reported."
+            };
+            MessageKind::LoadResponse.describe(format!("LoadResponse: load {}, {verdict}", standing.load), explanation)
         }
         ElectionMessage::Election { standings, campaign, .. } => {
-            let loads: Vec<String> = standings
-                .iter()
-                .map(|standing| format!("node {} with load {}", standing.member.node, standing.load))
-                .collect();
-            let failure_note = match campaign {
-                CampaignKind::AgreedDeath => {
-                    "A majority confirmed that the previous leader failed, so there is no need to wait."
-                }
-                _ => "Not all nodes confirmed that the previous leader failed.",
-            };
-            let is_first = standings.first().is_none_or(|first| first.member.node.0 == to);
-            let explanation = match is_first {
-                true => format!("The least-loaded node is nominated: {}. {failure_note}", format_list(loads)),
-                false => "The first nominee did not win within one second, so the next node is nominated.".to_owned(),
-            };
+            let explanation = explain_nomination(standings, *campaign, to);
             MessageKind::Nomination.describe(format!("Election: node {to} nominated"), explanation)
         }
         ElectionMessage::Ok { .. } => MessageKind::NominationAccepted.describe(
@@ -294,6 +261,47 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
         ElectionMessage::HandingOver { cause, .. } => {
             MessageKind::HandingOver.describe("HandingOver: transferring leadership", format!("Reason: {cause}."))
         }
+    }
+}
+
+fn explain_rejected_vote(
+    vote_request: &RequestVoteRequest,
+    rejection: &RequestVoteResponse,
+    voter: u16,
+    candidate: u16,
+) -> String {
+    let RequestVoteResponse { vote, last_log, .. } = rejection;
+    let term = vote.leader_id().term;
+    let voted_for = vote.leader_id().voted_for.node.0;
+    let requested_term = vote_request.vote.leader_id().term;
+    if term > requested_term {
+        format!("The request is stale: the voter is already in term {term}.")
+    } else if term == requested_term && voted_for == voter {
+        format!("The voter has already voted for itself in term {term}. Each node has one vote per term.")
+    } else if term == requested_term && voted_for != candidate {
+        format!("The voter has already voted for node {voted_for} in term {term}. Each node has one vote per term.")
+    } else if *last_log > vote_request.last_log {
+        explain_stale_log(last_log.as_ref(), vote_request.last_log.as_ref())
+    } else {
+        "The voter was recently in contact with a leader.".to_owned()
+    }
+}
+
+/// Explains why node `to` is nominated. `standings` ranks the candidates, best first.
+fn explain_nomination(standings: &[CandidateStatus], campaign: CampaignKind, to: u16) -> String {
+    let loads: Vec<String> =
+        standings.iter().map(|standing| format!("node {} with load {}", standing.member.node, standing.load)).collect();
+    let failure_note = match campaign {
+        CampaignKind::AgreedDeath => {
+            "A majority confirmed that the previous leader failed, so there is no need to wait."
+        }
+        _ => "Not all nodes confirmed that the previous leader failed.",
+    };
+    let is_first = standings.first().is_none_or(|first| first.member.node.0 == to);
+    if is_first {
+        format!("The least-loaded node is nominated: {}. {failure_note}", format_list(loads))
+    } else {
+        "The first nominee did not win within one second, so the next node is nominated.".to_owned()
     }
 }
 

@@ -54,37 +54,6 @@ pub struct LessonExperiment {
 
 const KILL_TIME_MICROS: u64 = 20_000;
 
-fn default_script(ms: u64, actions: &[SimulationAction]) -> SimulationScript {
-    SimulationScript {
-        version: VERSION,
-        seed: 1,
-        loads: vec![0.1, 0.5, 0.9],
-        duration_ms: ms,
-        votes: true,
-        same_loads: true,
-        actions: actions.to_vec(),
-    }
-}
-
-/// Returns the index of the first matching step. Runs are deterministic and the tests build every lesson, so the step
-/// always exists.
-fn find_step(run: &RecordedSimulation, kind: TraceStepKind, subject: TraceSubject) -> usize {
-    let position = run.steps.iter().position(|step| step.kind == kind && step.subject == subject);
-    position.unwrap_or_else(|| panic!("no {kind:?} {subject:?} in {:#?}", run.steps))
-}
-
-fn find_action(run: &RecordedSimulation, action: SimulationAction) -> usize {
-    find_step(run, TraceStepKind::Act, TraceSubject::Action(action))
-}
-
-fn find_arrival(run: &RecordedSimulation, message: MessageKind) -> usize {
-    find_step(run, TraceStepKind::Arrived, TraceSubject::Message(message))
-}
-
-fn simulate_lesson(script: SimulationScript) -> RecordedSimulation {
-    crate::record_simulation::simulate(script).expect("lesson scripts are covered by tests")
-}
-
 /// Simulates and returns all lessons.
 pub fn all() -> Vec<Lesson> {
     vec![election_lesson(), voting_lesson(), log_lesson()]
@@ -120,7 +89,7 @@ fn election_lesson() -> Lesson {
                  votes for itself and would have to reject the request, because each node has one vote per term.",
         },
     ];
-    let tries = vec![LessonExperiment {
+    let experiments = vec![LessonExperiment {
         at: vote,
         button: "Drop this vote",
         name: "The vote is dropped",
@@ -135,43 +104,51 @@ fn election_lesson() -> Lesson {
         name: "Normal run",
         run,
         questions,
-        experiments: tries,
+        experiments,
     }
 }
 
+const LOAD_SPIKE: SimulationAction = SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 };
+
+/// Returns a script in which the leader crashes, and node 2's load rises during the election.
+fn load_spike_script(seed: u64, duration_ms: u64) -> SimulationScript {
+    let actions = [SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS }, LOAD_SPIKE];
+    SimulationScript { seed, same_loads: false, ..default_script(duration_ms, &actions) }
+}
+
+fn simulate_spike_without_votes(seed: u64) -> RecordedSimulation {
+    simulate_lesson(SimulationScript { votes: false, ..load_spike_script(seed, 26) })
+}
+
+/// Whether the seed gives two leaders without voting, and a split vote with it. For that, both followers must notice
+/// the crash at almost the same time, node 2 just before its load rises.
+fn produces_race(seed: u64) -> bool {
+    let without_votes = simulate_spike_without_votes(seed);
+    if !without_votes.outcome.text.starts_with("Two leaders") {
+        return false;
+    }
+    let with_votes = simulate_lesson(load_spike_script(seed, 60));
+    with_votes.steps.iter().any(|step| step.explanation.contains("already voted for itself"))
+}
+
 fn voting_lesson() -> Lesson {
-    let load_spike = SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 };
-    let actions = [SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS }, load_spike];
-    let with_seed = |seed, ms| SimulationScript { seed, same_loads: false, ..default_script(ms, &actions) };
-    // Both followers must notice the crash at almost the same time, node 2 just before its load rises.
-    let is_race = |seed: &_| {
-        simulate_lesson(SimulationScript { votes: false, ..with_seed(*seed, 26) })
-            .outcome
-            .text
-            .starts_with("Two leaders")
-            && simulate_lesson(with_seed(*seed, 60))
-                .steps
-                .iter()
-                .any(|step| step.explanation.contains("already voted for itself"))
-    };
-    let seed = (1..1000).find(is_race).expect("some seed produces the race");
-    let script = |ms| with_seed(seed, ms);
-    let without_votes = simulate_lesson(SimulationScript { votes: false, ..script(26) });
+    let seed = (1..1000).find(|seed| produces_race(*seed)).expect("some seed produces the race");
+    let without_votes = simulate_spike_without_votes(seed);
     let last_step = without_votes.steps.len() - 1;
     let questions = vec![QuizQuestion {
-        at: find_action(&without_votes, load_spike),
+        at: find_action(&without_votes, LOAD_SPIKE),
         text: "Node 2's load rises now, between two load queries. Can both nodes be nominated?",
         choices: &["Yes", "No"],
         correct_choice: 0,
         explanation: "Each node ranks the nodes by reported load, and the two nodes saw different values. Watch the headline.",
     }];
-    let tries = vec![LessonExperiment {
+    let experiments = vec![LessonExperiment {
         at: last_step,
         button: "Enable voting",
         name: "Same run with voting",
         description: "Two nodes are nominated again. Both become candidates and vote for themselves, so neither gets a \
              majority: a split vote. In the next term, one candidate gets both votes.",
-        run: simulate_lesson(script(1500)),
+        run: simulate_lesson(load_spike_script(seed, 1500)),
     }];
     Lesson {
         id: "votes",
@@ -181,7 +158,7 @@ fn voting_lesson() -> Lesson {
         name: "Nominations only, no voting",
         run: without_votes,
         questions,
-        experiments: tries,
+        experiments,
     }
 }
 
@@ -223,6 +200,37 @@ fn log_lesson() -> Lesson {
         questions,
         experiments: Vec::new(),
     }
+}
+
+fn default_script(duration_ms: u64, actions: &[SimulationAction]) -> SimulationScript {
+    SimulationScript {
+        version: VERSION,
+        seed: 1,
+        loads: vec![0.1, 0.5, 0.9],
+        duration_ms,
+        votes: true,
+        same_loads: true,
+        actions: actions.to_vec(),
+    }
+}
+
+/// Returns the index of the first matching step. Runs are deterministic and the tests build every lesson, so the step
+/// always exists.
+fn find_step(run: &RecordedSimulation, kind: TraceStepKind, subject: TraceSubject) -> usize {
+    let position = run.steps.iter().position(|step| step.kind == kind && step.subject == subject);
+    position.unwrap_or_else(|| panic!("no {kind:?} {subject:?} in {:#?}", run.steps))
+}
+
+fn find_action(run: &RecordedSimulation, action: SimulationAction) -> usize {
+    find_step(run, TraceStepKind::Act, TraceSubject::Action(action))
+}
+
+fn find_arrival(run: &RecordedSimulation, message: MessageKind) -> usize {
+    find_step(run, TraceStepKind::Arrived, TraceSubject::Message(message))
+}
+
+fn simulate_lesson(script: SimulationScript) -> RecordedSimulation {
+    crate::record_simulation::simulate(script).expect("lesson scripts are covered by tests")
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Runs a script against the production election and Raft code, recording each message and event along with every
 //! node's state.
+//!
+//! Scripts and steps identify a node by its number, starting at 1. The simulator uses its index, starting at 0.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -7,6 +9,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::election::{self, ElectionRule};
 use image_cloud_core::failure_detector;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
@@ -21,6 +24,9 @@ use crate::describe_messages::{self, ConsensusProtocol, MessageDescription, Mess
 use crate::simulation_script::{NODES, SimulationAction, SimulationScript};
 
 const MAX_STEPS: usize = 400;
+
+/// An election that takes at least this long counts as a bad outcome.
+const SLOW_ELECTION_MS: f64 = 500.0;
 
 /// A completed simulation run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -38,6 +44,16 @@ pub struct SimulationVerdict {
     /// Whether the outcome would have affected users.
     #[serde(rename = "is_bad")]
     pub is_violation: bool,
+}
+
+impl SimulationVerdict {
+    fn good(text: String) -> Self {
+        Self { text, is_violation: false }
+    }
+
+    fn bad(text: String) -> Self {
+        Self { text, is_violation: true }
+    }
 }
 
 /// One recorded event.
@@ -114,6 +130,176 @@ pub struct SimulatedNodeState {
     pub committed: u64,
 }
 
+/// Runs a script to completion.
+///
+/// # Errors
+/// Fails if the simulation panics, which indicates a bug.
+pub fn simulate(script: SimulationScript) -> Result<RecordedSimulation, String> {
+    // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
+    let result = std::thread::spawn(move || simulate_on_current_thread(script)).join();
+    result.map_err(|_| "The simulation failed on this run. This is a bug; see the terminal for details.".to_owned())
+}
+
+fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
+    let recorder =
+        Arc::new(SimulationRecorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
+    let world = SimWorld::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
+    let mut disabled_rules = Vec::new();
+    if !script.votes {
+        disabled_rules.push(ElectionRule::AnnounceConfirmed);
+    }
+    if !script.same_loads {
+        disabled_rules.push(ElectionRule::FreezeLoads);
+    }
+    let listener = recorder.clone();
+    let cluster = SimCluster::new(
+        world,
+        disabled_rules,
+        Some(Arc::new(move |_, index, effect| listener.record_effect(index, effect))),
+    )
+    .without_election_history();
+    // Cannot fail: the cell was just created.
+    let _ = recorder.cluster.set(cluster.clone());
+    SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));
+    let steps = std::mem::take(&mut recorder.trace().steps);
+    let outcome = summarize_outcome(&script, &steps);
+    RecordedSimulation { script, steps, outcome }
+}
+
+async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
+    for index in 0..usize::from(NODES) {
+        // Give node 1 the lowest load so that it is the initial leader.
+        cluster.set_load(index, index as f64, 0.0);
+        cluster.start(index).await;
+    }
+    while cluster.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
+        SimRuntime::sleep(Duration::from_millis(5)).await;
+    }
+    SimRuntime::sleep(Duration::from_millis(150)).await;
+    for (index, load) in recorder.script.loads.iter().enumerate() {
+        cluster.set_load(index, *load, 0.0);
+    }
+    SimRuntime::sleep(Duration::from_millis(10)).await;
+
+    let start_micros = now().0;
+    recorder.trace().start_micros = Some(start_micros);
+    recorder.record_local_event(
+        0,
+        "is the leader in term 1".to_owned(),
+        "The cluster is idle. Only heartbeats are exchanged, and they are not shown.".to_owned(),
+    );
+
+    let mut actions: Vec<SimulationAction> =
+        recorder.script.actions.iter().copied().filter(SimulationAction::is_timed).collect();
+    actions.sort_by_key(SimulationAction::at);
+    for (number, action) in actions.into_iter().enumerate() {
+        SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
+        apply_action(recorder, cluster, action, number as u64).await;
+    }
+    let end = start_micros + recorder.script.duration_ms * 1000;
+    SimRuntime::sleep(Duration::from_micros(end.saturating_sub(now().0))).await;
+    if recorder.script.votes
+        && let Some(leader) = cluster.coordinator()
+    {
+        let explanation = "The cluster is idle again. Only heartbeats are exchanged.";
+        recorder.record_local_event(
+            usize::from(leader.node.0) - 1,
+            format!("is still the leader in term {}", leader.term),
+            explanation.to_owned(),
+        );
+    }
+}
+
+async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, number: u64) {
+    let index = |node: u16| usize::from(node) - 1;
+    let (node, text) = match action {
+        SimulationAction::Kill { node, .. } => {
+            cluster.kill(index(node));
+            (node, format!("You kill node {node}."))
+        }
+        SimulationAction::Start { node, .. } => {
+            if !is_running(cluster, index(node)) {
+                cluster.start(index(node)).await;
+            }
+            (node, format!("You restart node {node}."))
+        }
+        SimulationAction::Load { node, load, .. } => {
+            cluster.set_load(index(node), load, 0.0);
+            (node, format!("You set node {node}'s load to {load:.2}."))
+        }
+        SimulationAction::Write { node, .. } => {
+            cluster.world.propose(index(node), number);
+            (node, format!("You ask node {node} to write an entry."))
+        }
+        SimulationAction::CutOff { node, .. } => {
+            for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
+                cluster.world.set_cut(index(node), other, true);
+            }
+            (node, format!("You partition node {node} from the others."))
+        }
+        SimulationAction::Heal { .. } => {
+            cluster.world.heal_network();
+            (1, "You restore all network links.".to_owned())
+        }
+        SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
+    };
+    recorder.record_step(TraceStepKind::Act, node, None, TraceSubject::Action(action), text, String::new());
+}
+
+/// Pairs each step with the node states in effect after it.
+pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceStep, &[SimulatedNodeState])> {
+    let mut last: &[SimulatedNodeState] = &[];
+    steps.iter().map(move |step| {
+        if !step.nodes.is_empty() {
+            last = &step.nodes;
+        }
+        (step, last)
+    })
+}
+
+fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> SimulationVerdict {
+    for (_, nodes) in with_node_snapshots(steps) {
+        if let Some(term) = term_with_two_leaders(nodes) {
+            return SimulationVerdict::bad(format!("Two leaders in term {term}"));
+        }
+    }
+
+    let is_fault =
+        |action: &&SimulationAction| matches!(action, SimulationAction::Kill { .. } | SimulationAction::CutOff { .. });
+    let first_fault_at = script.actions.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
+    for (step, nodes) in with_node_snapshots(steps) {
+        // The initial leader has term 1.
+        let new_leader = nodes.iter().position(|node| node.is_leader.is_some_and(|term| term > 1));
+        let Some(index) = new_leader else { continue };
+        let node = index + 1;
+        let ms = step.at.saturating_sub(first_fault_at) as f64 / 1000.0;
+        return if ms < SLOW_ELECTION_MS {
+            SimulationVerdict::good(format!("Node {node} elected after {ms:.0} ms"))
+        } else {
+            SimulationVerdict::bad(format!("Node {node} elected only after {ms:.0} ms"))
+        };
+    }
+
+    if let Some((_, nodes)) = with_node_snapshots(steps).last()
+        && is_initial_leader_active(nodes)
+    {
+        return SimulationVerdict::good("Node 1 remains the leader".to_owned());
+    }
+    SimulationVerdict::bad("No leader at the end of the run".to_owned())
+}
+
+fn term_with_two_leaders(nodes: &[SimulatedNodeState]) -> Option<u64> {
+    let count_leaders = |term| nodes.iter().filter(|node| node.is_leader == Some(term)).count();
+    nodes.iter().filter_map(|node| node.is_leader).find(|term| count_leaders(*term) > 1)
+}
+
+/// Whether node 1 is still the leader of term 1, is not partitioned, and has a running peer.
+fn is_initial_leader_active(nodes: &[SimulatedNodeState]) -> bool {
+    let Some((first, peers)) = nodes.split_first() else { return false };
+    first.is_leader == Some(1) && !first.is_partitioned && peers.iter().any(|peer| peer.is_up)
+}
+
+/// Records the steps of a run. It is also the network model, which drops or delays the messages that the script names.
 struct SimulationRecorder {
     script: SimulationScript,
     cluster: OnceLock<SimCluster>,
@@ -148,12 +334,17 @@ impl SimulationRecorder {
         let nodes: Vec<SimulatedNodeState> =
             (0..usize::from(NODES)).map(|index| snapshot_node(cluster, index)).collect();
         let mut trace = self.trace();
-        let Some(start_micros) = trace.start_micros.filter(|_| trace.steps.len() < MAX_STEPS) else { return };
-        let nodes = if nodes == trace.last_snapshots { Vec::new() } else { nodes };
-        if !nodes.is_empty() {
-            trace.last_snapshots.clone_from(&nodes);
+        let Some(start_micros) = trace.start_micros else { return };
+        if trace.steps.len() >= MAX_STEPS {
+            return;
         }
-        let part = match subject {
+        let changed_nodes = if nodes == trace.last_snapshots {
+            Vec::new()
+        } else {
+            trace.last_snapshots.clone_from(&nodes);
+            nodes
+        };
+        let layer = match subject {
             TraceSubject::Message(message_kind) => Some(message_kind.protocol()),
             TraceSubject::Action(_) | TraceSubject::LocalEvent => None,
         };
@@ -163,15 +354,27 @@ impl SimulationRecorder {
             subject,
             node,
             message,
-            layer: part,
+            layer,
             text,
             explanation,
-            nodes,
+            nodes: changed_nodes,
         });
     }
 
     fn record_local_event(&self, index: usize, text: String, explanation: String) {
         self.record_step(TraceStepKind::Did, index as u16 + 1, None, TraceSubject::LocalEvent, text, explanation);
+    }
+
+    /// Gives a message the next displayed number. Returns `None` if the recording has not started.
+    fn assign_number(&self, message: &SimMessage) -> Option<u64> {
+        let mut trace = self.trace();
+        let is_recording = trace.start_micros.is_some();
+        if !is_recording {
+            return None;
+        }
+        let number = trace.message_numbers.len() as u64 + 1;
+        trace.message_numbers.insert(message.number, number);
+        Some(number)
     }
 
     fn is_first_peer(node_id: u16, peer: NodeId) -> bool {
@@ -244,22 +447,17 @@ impl NetworkModel for SimulationRecorder {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
         // Give each link a distinct latency so that no two events are simultaneous.
         let latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
-        let is_receiver_up = self.cluster.get().is_some_and(|cluster| cluster.inspect(message.to, |_| ()).is_some());
+        let is_receiver_up = self.cluster.get().is_some_and(|cluster| is_running(cluster, message.to));
         let description = describe_messages::describe_message(&message.body, from, to, self.script.same_loads);
-        // There is no connection to a crashed node, so nothing is sent.
-        let Some(MessageDescription { kind: message_kind, text, explanation }) = description.filter(|_| is_receiver_up)
-        else {
+        let Some(MessageDescription { kind: message_kind, text, explanation }) = description else {
             return Some(latency);
         };
-        let number = {
-            let mut trace = self.trace();
-            if trace.start_micros.is_none() {
-                return Some(latency);
-            }
-            let number = trace.message_numbers.len() as u64 + 1;
-            trace.message_numbers.insert(message.number, number);
-            number
-        };
+        // There is no connection to a crashed node, so the trace shows no message.
+        if !is_receiver_up {
+            return Some(latency);
+        }
+        let Some(number) = self.assign_number(message) else { return Some(latency) };
+
         let subject = TraceSubject::Message(message_kind);
         let is_lost = self.script.actions.contains(&SimulationAction::Lose { message: number });
         if is_lost || message.is_cut {
@@ -292,13 +490,15 @@ impl NetworkModel for SimulationRecorder {
     }
 }
 
+fn is_running(cluster: &SimCluster, index: usize) -> bool {
+    cluster.inspect(index, |_| ()).is_some()
+}
+
 fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
     let node_id = NodeId(index as u16 + 1);
-    let to_pair =
-        |leadership: image_cloud_base::protocol::status::ElectedCoordinator| (leadership.node.0, leadership.term.0);
-    let core_state =
-        cluster.inspect(index, |cores| (cores.election.coordinator(), cores.election.phase(), cores.raft.applied));
-    let phase = match core_state.map(|(_, phase, _)| phase) {
+    let to_pair = |leadership: ElectedCoordinator| (leadership.node.0, leadership.term.0);
+    let coordinator = cluster.inspect(index, |core| core.election.coordinator()).flatten();
+    let phase = match cluster.inspect(index, |core| core.election.phase()) {
         None | Some(election::ElectionPhase::Idle) => "",
         Some(election::ElectionPhase::Calling) => "querying loads",
         Some(election::ElectionPhase::Nominated) => "awaiting nominee",
@@ -307,168 +507,14 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
         Some(election::ElectionPhase::HandingOver) => "transferring leadership",
     };
     SimulatedNodeState {
-        is_up: core_state.is_some(),
+        is_up: is_running(cluster, index),
         is_partitioned: (0..usize::from(NODES)).all(|other| other == index || cluster.world.is_cut(index, other)),
         load: cluster.load(index),
         vote: cluster.world.vote(index).map(to_pair),
         is_leader: cluster.leadership(index).map(|leadership| leadership.term.0),
-        leader: core_state.and_then(|(leader, ..)| leader).filter(|leader| leader.node != node_id).map(to_pair),
+        leader: coordinator.filter(|leader| leader.node != node_id).map(to_pair),
         phase,
         log: cluster.world.log_terms(index).iter().map(|term| term.0).collect(),
-        committed: core_state.map_or(0, |(_, _, commit)| commit),
-    }
-}
-
-/// Runs a script to completion.
-///
-/// # Errors
-/// Fails if the simulation panics, which indicates a bug.
-pub fn simulate(script: SimulationScript) -> Result<RecordedSimulation, String> {
-    // Use a dedicated thread, because the simulated runtime cannot be nested in another runtime.
-    let result = std::thread::spawn(move || simulate_on_current_thread(script)).join();
-    result.map_err(|_| "The simulation failed on this run. This is a bug; see the terminal for details.".to_owned())
-}
-
-fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
-    let recorder =
-        Arc::new(SimulationRecorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
-    let world = SimWorld::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
-    let rules = [(script.votes, ElectionRule::AnnounceConfirmed), (script.same_loads, ElectionRule::FreezeLoads)];
-    let disabled_rules = rules.into_iter().filter(|(is_enabled, _)| !is_enabled).map(|(_, rule)| rule).collect();
-    let listener = recorder.clone();
-    let cluster = SimCluster::new(
-        world,
-        disabled_rules,
-        Some(Arc::new(move |_, index, effect| listener.record_effect(index, effect))),
-    )
-    .without_election_history();
-    // Cannot fail: the cell was just created.
-    let _ = recorder.cluster.set(cluster.clone());
-    SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));
-    let steps = std::mem::take(&mut recorder.trace().steps);
-    let outcome = summarize_outcome(&script, &steps);
-    RecordedSimulation { script, steps, outcome }
-}
-
-async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
-    for index in 0..usize::from(NODES) {
-        // Give node 1 the lowest load so that it is the initial leader.
-        cluster.set_load(index, index as f64, 0.0);
-        cluster.start(index).await;
-    }
-    while cluster.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
-        SimRuntime::sleep(Duration::from_millis(5)).await;
-    }
-    SimRuntime::sleep(Duration::from_millis(150)).await;
-    for (index, load) in recorder.script.loads.iter().enumerate() {
-        cluster.set_load(index, *load, 0.0);
-    }
-    SimRuntime::sleep(Duration::from_millis(10)).await;
-    let start_micros = now().0;
-    recorder.trace().start_micros = Some(start_micros);
-    recorder.record_local_event(
-        0,
-        "is the leader in term 1".to_owned(),
-        "The cluster is idle. Only heartbeats are exchanged, and they are not shown.".to_owned(),
-    );
-
-    let mut actions: Vec<SimulationAction> =
-        recorder.script.actions.iter().copied().filter(SimulationAction::is_timed).collect();
-    actions.sort_by_key(SimulationAction::at);
-    for (number, action) in actions.into_iter().enumerate() {
-        SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
-        apply_action(recorder, cluster, action, number as u64).await;
-    }
-    let end = start_micros + recorder.script.duration_ms * 1000;
-    SimRuntime::sleep(Duration::from_micros(end.saturating_sub(now().0))).await;
-    if recorder.script.votes
-        && let Some(leader) = cluster.coordinator()
-    {
-        let explanation = "The cluster is idle again. Only heartbeats are exchanged.";
-        recorder.record_local_event(
-            usize::from(leader.node.0) - 1,
-            format!("is still the leader in term {}", leader.term),
-            explanation.to_owned(),
-        );
-    }
-}
-
-async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, number: u64) {
-    let index = |node: u16| usize::from(node) - 1;
-    let (node, text) = match action {
-        SimulationAction::Kill { node, .. } => {
-            cluster.kill(index(node));
-            (node, format!("You kill node {node}."))
-        }
-        SimulationAction::Start { node, .. } => {
-            if cluster.inspect(index(node), |_| ()).is_none() {
-                cluster.start(index(node)).await;
-            }
-            (node, format!("You restart node {node}."))
-        }
-        SimulationAction::Load { node, load, .. } => {
-            cluster.set_load(index(node), load, 0.0);
-            (node, format!("You set node {node}'s load to {load:.2}."))
-        }
-        SimulationAction::Write { node, .. } => {
-            cluster.world.propose(index(node), number);
-            (node, format!("You ask node {node} to write an entry."))
-        }
-        SimulationAction::CutOff { node, .. } => {
-            for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
-                cluster.world.set_cut(index(node), other, true);
-            }
-            (node, format!("You partition node {node} from the others."))
-        }
-        SimulationAction::Heal { .. } => {
-            cluster.world.heal_network();
-            (1, "You restore all network links.".to_owned())
-        }
-        SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
-    };
-    recorder.record_step(TraceStepKind::Act, node, None, TraceSubject::Action(action), text, String::new());
-}
-
-/// Pairs each step with the node states in effect after it.
-pub fn with_node_snapshots(steps: &[TraceStep]) -> impl Iterator<Item = (&TraceStep, &[SimulatedNodeState])> {
-    let mut last: &[SimulatedNodeState] = &[];
-    steps.iter().map(move |step| {
-        if !step.nodes.is_empty() {
-            last = &step.nodes;
-        }
-        (step, last)
-    })
-}
-
-fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> SimulationVerdict {
-    let good = |text: String| SimulationVerdict { text, is_violation: false };
-    let bad = |text: String| SimulationVerdict { text, is_violation: true };
-    let leaders = |nodes: &[SimulatedNodeState]| -> Vec<(usize, u64)> {
-        nodes.iter().enumerate().filter_map(|(index, snapshot)| Some((index + 1, snapshot.is_leader?))).collect()
-    };
-    for (_, nodes) in with_node_snapshots(steps) {
-        let leaders = leaders(nodes);
-        if let Some((_, term)) =
-            leaders.iter().find(|(node, term)| leaders.iter().any(|other| other.0 != *node && other.1 == *term))
-        {
-            return bad(format!("Two leaders in term {term}"));
-        }
-    }
-    let is_fault =
-        |action: &&SimulationAction| matches!(action, SimulationAction::Kill { .. } | SimulationAction::CutOff { .. });
-    let first_fault_at = script.actions.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
-    let next_leader = with_node_snapshots(steps).find_map(|(step, nodes)| {
-        let (node, _) = leaders(nodes).into_iter().find(|(_, term)| *term > 1)?;
-        Some((node, step.at.saturating_sub(first_fault_at) as f64 / 1000.0))
-    });
-    let is_initial_leader_active = with_node_snapshots(steps).last().is_some_and(|(_, nodes)| {
-        nodes.first().is_some_and(|first| first.is_leader == Some(1) && !first.is_partitioned)
-            && nodes.iter().skip(1).any(|node| node.is_up)
-    });
-    match next_leader {
-        Some((node, ms)) if ms < 500.0 => good(format!("Node {node} elected after {ms:.0} ms")),
-        Some((node, ms)) => bad(format!("Node {node} elected only after {ms:.0} ms")),
-        None if is_initial_leader_active => good("Node 1 remains the leader".to_owned()),
-        None => bad("No leader at the end of the run".to_owned()),
+        committed: cluster.inspect(index, |core| core.raft.applied).unwrap_or(0),
     }
 }

@@ -90,40 +90,52 @@ impl SimulationScript {
         }
         let script: SimulationScript =
             serde_json::from_str(text).map_err(|error| format!("Cannot parse this run: {error}."))?;
-        script.validate().map(|()| script)
+        script.validate()?;
+        Ok(script)
     }
 
     fn validate(&self) -> Result<(), String> {
-        let SimulationScript { loads, duration_ms: ms, actions: acts, .. } = self;
+        let SimulationScript { loads, duration_ms, actions, .. } = self;
         if loads.len() != usize::from(NODES) {
             return Err(format!("This run has {} nodes, but exactly {NODES} are required.", loads.len()));
         }
-        if *ms > MAX_DURATION_MS {
-            return Err(format!("This run lasts {ms} ms, but the maximum is {MAX_DURATION_MS} ms."));
+        if *duration_ms > MAX_DURATION_MS {
+            return Err(format!("This run lasts {duration_ms} ms, but the maximum is {MAX_DURATION_MS} ms."));
         }
-        if acts.len() > MAX_ACTIONS {
-            return Err(format!("This run has {} actions, but the maximum is {MAX_ACTIONS}.", acts.len()));
+        if actions.len() > MAX_ACTIONS {
+            return Err(format!("This run has {} actions, but the maximum is {MAX_ACTIONS}.", actions.len()));
         }
-        let is_valid_node = |node: &u16| (1..=NODES).contains(node);
-        let is_valid_load = |load: &f64| (0.0..=MAX_LOAD).contains(load);
-        let is_valid_action = |action: &SimulationAction| {
-            action.at() <= MAX_DURATION_MS * 1000
-                && match action {
-                    SimulationAction::Kill { node, .. }
-                    | SimulationAction::Start { node, .. }
-                    | SimulationAction::Write { node, .. }
-                    | SimulationAction::CutOff { node, .. } => is_valid_node(node),
-                    SimulationAction::Load { node, load, .. } => is_valid_node(node) && is_valid_load(load),
-                    SimulationAction::Delay { by_ms, .. } => *by_ms <= MAX_DELAY_MS,
-                    SimulationAction::Heal { .. } | SimulationAction::Lose { .. } => true,
-                }
-        };
-        match acts.iter().find(|action| !is_valid_action(action)) {
-            Some(_) => Err("This run has an invalid action: a node, time or load is out of range.".to_owned()),
-            None if !loads.iter().all(is_valid_load) => Err(format!("Loads must be between 0 and {MAX_LOAD}.")),
-            None => Ok(()),
+        if !actions.iter().all(is_valid_action) {
+            return Err("This run has an invalid action: a node, time or load is out of range.".to_owned());
         }
+        if !loads.iter().all(is_valid_load) {
+            return Err(format!("Loads must be between 0 and {MAX_LOAD}."));
+        }
+        Ok(())
     }
+}
+
+fn is_valid_action(action: &SimulationAction) -> bool {
+    if action.at() > MAX_DURATION_MS * 1000 {
+        return false;
+    }
+    match action {
+        SimulationAction::Kill { node, .. }
+        | SimulationAction::Start { node, .. }
+        | SimulationAction::Write { node, .. }
+        | SimulationAction::CutOff { node, .. } => is_valid_node(node),
+        SimulationAction::Load { node, load, .. } => is_valid_node(node) && is_valid_load(load),
+        SimulationAction::Delay { by_ms, .. } => *by_ms <= MAX_DELAY_MS,
+        SimulationAction::Heal { .. } | SimulationAction::Lose { .. } => true,
+    }
+}
+
+fn is_valid_node(node: &u16) -> bool {
+    (1..=NODES).contains(node)
+}
+
+fn is_valid_load(load: &f64) -> bool {
+    (0.0..=MAX_LOAD).contains(load)
 }
 
 #[cfg(test)]
