@@ -4,7 +4,7 @@
 //! Scripts and steps identify a node by its number, starting at 1. The simulator uses its index, starting at 0.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
@@ -141,8 +141,16 @@ pub fn simulate(script: SimulationScript) -> Result<RecordedSimulation, String> 
 }
 
 fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
-    let recorder =
-        Arc::new(SimulationRecorder { script: script.clone(), cluster: OnceLock::new(), trace: Mutex::default() });
+    let recorder = Arc::new(SimulationRecorder::new(script.clone()));
+    run_cluster(&recorder);
+    let steps = std::mem::take(&mut recorder.trace().steps);
+    let outcome = summarize_outcome(&script, &steps);
+    RecordedSimulation { script, steps, outcome }
+}
+
+/// Runs the recorder's script on a new cluster.
+fn run_cluster(recorder: &Arc<SimulationRecorder>) {
+    let script = &recorder.script;
     let world = SimWorld::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
     let mut disabled_rules = Vec::new();
     if !script.votes {
@@ -158,12 +166,12 @@ fn simulate_on_current_thread(script: SimulationScript) -> RecordedSimulation {
         Some(Arc::new(move |_, index, effect| listener.record_effect(index, effect))),
     )
     .without_election_history();
+    let cluster = Arc::new(cluster);
     // Cannot fail: the cell was just created.
-    let _ = recorder.cluster.set(cluster.clone());
-    SimRuntime::with_seed(script.seed).block_on(run_script(&recorder, &cluster));
-    let steps = std::mem::take(&mut recorder.trace().steps);
-    let outcome = summarize_outcome(&script, &steps);
-    RecordedSimulation { script, steps, outcome }
+    let _ = recorder.cluster.set(Arc::downgrade(&cluster));
+    SimRuntime::with_seed(script.seed).block_on(run_script(recorder, &cluster));
+    // The nodes and the world refer to each other.
+    cluster.world.release();
 }
 
 async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
@@ -302,7 +310,8 @@ fn is_initial_leader_active(nodes: &[SimulatedNodeState]) -> bool {
 /// Records the steps of a run. It is also the network model, which drops or delays the messages that the script names.
 struct SimulationRecorder {
     script: SimulationScript,
-    cluster: OnceLock<SimCluster>,
+    /// Weak, because the cluster holds this recorder.
+    cluster: OnceLock<Weak<SimCluster>>,
     trace: Mutex<SimulationTrace>,
 }
 
@@ -317,6 +326,14 @@ struct SimulationTrace {
 }
 
 impl SimulationRecorder {
+    fn new(script: SimulationScript) -> Self {
+        SimulationRecorder { script, cluster: OnceLock::new(), trace: Mutex::default() }
+    }
+
+    fn cluster(&self) -> Option<Arc<SimCluster>> {
+        self.cluster.get()?.upgrade()
+    }
+
     fn trace(&self) -> MutexGuard<'_, SimulationTrace> {
         self.trace.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -330,9 +347,9 @@ impl SimulationRecorder {
         text: String,
         explanation: String,
     ) {
-        let Some(cluster) = self.cluster.get() else { return };
+        let Some(cluster) = self.cluster() else { return };
         let nodes: Vec<SimulatedNodeState> =
-            (0..usize::from(NODES)).map(|index| snapshot_node(cluster, index)).collect();
+            (0..usize::from(NODES)).map(|index| snapshot_node(&cluster, index)).collect();
         let mut trace = self.trace();
         let Some(start_micros) = trace.start_micros else { return };
         if trace.steps.len() >= MAX_STEPS {
@@ -447,7 +464,7 @@ impl NetworkModel for SimulationRecorder {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
         // Give each link a distinct latency so that no two events are simultaneous.
         let latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
-        let is_receiver_up = self.cluster.get().is_some_and(|cluster| is_running(cluster, message.to));
+        let is_receiver_up = self.cluster().is_some_and(|cluster| is_running(&cluster, message.to));
         let description = describe_messages::describe_message(&message.body, from, to, self.script.same_loads);
         let Some(MessageDescription { kind: message_kind, text, explanation }) = description else {
             return Some(latency);
@@ -516,5 +533,26 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
         phase,
         log: cluster.world.log_terms(index).iter().map(|term| term.0).collect(),
         committed: cluster.inspect(index, |core| core.raft.applied).unwrap_or(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finished_run_frees_its_cluster() {
+        let script = SimulationScript {
+            version: crate::simulation_script::VERSION,
+            seed: 1,
+            loads: vec![0.0; usize::from(NODES)],
+            duration_ms: 20,
+            votes: true,
+            same_loads: true,
+            actions: vec![SimulationAction::Kill { node: 1, at: 1000 }],
+        };
+        let recorder = Arc::new(SimulationRecorder::new(script));
+        run_cluster(&recorder);
+        assert_eq!(Arc::strong_count(&recorder), 1, "a part of the cluster still holds the recorder");
     }
 }

@@ -260,7 +260,7 @@ impl SimWorld {
     }
 
     /// Drops the nodes after a run, because their transports refer to this world.
-    pub(crate) fn release(&self) {
+    pub fn release(&self) {
         // Take the slots out first, so that they are dropped without holding the lock.
         let slots = std::mem::take(&mut self.state().slots);
         drop(slots);
