@@ -38,12 +38,22 @@ impl PeerDiskHeadroom {
     /// The caller checks the leader's own disk. A write is rejected only if a voter has reported too little space, so
     /// nodes of an older release, which send no reports, never block writes by themselves.
     pub fn admit(&mut self, now: MonotonicTime, voters: &BTreeSet<MemberId>, bytes: u64) -> bool {
-        let reports = voters.iter().filter_map(|voter| self.reports.get(voter));
-        let current = reports.filter(|report| now.since(report.received_at) < REPORT_TTL);
-        let with_room = current.clone().filter(|report| report.bytes > bytes).count();
-        let all_have_room = with_room == current.count();
-        let with_room_including_leader = with_room + 1;
-        let is_admitted = all_have_room || with_room_including_leader >= majority(voters.len());
+        let mut followers_with_room = 0;
+        let mut is_any_follower_full = false;
+        for report in voters.iter().filter_map(|voter| self.reports.get(voter)) {
+            if now.since(report.received_at) >= REPORT_TTL {
+                continue;
+            }
+            if report.bytes > bytes {
+                followers_with_room += 1;
+            } else {
+                is_any_follower_full = true;
+            }
+        }
+
+        let with_room_including_leader = followers_with_room + 1;
+        let has_majority_with_room = with_room_including_leader >= majority(voters.len());
+        let is_admitted = has_majority_with_room || !is_any_follower_full;
         if is_admitted {
             for report in self.reports.values_mut() {
                 report.bytes = report.bytes.saturating_sub(bytes);

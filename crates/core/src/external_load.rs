@@ -57,7 +57,8 @@ impl ExternalLoad {
         let delay = elapsed.saturating_sub(interval);
         let lateness = if delay >= MIN_LATENESS { delay } else { Duration::ZERO };
 
-        // The late fraction decays while the timer is punctual, and the punctual fraction decays while it is late.
+        // The elapsed time has a punctual part followed by a late part. The first moves the average toward 0. The
+        // second moves it toward 1, which is the same as decaying its complement, the punctual fraction.
         self.late_fraction *= decay_factor(elapsed - lateness);
         let mut punctual_fraction = 1.0 - self.late_fraction;
         punctual_fraction *= decay_factor(lateness.min(MAX_LATENESS));
@@ -74,7 +75,8 @@ impl ExternalLoad {
         self.last_tick.is_some_and(|last_tick| now.since(last_tick) >= self.tick_interval + MIN_PAUSE)
     }
 
-    /// Returns the load that stands for the node's CPU starvation.
+    /// Returns the load that stands for the node's CPU starvation. It rises linearly from zero at `TOLERATED_FRACTION`
+    /// to `MAX_STARVATION_LOAD`.
     pub fn cpu_starvation(&self) -> NodeLoad {
         let excess = (self.late_fraction - TOLERATED_FRACTION).max(0.0);
         NodeLoad::from(MAX_STARVATION_LOAD * excess / (1.0 - TOLERATED_FRACTION))
@@ -88,6 +90,7 @@ impl ExternalLoad {
 
     /// Returns the added load, unless it is zero or has expired.
     pub fn added(&self, now: MonotonicTime) -> Option<AddedLoad> {
+        // Round up, so that zero means expired.
         let remaining_ms = self.added_load_expires_at.since(now).as_micros().div_ceil(1000) as u64;
         if self.added_load.hundredths() == 0 || remaining_ms == 0 {
             return None;

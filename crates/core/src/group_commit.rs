@@ -1,10 +1,12 @@
 //! Pure group commit policy: decides how long the leader waits for more writes before proposing an entry.
 //!
 //! Regardless of its size, each entry costs an fsync on every disk, a message to each follower and a wakeup of every
-//! thread involved. Clients that just received a response usually write again, shortly after the writes that were
-//! already queued. The leader waits for both groups: it expects the size of the last batch plus the number of writes
-//! that were queued when that batch completed. If they all arrive, one entry serves two groups that would otherwise
-//! alternate. If not, the wait ends after twice the latency of the last entry.
+//! thread involved.
+//!
+//! When an entry completes, two groups of writes compete for the next one: those that queued up in the meantime, and
+//! those that the clients of the completed entry are about to send. Without a wait, the groups would take turns, with
+//! one entry each. The leader therefore waits until the batch is as large as both groups together, but at most for
+//! twice the latency of the last entry.
 //!
 //! The writes in one [`KvBulkRequest`](image_cloud_base::protocol::kv::KvBulkRequest) message count as a single write,
 //! because their clients get their responses together.

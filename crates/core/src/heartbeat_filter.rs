@@ -16,13 +16,15 @@ use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::status::NodeState;
 
-/// Nothing is omitted unless the suspicion timeout has room for this many heartbeats.
+/// A follower omits repeated heartbeats only if the timeout after which peers suspect it spans this many intervals.
 const MIN_HEARTBEATS_PER_TIMEOUT: u32 = 7;
 
-/// The longest interval between sparse heartbeats. Released clients take 300 ms without a heartbeat for lost contact.
+/// The longest interval between sparse heartbeats. It stays below 300 ms, after which released clients consider two
+/// nodes to have lost contact.
 const MAX_SPARSE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A sync that has taken this long is reported in every heartbeat. It is half of what elections regard as slow (E9).
+/// An fsync that has been pending this long is reported immediately. Elections start to allow for a disk at twice this
+/// time (`election/slow_disks.rs`).
 const NOTABLE_SYNC_MS: u32 = 50;
 
 #[derive(Debug)]
@@ -50,7 +52,7 @@ struct SparseNews {
 #[derive(Clone, Debug)]
 pub struct HeartbeatPlan {
     /// Whether the peers at the full rate get this heartbeat.
-    is_due: bool,
+    is_full_rate_due: bool,
     sparse_peers: BTreeSet<NodeId>,
     /// Whether `sparse_peers` get this heartbeat.
     is_sparse_due: bool,
@@ -68,7 +70,7 @@ pub enum HeartbeatRate {
 impl HeartbeatPlan {
     /// Whether no peer gets this heartbeat.
     pub fn is_empty(&self) -> bool {
-        !self.is_due && !self.is_sparse_due
+        !self.is_full_rate_due && !self.is_sparse_due
     }
 
     /// Returns `None` if `peer` does not get this heartbeat.
@@ -76,7 +78,7 @@ impl HeartbeatPlan {
         if self.sparse_peers.contains(&peer) {
             self.is_sparse_due.then_some(HeartbeatRate::Sparse)
         } else {
-            self.is_due.then_some(HeartbeatRate::Full)
+            self.is_full_rate_due.then_some(HeartbeatRate::Full)
         }
     }
 }
@@ -92,18 +94,22 @@ impl HeartbeatFilter {
     pub fn plan(&mut self, heartbeat: &Heartbeat, acks: &HeartbeatAcks, followers: BTreeSet<NodeId>) -> HeartbeatPlan {
         let coordinator = heartbeat.coordinator.map(|coordinator| coordinator.node);
         let is_follower = coordinator.is_some_and(|coordinator| coordinator != heartbeat.member.node);
+
+        // Full rate: a follower omits a repeat. Clearing `previous` ensures that it never omits two in a row.
         let contents = Heartbeat { unix_ms: 0, sequence: 0, ..heartbeat.clone() };
         let is_repeat = self.previous.as_ref() == Some(&contents);
         let is_omitted = self.may_omit && is_follower && is_repeat;
         self.previous = if is_omitted { None } else { Some(contents) };
 
-        // The peers at the sparse rate get one in every `period` heartbeats.
+        // Sparse rate: the other followers get one in every `period` heartbeats. The coordinator stays at the full
+        // rate.
         let period = MAX_SPARSE_INTERVAL.div_duration_f64(self.interval) as u32;
         let mut sparse_peers = if is_follower && period > 1 { followers } else { BTreeSet::new() };
         if let Some(coordinator) = coordinator {
             sparse_peers.remove(&coordinator);
         }
 
+        // A sparse heartbeat is due when the period is over, or earlier if there is news.
         let is_sync_notable = heartbeat.disk_waits_ms >= NOTABLE_SYNC_MS;
         let news = SparseNews {
             recipients: sparse_peers.clone(),
@@ -120,6 +126,11 @@ impl HeartbeatFilter {
         }
 
         let is_sparse_due = starts_period && !sparse_peers.is_empty();
-        HeartbeatPlan { is_due: !is_omitted, sparse_peers, is_sparse_due, sparse_interval: period * self.interval }
+        HeartbeatPlan {
+            is_full_rate_due: !is_omitted,
+            sparse_peers,
+            is_sparse_due,
+            sparse_interval: period * self.interval,
+        }
     }
 }

@@ -72,6 +72,7 @@ pub struct AdmissionController<A> {
     settings: JobAdmissionSettings,
     queued: u32,
     running: u32,
+    /// The part of the memory budget (`transfer_bytes`) that is in use.
     reserved_bytes: u64,
     accepted: u64,
     completed: u64,
@@ -83,6 +84,7 @@ pub struct AdmissionController<A> {
     in_progress: BTreeSet<RequestId>,
     /// The responses of completed jobs, each with its size in bytes.
     cache: BTreeMap<RequestId, (A, u64)>,
+    /// The keys of `cache`, oldest first.
     eviction_queue: VecDeque<RequestId>,
     cached_bytes: u64,
 }
@@ -136,8 +138,9 @@ impl<A: Clone> AdmissionController<A> {
         if self.in_progress.contains(&id) {
             return JobAdmissionDecision::InProgress;
         }
-        let limit = self.settings.workers * (1 + self.settings.waiting_per_worker);
-        let is_queue_full = self.queued + self.running >= limit;
+        // Each worker has one running job in addition to its waiting ones.
+        let max_jobs = self.settings.workers * (1 + self.settings.waiting_per_worker);
+        let is_queue_full = self.queued + self.running >= max_jobs;
         // A sole job is always admitted regardless of size. The per-image size limit is enforced elsewhere.
         let is_over_memory_limit =
             self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;

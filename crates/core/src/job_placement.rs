@@ -7,7 +7,8 @@
 //!   their load, as in a cluster that runs an older release, count as equally fast.
 //! - The announcement carries *hints*: what the client knows about each node, such as the speed of its network link.
 //!
-//! The size of a job is called its *work*.
+//! The size of a job is called its *work*, and a node's measured time per job is its *service time*. A job is *open*
+//! while its client waits for the response.
 //!
 //! # Pending placements
 //!
@@ -97,7 +98,7 @@ pub enum JobPlacementInput {
     PlaceWork(JobWork),
 }
 
-/// The result of a request for a node, which yields at most one placement.
+/// The result of `Place` or `PlaceWork`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobPlacementEffect {
     /// The job is assigned to this node.
@@ -112,7 +113,7 @@ impl NodeLoadTable {
         NodeLoadTable { settings, nodes: BTreeMap::new() }
     }
 
-    /// Processes one input and returns the resulting effects. Only a request for a node has an effect.
+    /// Processes one input and returns the resulting effects. Only `Place` and `PlaceWork` return one.
     pub fn step(&mut self, now: MonotonicTime, input: JobPlacementInput) -> Vec<JobPlacementEffect> {
         match input {
             JobPlacementInput::Report { node, state, load, workers, jobs_accepted } => {
@@ -173,6 +174,8 @@ impl NodeLoadTable {
     }
 
     fn place_without_hints(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
+        // The size in bytes serves to predict the transfer time, which is unknown without hints about the client's
+        // links.
         let job = JobSize { work, bytes: 0 };
         match self.place(now, job, &mut PlacementHints::default()) {
             Some(node) => JobPlacementEffect::Placed(node),
@@ -287,6 +290,7 @@ impl NodeLoadEntry {
         self.load = load;
         self.workers = workers;
         self.jobs_accepted = jobs_accepted;
+        // A node that reports its backlog sends a new `Work` input after each report.
         self.work_report = None;
         self.ended_since_report = 0;
     }
@@ -315,7 +319,8 @@ impl NodeLoadEntry {
             self.pending.remove_oldest(1);
         }
         self.pending.push(now, work);
-        // Equally good nodes take turns in the order of this time, so it advances even if the clock has not.
+        // Among equally good nodes, the least recently used one wins. This time must therefore advance with every
+        // placement, even if the clock has not.
         self.last_placed_at = now.max(self.last_placed_at + Duration::from_micros(1));
     }
 
@@ -362,6 +367,7 @@ impl NodeLoadEntry {
             return false;
         }
 
+        // Normally, a trial is due when the node's measurements expire.
         let mut required_idle_secs = model.expiry();
         if is_congested {
             let job_secs = service_time.mean_micros as f64 * SECONDS_PER_MICROSECOND;

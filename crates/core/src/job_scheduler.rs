@@ -13,7 +13,8 @@ use std::time::Duration;
 use image_cloud_base::protocol::load::{JobWork, WorkReport};
 use image_cloud_base::time::MonotonicTime;
 
-/// An upload that takes longer is not part of the backlog, because the workers may have long to wait for it.
+/// A job whose upload has taken longer than this does not count toward the backlog, because it may not need a worker
+/// for a long time.
 const SLOW_UPLOAD: Duration = Duration::from_secs(1);
 
 /// A job starts only if this multiple of its predicted time remains.
@@ -66,12 +67,13 @@ struct ScheduledJob {
 #[derive(Debug)]
 pub struct JobScheduler {
     workers: u32,
+    /// The number of started jobs. It can exceed `workers`, because short jobs start early ([`LOOKAHEAD_JOBS`]).
     running: u32,
     jobs: BTreeMap<Ticket, ScheduledJob>,
     /// The round and ticket of each waiting job. Jobs start in this order: by round, then by ticket.
     waiting: BTreeSet<(u64, Ticket)>,
     /// The round of the job that started last.
-    round: u64,
+    current_round: u64,
     last_ticket: Ticket,
 }
 
@@ -82,12 +84,12 @@ impl JobScheduler {
             running: 0,
             jobs: BTreeMap::new(),
             waiting: BTreeSet::new(),
-            round: 0,
+            current_round: 0,
             last_ticket: 0,
         }
     }
 
-    /// Whether a new job would miss its deadline.
+    /// Whether a new job should be rejected because it would miss its deadline. It never is while a worker is idle.
     pub fn is_too_late(
         &self,
         now: MonotonicTime,
@@ -99,14 +101,14 @@ impl JobScheduler {
             return false;
         }
         let round = self.next_round(terms.client);
-        let ahead = self.jobs.values().filter(|job| job.round().is_some_and(|other| other <= round));
+        let ahead = self.jobs.values().filter(|job| job.waiting_round().is_some_and(|other| other <= round));
         let wait = ahead.map(|job| job_time(job.work)).sum::<Duration>() / self.workers;
         let new_job = ScheduledJob { terms, work, phase: Phase::Waiting { round } };
         new_job.is_late(now + wait, job_time)
     }
 
-    /// Returns the jobs that may make room for a job of `client`, newest first. They belong to the client with the most
-    /// jobs, which keeps at least as many as `client` will have.
+    /// Returns the jobs that may be evicted to make room for a new job of `client`, newest first. They all belong to
+    /// the client with the most jobs. Evicting them never leaves that client with fewer jobs than `client`.
     pub fn evictable_jobs(&self, client: u64) -> Vec<Ticket> {
         let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
         for job in self.jobs.values() {
@@ -126,7 +128,8 @@ impl JobScheduler {
             .collect()
     }
 
-    /// Adds a job whose upload starts. It must end with [`JobScheduler::remove`], unless it is rejected.
+    /// Adds a job whose upload is starting. The caller must later call [`JobScheduler::remove`], unless the job is
+    /// rejected.
     pub fn add(&mut self, now: MonotonicTime, terms: JobTerms, work: JobWork) -> Ticket {
         self.last_ticket += 1;
         self.jobs.insert(self.last_ticket, ScheduledJob { terms, work, phase: Phase::Uploading { since: now } });
@@ -176,7 +179,7 @@ impl JobScheduler {
                 effects.push(SchedulerEffect::Reject(ticket));
             } else {
                 job.phase = Phase::Running;
-                self.round = round;
+                self.current_round = round;
                 self.running += 1;
                 effects.push(SchedulerEffect::Start(ticket));
             }
@@ -221,13 +224,15 @@ impl JobScheduler {
 
     /// Returns the round for a client's new job: the first after both the current round and the client's waiting jobs.
     fn next_round(&self, client: u64) -> u64 {
-        let rounds = self.jobs.values().filter(|job| job.terms.client == client).filter_map(ScheduledJob::round);
-        rounds.fold(self.round, u64::max) + 1
+        let rounds =
+            self.jobs.values().filter(|job| job.terms.client == client).filter_map(ScheduledJob::waiting_round);
+        let latest_round = rounds.fold(self.current_round, u64::max);
+        latest_round + 1
     }
 }
 
 impl ScheduledJob {
-    fn round(&self) -> Option<u64> {
+    fn waiting_round(&self) -> Option<u64> {
         if let Phase::Waiting { round } = self.phase { Some(round) } else { None }
     }
 

@@ -8,9 +8,6 @@ use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::status::ElectedCoordinator;
 
 /// A node's view of the leader, according to both the election and the local Raft state.
-///
-/// A leader that is transferring leadership rejects requests before its successor is known. Those requests must not be
-/// redirected back to it.
 #[derive(Clone, Copy, Debug)]
 pub struct KnownLeader {
     /// This node.
@@ -30,15 +27,18 @@ impl KnownLeader {
         // Without a coordinator, Raft's leader may be gone: Raft keeps reporting an unreachable leader until a new one
         // is elected.
         let coordinator = self.coordinator?;
+        // Use the hint rather than `self.leader`. A leader that is transferring leadership rejects requests before its
+        // successor is known, and those requests must not be redirected back to it.
         let target = if self.is_election_ahead(coordinator) { Some(coordinator.node) } else { leader_hint };
         target.filter(|leader| *leader != self.me)
     }
 
-    /// Whether the election shows that Raft's leader is outdated.
+    /// Whether Raft's leader is outdated: the election either considers it lost, or already knows a newer one.
     pub fn raft_is_behind(&self) -> bool {
         self.coordinator.is_none_or(|coordinator| self.is_election_ahead(coordinator))
     }
 
+    /// Whether the election knows a leader of which the local Raft has not learned yet.
     fn is_election_ahead(&self, coordinator: ElectedCoordinator) -> bool {
         coordinator.term > self.term || (coordinator.term == self.term && self.leader.is_none())
     }

@@ -8,8 +8,10 @@ use image_cloud_base::time::MonotonicTime;
 /// read at startup.
 const MAX_LOG_ENTRIES: u64 = 1_000_000;
 
-/// Interval at which an unanswered request is repeated. Raft silently ignores a request while it builds a snapshot. If
-/// the leader has installed a newer snapshot meanwhile, the end of that build does not show in the statistics either.
+/// Interval at which a snapshot request is repeated until a new snapshot appears in [`LogCompactionStats`].
+///
+/// Raft silently ignores a request while it is building a snapshot. Normally, the result of that build ends the wait.
+/// But if the leader has installed a newer snapshot meanwhile, the result never appears, and the wait would not end.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
@@ -45,7 +47,7 @@ pub struct SnapshotScheduler {
     limits: SnapshotThresholds,
     /// Number of entries covered by the last snapshot.
     snapshot_entries: u64,
-    /// Total bytes written to the log when the last snapshot started.
+    /// Total bytes written to the log when the last snapshot was requested or installed.
     written_at_snapshot: u64,
     /// When the last snapshot completed.
     last_snapshot_at: MonotonicTime,
@@ -74,6 +76,8 @@ impl SnapshotScheduler {
         let has_new_snapshot = stats.snapshot > self.snapshot_entries;
         if has_new_snapshot {
             self.snapshot_entries = stats.snapshot;
+            // A requested snapshot covers the log up to the request. Any other, e.g. one that the leader installed, is
+            // assumed to cover the whole log.
             self.written_at_snapshot = self.written_at_request.unwrap_or(stats.written);
             self.written_at_request = None;
             self.last_snapshot_at = now;
@@ -82,7 +86,10 @@ impl SnapshotScheduler {
         let is_waiting = self.written_at_request.is_some() && now.since(self.requested_at) < REQUEST_RETRY_INTERVAL;
         let is_due = self.needs_snapshot(now, stats) && !is_waiting;
         if is_due {
-            self.written_at_request.get_or_insert(stats.written);
+            let is_first_request = self.written_at_request.is_none();
+            if is_first_request {
+                self.written_at_request = Some(stats.written);
+            }
             self.requested_at = now;
         }
         is_due

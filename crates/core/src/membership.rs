@@ -61,6 +61,7 @@ impl Membership {
     }
 
     /// Resolves a node ID to a member: the node's voter (the incoming one during joint consensus), or else its learner.
+    /// If several of the node's members have the same role, the one with the highest ID is chosen.
     pub fn resolve_member(&self, node: NodeId) -> Option<MemberId> {
         if let Some(next_voter) = self.next_voters.iter().rfind(|member| member.node == node) {
             return Some(*next_voter);
@@ -80,8 +81,8 @@ impl Membership {
         self.places.get(&self.resolve_member(node)?)
     }
 
-    /// Returns the addresses with the time at which the member started using them: the existing timestamp if they are
-    /// unchanged, otherwise `now_unix_ms`.
+    /// Fills in `since_unix_ms`, the time at which the member was added. A member that is added again at the same
+    /// addresses keeps its existing time. Any other gets `now_unix_ms`.
     pub fn with_timestamp(&self, member: MemberId, addresses: MemberAddresses, now_unix_ms: u64) -> MemberAddresses {
         let since_unix_ms = match self.places.get(&member) {
             Some(current) if current.has_same_addresses(&addresses) => current.since_unix_ms,
@@ -273,6 +274,7 @@ pub fn precheck(
     let members = membership.members_of(node);
     match change {
         MembershipChangeKind::Add => {
+            // Only a voter blocks the request. A learner is left over from an interrupted change, which may be resumed.
             if let Some(voter) = members.iter().find(|member| membership.voters.contains(member)) {
                 let place = membership.places[voter].clone();
                 return Err(MembershipChangeRejectedError::AlreadyMember { node, member: *voter, place });
@@ -320,12 +322,15 @@ pub fn plan_removal(
     context: MembershipContext<'_>,
     node: NodeId,
 ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
-    precheck(context, MembershipChangeKind::Remove, node, None)?;
+    let new_addresses = None;
+    precheck(context, MembershipChangeKind::Remove, node, new_addresses)?;
     let outgoing = context.membership.members_of(node);
-    if context.membership.voters.is_subset(&outgoing) {
+    let removes_all_voters = context.membership.voters.is_subset(&outgoing);
+    if removes_all_voters {
         return Err(MembershipChangeRejectedError::LastVoter { node });
     }
-    check_quorum(context, None, &outgoing)?;
+    let joining = None;
+    check_quorum(context, joining, &outgoing)?;
     Ok(if outgoing.contains(&context.me) {
         MembershipChangePlan::HandOverFirst
     } else {
@@ -358,6 +363,7 @@ pub fn plan_admission(
             if current.has_same_addresses(&addresses) {
                 return Err(MembershipChangeRejectedError::AlreadyMember { node, member, place: current.clone() });
             }
+            // A voter that only moves keeps the time at which it was added.
             let place = MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses };
             return Ok(MembershipChangePlan::Move { member, place });
         }
@@ -373,6 +379,7 @@ pub fn plan_admission(
         }
     }
 
+    // The new member replaces all other incarnations of its node.
     let outgoing: BTreeSet<MemberId> =
         membership.members_of(node).into_iter().filter(|other| *other != member).collect();
     check_quorum(context, Some(member), &outgoing)?;
@@ -407,11 +414,12 @@ fn check_quorum(
     })
 }
 
-/// Returns the voters that lost their data if the remaining voters cannot form a quorum, and an empty list otherwise.
+/// Checks whether data loss has cost the cluster its quorum. `lost` holds the members that have lost their data.
+/// Returns the voters among them, or an empty list if the other voters can still form a quorum.
 pub fn lost_majority(voters: &BTreeSet<MemberId>, lost: &BTreeSet<MemberId>) -> Vec<NodeId> {
-    let lost: Vec<NodeId> = voters.intersection(lost).map(|member| member.node).collect();
-    let has_quorum = voters.len() - lost.len() >= majority(voters.len());
-    if has_quorum { Vec::new() } else { lost }
+    let lost_voters: Vec<NodeId> = voters.intersection(lost).map(|member| member.node).collect();
+    let has_quorum = voters.len() - lost_voters.len() >= majority(voters.len());
+    if has_quorum { Vec::new() } else { lost_voters }
 }
 
 #[cfg(test)]

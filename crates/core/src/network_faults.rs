@@ -1,7 +1,6 @@
 //! Network fault injection: decides whether a message between nodes is delivered, delayed or dropped.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
@@ -75,7 +74,8 @@ impl LinkFaultTable {
             }
             *link = Some(*fault);
         }
-        // A fault that has no effect leaves its link healthy.
+        // Clear the faults that have no effect (`NetworkLinkFault::is_none`). They were stored above only to detect a
+        // peer that is listed twice.
         for link in links.values_mut() {
             if let Some(fault) = link
                 && fault.is_none()
@@ -128,6 +128,8 @@ impl LinkFaultTable {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const NOW: MonotonicTime = MonotonicTime::from_millis(1_000);

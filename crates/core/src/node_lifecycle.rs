@@ -1,7 +1,8 @@
 //! The node lifecycle: Active → Failed → Recovering → Active, and finally Stopping. A node starts in Recovering.
 //!
 //! [`NodeRecovery`] is one node's state machine. It does no I/O: [`NodeRecovery::step`] takes an input and returns
-//! effects. Most of it is the *sync*, in which a Recovering node catches up with the cluster.
+//! effects. Most of it is the *sync*, in which a Recovering node catches up with the cluster. The *coordinator*
+//! is the Raft leader, which also assigns jobs to nodes.
 //!
 //! # Failure walkthrough
 //!
@@ -211,8 +212,8 @@ impl NodeRecovery {
         self.state
     }
 
-    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering (rule
-    /// E5 in `election/mod.rs`).
+    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering. The
+    /// election rules are listed in `election/mod.rs`, where this one is E5.
     pub fn state_for_elections(&self) -> NodeState {
         if self.state == NodeState::Active && self.sync != StateSyncProgress::Done {
             NodeState::Recovering
@@ -230,7 +231,7 @@ impl NodeRecovery {
         }
     }
 
-    /// Returns the end of the delay that the state sync is waiting for, if any.
+    /// Returns the next time at which a timeout or delay of the sync ends, so that a tick is needed.
     pub fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let sync_deadline = match &self.sync {
             StateSyncProgress::Done => return None,
@@ -246,7 +247,7 @@ impl NodeRecovery {
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
-        self.restart_timers_without_cluster(now);
+        self.discount_wait_for_cluster(now);
         self.handle(now, input, &mut effects);
         if self.state != NodeState::Failed && !self.is_excluded {
             self.advance_sync(now, &mut effects);
@@ -255,8 +256,9 @@ impl NodeRecovery {
         effects
     }
 
-    /// Keeps the timers from running while there is no cluster to sync with.
-    fn restart_timers_without_cluster(&mut self, now: MonotonicTime) {
+    /// Moves `jobs_deadline` and `sync_started_at` forward while there is no cluster to sync with, so that this time
+    /// does not count as time spent syncing.
+    fn discount_wait_for_cluster(&mut self, now: MonotonicTime) {
         // A node with an empty log cannot accept jobs: encryption needs the cluster's ID, which is in the first entry.
         let is_log_empty = self.log.is_some_and(|log| log.length == 0);
         if is_log_empty {
@@ -321,7 +323,8 @@ impl NodeRecovery {
         let was_excluded = self.is_excluded;
         self.is_excluded = is_excluded;
         if was_excluded {
-            // An excluded node cannot sync, so the time allowed for the sync starts only when the exclusion ends.
+            // An excluded node cannot sync. Each report postpones the deadline, up to and including the report that
+            // ends the exclusion, so the sync gets its full time from then on.
             self.jobs_deadline = now + self.settings.jobs_only_after;
         } else if is_excluded && self.state == NodeState::Active {
             self.start_recovery(now);
@@ -413,6 +416,7 @@ impl NodeRecovery {
             }
             requests.tried.insert(request.peer);
         }
+        // A request that is still in flight at this point has exceeded its timeout.
         let has_timed_out = requests.in_flight.is_some();
 
         let local_id = self.settings.me;
@@ -422,9 +426,9 @@ impl NodeRecovery {
         let next_peer = requests.pick_peer(&candidates);
 
         if coordinator == Some(local_id) {
-            // A leader does not query peers, because only a committed entry can confirm it. Every leader appends an
-            // entry at the start of its term, so it waits for one timeout before it adds another. It adds none while
-            // entries are pending: those are proof too, and more would keep a slow cluster from ever catching up.
+            // The coordinator does not query peers. It waits for an entry to commit, which confirms its leadership.
+            // The entry that every leader appends at the start of its term may be enough, so another is requested only
+            // after a timeout. Pending entries are enough too, and adding more would keep a slow cluster behind.
             let has_pending_entries = self.log.is_some_and(|log| log.length > self.applied);
             if has_timed_out && !has_pending_entries {
                 effects.push(NodeRecoveryEffect::ProveLeadership);

@@ -20,15 +20,16 @@ use std::time::Duration;
 
 use image_cloud_base::time::ClockReading;
 
-/// A gap this long between two observations is a pause. It equals a node's request timeout, so no write that could still
-/// succeed is rejected. A shorter gap is harmless: clients retry for 30 s, and the ledger remembers a write for 60 s.
+/// A gap this long between two observations is a pause. It equals a node's request timeout, so a write that is rejected
+/// as stale would have timed out anyway. After a shorter gap, the ledger still recognizes a duplicate: clients retry
+/// for 30 s, and the ledger remembers a write for 60 s.
 pub const MIN_PAUSE: Duration = Duration::from_secs(5);
 
 /// How often a running process calls [`PauseDetector::observe`], at least. A pause's length is known to this precision.
 pub const OBSERVATION_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Running time for taking the connections that the kernel has queued. It allows 1 ms for each of the 1,024 in a full
-/// accept queue.
+/// How long draining lasts, counting only the time during which the process runs. It allows 1 ms for each of the 1,024
+/// connections in a full accept queue.
 const DRAIN_WINDOW: Duration = Duration::from_secs(1);
 
 /// Counts the pauses of one process.
@@ -43,6 +44,7 @@ pub struct PauseDetector {
 /// When a connection or a request arrived, relative to the pauses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
+    /// The number of pauses before the arrival.
     earlier_pauses: u64,
     is_stale_on_arrival: bool,
 }
@@ -67,6 +69,7 @@ impl PauseDetector {
     /// Records that the process is running. Call it periodically, and also before each query: after a pause, a
     /// socket may be read before any timer fires.
     pub fn observe(&mut self, now: ClockReading) -> Option<PauseEvent> {
+        // A reading has two clocks: the wall clock and the system's uptime. `gap` uses whichever has advanced more.
         let gap = now.since(self.observed_at);
         let uptime_gap = now.uptime_since(self.observed_at);
         self.observed_at = now;

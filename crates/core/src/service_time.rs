@@ -3,6 +3,8 @@
 //! A job takes a fixed time plus a time proportional to its size. Neither the time per job nor the time per byte can
 //! therefore compare two nodes that happened to receive different jobs. The estimate is a line through the recent jobs
 //! (an exponentially weighted linear regression), which is valid for any mix of sizes.
+//!
+//! A job's size is called its *work*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +12,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::load::{JobWork, ServiceTime};
 use image_cloud_base::time::MonotonicTime;
 
-/// The moving averages span about one second of work, so that they cover more jobs if the jobs are short and their
-/// times are noisy. They span at least this many jobs.
+/// The moving averages span at least this many jobs. See [`JobTimeRegression::window_jobs`].
 const MIN_WINDOW_JOBS: u32 = 8;
 
 /// The moving averages span at most this many jobs.
@@ -23,14 +24,15 @@ const MUCH_FASTER_RATIO: f64 = 0.5;
 /// [`ServiceTimeEstimator::min_time`] treats a job as at most this multiple of the mean size.
 const MAX_EXTRAPOLATION: f64 = 2.0;
 
-/// Lower bound of the mean time as a divisor, in seconds.
+/// The mean time is raised to at least this many seconds before dividing by it, to avoid a division by zero.
 const MIN_MEAN_TIME: f64 = 1e-6;
 
 /// The share of a job's time that is assumed to depend on its size, until the node has run jobs of different sizes.
 const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
 
-/// The relative variance of job sizes at which the measured share and the default have equal weight.
-const MIN_SIZE_VARIANCE: f64 = 0.01;
+/// The weight of [`DEFAULT_VARIABLE_SHARE`] when it is averaged with the measured share. The weight of the measured
+/// share is the relative variance of the job sizes, so the two count equally if the sizes vary by 10%.
+const DEFAULT_SHARE_WEIGHT: f64 = 0.01;
 
 /// The estimate expires once the node has been idle for this long, which is about the time that the averages span.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,9 +60,12 @@ impl ServiceTimeEstimator {
         }
         let time = now.since(job.started_at);
 
+        // Before the first measurement, the prediction is zero. The ratio is then infinite or NaN, and the job does not
+        // count as faster.
+        let ratio_to_prediction = time.as_secs_f64() / self.completed.predict(job.work);
+
         // A slow node receives few jobs, so a single fast job after an idle period must be enough to show that the node
         // has recovered. If the job is much faster than predicted, a shorter idle period is sufficient.
-        let ratio_to_prediction = time.as_secs_f64() / self.completed.predict(job.work);
         let is_faster = ratio_to_prediction < 1.0;
         let is_much_faster = ratio_to_prediction < MUCH_FASTER_RATIO;
         let has_estimate_expired = job.idle_time >= MAX_IDLE_INTERVAL;
@@ -73,7 +78,8 @@ impl ServiceTimeEstimator {
         self.last_completed_at = now;
     }
 
-    /// Predicts a job's time without extrapolating far beyond the sizes measured. Zero until a job has completed.
+    /// Returns a low estimate of a job's time, for deciding whether the job would miss its deadline. The size of an
+    /// unusually large job is capped, because the line is unreliable there. Returns zero until a job has completed.
     pub fn min_time(&self, work: JobWork) -> Duration {
         let max_work = (MAX_EXTRAPOLATION * self.completed.mean_work) as u64;
         let capped_work = JobWork(work.0.min(max_work));
@@ -83,11 +89,13 @@ impl ServiceTimeEstimator {
     /// Returns the service time less its uncertainty, or `None` until a job has started. Overdue jobs count with the time
     /// that they have taken so far, so that a node whose workers hang becomes slow without completing a job.
     pub fn report(&self, now: MonotonicTime) -> Option<ServiceTime> {
+        // The adjustments are made on a copy, so that they do not affect later reports.
         let mut estimate = self.completed;
         estimate.mean_time -= estimate.uncertainty;
         for job in self.running.values() {
             let time = now.since(job.started_at);
-            if time.as_secs_f64() > self.completed.predict(job.work) {
+            let is_overdue = time.as_secs_f64() > self.completed.predict(job.work);
+            if is_overdue {
                 estimate.add(job.work, time);
             }
         }
@@ -97,7 +105,9 @@ impl ServiceTimeEstimator {
         Some(ServiceTime {
             mean_micros: (estimate.mean_time * 1e6).round() as u64,
             mean_work: JobWork(estimate.mean_work.round() as u64),
+            // Only the means are adjusted. The slope comes from the completed jobs, whose final times are known.
             variable_percent: (self.completed.variable_share() * 100.0).round() as u8,
+            // Without a completed job, the means cover only running jobs, which will take longer still.
             is_lower_bound: self.completed.samples == 0,
         })
     }
@@ -106,6 +116,7 @@ impl ServiceTimeEstimator {
 /// Moving averages of the sizes and times of jobs. Times are in seconds.
 #[derive(Clone, Copy, Debug, Default)]
 struct JobTimeRegression {
+    /// The number of jobs that the averages span. It grows with each job until it reaches the window size.
     samples: u32,
     mean_work: f64,
     mean_time: f64,
@@ -117,16 +128,23 @@ struct JobTimeRegression {
 }
 
 impl JobTimeRegression {
+    /// Returns how many jobs the averages should span: about one second's worth. Short jobs, whose times are noisy,
+    /// are therefore averaged over more samples.
+    fn window_jobs(&self) -> u32 {
+        // Before the first job, the mean time is zero. The quotient is then infinite, and the cast saturates.
+        let jobs_per_second = (1.0 / self.mean_time) as u32;
+        jobs_per_second.clamp(MIN_WINDOW_JOBS, MAX_WINDOW_JOBS)
+    }
+
     fn add(&mut self, work: JobWork, time: Duration) {
-        let jobs_per_second = self.mean_time.recip() as u32;
-        let window = jobs_per_second.clamp(MIN_WINDOW_JOBS, MAX_WINDOW_JOBS);
-        self.samples = (self.samples + 1).min(window);
+        self.samples = (self.samples + 1).min(self.window_jobs());
         let weight = 1.0 / f64::from(self.samples);
 
-        if self.samples > 1 {
-            let delay = (time.as_secs_f64() - self.predict(work)).max(0.0);
+        let has_earlier_jobs = self.samples > 1;
+        if has_earlier_jobs {
+            let excess_time = (time.as_secs_f64() - self.predict(work)).max(0.0);
             // Independent errors combine as the root of the sum of their squares.
-            self.uncertainty = f64::hypot((1.0 - weight) * self.uncertainty, weight * delay);
+            self.uncertainty = f64::hypot((1.0 - weight) * self.uncertainty, weight * excess_time);
         }
 
         // These are the standard updates of an exponentially weighted mean, variance and covariance.
@@ -144,8 +162,8 @@ impl JobTimeRegression {
         let relative_covariance = self.covariance / (mean_work * self.mean_time.max(MIN_MEAN_TIME));
         let relative_variance = self.work_variance / (mean_work * mean_work);
         // The slope is covariance / variance. The added terms pull it toward the default while the sizes hardly vary.
-        let blended_covariance = relative_covariance + MIN_SIZE_VARIANCE * DEFAULT_VARIABLE_SHARE;
-        let blended_variance = relative_variance + MIN_SIZE_VARIANCE;
+        let blended_covariance = relative_covariance + DEFAULT_SHARE_WEIGHT * DEFAULT_VARIABLE_SHARE;
+        let blended_variance = relative_variance + DEFAULT_SHARE_WEIGHT;
         (blended_covariance / blended_variance).clamp(0.0, 1.0)
     }
 

@@ -4,6 +4,10 @@
 //! clock may have expired every offer. So only an explicit withdrawal deletes a blob directly. Any other unreferenced
 //! blob spends [`QUARANTINE_PERIOD`] in quarantine first, and is restored if the ledger references it again. The period
 //! counts the node's running time, so neither downtime nor a clock jump shortens it.
+//!
+//! The *ledger* is the cluster's replicated state. It references a blob while an *offer* (an image shared with another
+//! user) or a share link uses it. Each quarantined blob has a *timer*, which adds up the time for which the node has
+//! been running since the quarantine began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +51,10 @@ impl UnreferencedBlob {
     /// Whether this copy, rather than another copy of the same blob, determines the action. A live copy wins over a
     /// quarantined one, because quarantining it restarts the quarantine period. Otherwise the newer copy wins.
     fn takes_precedence_over(&self, other: &UnreferencedBlob) -> bool {
-        if self.is_quarantined == other.is_quarantined { self.modified > other.modified } else { other.is_quarantined }
+        if self.is_quarantined == other.is_quarantined {
+            return self.modified > other.modified;
+        }
+        !self.is_quarantined
     }
 }
 
@@ -104,21 +111,22 @@ impl BlobClaims {
 pub struct BlobCollector {
     last_collection: Option<MonotonicTime>,
     /// The running time since the timers last advanced.
-    uncounted: Duration,
+    time_since_advance: Duration,
 }
 
 impl BlobCollector {
     /// Starts a collection. Returns whether it is time to advance the quarantine timers.
     pub fn start(&mut self, now: MonotonicTime) -> bool {
         if let Some(previous) = self.last_collection {
-            self.uncounted += now.since(previous).min(MAX_COLLECTION_GAP);
+            self.time_since_advance += now.since(previous).min(MAX_COLLECTION_GAP);
         }
         self.last_collection = Some(now);
 
-        // `plan` resets `uncounted` when it advances the timers, so this cap applies only while the store is
-        // unavailable. Nobody can recover a blob during such an outage, so it must not use up the quarantine.
-        self.uncounted = self.uncounted.min(TIMER_INTERVAL + MAX_COLLECTION_GAP);
-        self.uncounted >= TIMER_INTERVAL
+        // `plan` resets this time when it advances the timers. The cap is therefore reached only if `plan` cannot run
+        // because the directory or bucket is unavailable. Nobody can recover a blob during such an outage, so the
+        // outage must not use up the quarantine.
+        self.time_since_advance = self.time_since_advance.min(TIMER_INTERVAL + MAX_COLLECTION_GAP);
+        self.time_since_advance >= TIMER_INTERVAL
     }
 
     /// Returns at most one action per hash, and advances the inventory's timers.
@@ -131,6 +139,7 @@ impl BlobCollector {
         let mut candidates: BTreeMap<FileHash, UnreferencedBlob> = BTreeMap::new();
         for copy in inventory.copies.iter().filter(|copy| !claims.referenced.contains(&copy.blob.hash)) {
             let hash = copy.blob.hash;
+            // A copy that was set aside as corrupt is treated like a quarantined one.
             let is_quarantined = copy.location != CopyLocation::Live;
             let blob =
                 UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawal(hash), is_quarantined };
@@ -141,7 +150,7 @@ impl BlobCollector {
         let candidates: Vec<UnreferencedBlob> = candidates.into_values().collect();
         match &mut inventory.timers {
             Some(timers) => {
-                let elapsed = std::mem::take(&mut self.uncounted);
+                let elapsed = std::mem::take(&mut self.time_since_advance);
                 timers.step(wall_time, elapsed, &candidates)
             }
             // A new tracker starts every timer at zero, so no quarantine ends in this collection.
@@ -158,8 +167,8 @@ pub struct BlobQuarantineTracker {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct BlobQuarantineTimer {
-    /// Identifies this quarantine period: another node that shares the directory may restore the blob and quarantine it
-    /// again.
+    /// The file's modification time when the timer started. If it changes, the timer restarts: another node that shares
+    /// the directory may have restored the blob and quarantined it again.
     modified: UnixMillis,
     elapsed_ms: u64,
 }
@@ -172,6 +181,7 @@ impl BlobQuarantineTracker {
         elapsed: Duration,
         blobs: &[UnreferencedBlob],
     ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
+        // The timers are rebuilt, which drops those of blobs that have left the quarantine.
         let previous = std::mem::take(&mut self.timers);
         let mut actions = Vec::new();
         for &blob in blobs {
@@ -184,6 +194,7 @@ impl BlobQuarantineTracker {
                     Some(timer) if timer.modified == blob.modified => {
                         timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64)
                     }
+                    // The blob is new in quarantine, or has been restored and quarantined again.
                     _ => 0,
                 };
                 self.timers.insert(blob.hash, BlobQuarantineTimer { modified: blob.modified, elapsed_ms });

@@ -8,11 +8,15 @@
 //! unreferenced: on disk ── 1 hour ──▶ quarantined ── 7 days, or withdrawn ──▶ deleted
 //! ```
 //!
-//! A blob is a file that is identified by its hash. It is *referenced* while an offer or a share link uses it.
+//! A blob is a file that is identified by its hash. It is *referenced* while an offer or a share link uses it. An
+//! *offer* shares an image with another user, and a blob is *withdrawn* when its last use is explicitly revoked. The
+//! references are recorded in the *ledger*, the cluster's replicated state.
 //!
-//! Every member stores every referenced blob. The node reports the ledger's references, the membership and what it
-//! finds on its disk, and executes the repairs. `repair.rs` schedules the transfers, `scrub.rs` paces the search for
-//! bit rot, and `gc.rs` handles unreferenced blobs. `tests/` checks the whole against random faults.
+//! Every member stores every referenced blob. [`BlobLifecycle`] does no I/O: its caller reports the references, the
+//! membership and the contents of the disk, and executes the repairs.
+//!
+//! `repair.rs` schedules the transfers, `scrub.rs` paces the search for bit rot, and `gc.rs` handles unreferenced
+//! blobs. `tests/` checks the whole against random faults.
 
 mod gc;
 mod repair;
@@ -51,6 +55,7 @@ pub struct BlobCopy {
 pub enum CopyLocation {
     /// Served to clients and peers.
     Live,
+    /// Was found unreferenced, and is retained for a while in case a reference returns.
     Quarantined,
     /// Found to be corrupt, and retained until an intact copy replaces it.
     SetAside,
@@ -137,6 +142,7 @@ impl BlobLifecycle {
             BlobInput::Scanned(copies) => self.record_scan(copies),
             BlobInput::Damaged(blob) => {
                 if self.referenced.contains_key(&blob) {
+                    // Only newly discovered damage may trigger a scrub.
                     if self.is_stored(blob) {
                         self.scrub.record_damage(blob);
                     }
@@ -176,6 +182,7 @@ impl BlobLifecycle {
         self.referenced.contains_key(&blob) && !self.repairs.contains(blob)
     }
 
+    /// Whether any reference has this hash. The size is ignored, because a damaged file may have the wrong size.
     fn is_referenced(&self, hash: FileHash) -> bool {
         let any_size = BlobRef { hash, bytes: 0 }..=BlobRef { hash, bytes: u64::MAX };
         self.referenced.range(any_size).next().is_some()
@@ -188,7 +195,8 @@ impl BlobLifecycle {
         blobs.map(|(blob, _)| *blob).take(count).filter(|blob| !self.repairs.contains(*blob))
     }
 
-    /// The candidates for garbage collection.
+    /// Returns the candidates for garbage collection: the files that had no reference during the last scan, and still
+    /// have none.
     pub fn unreferenced(&self) -> Vec<BlobCopy> {
         self.unreferenced.iter().copied().filter(|copy| !self.is_referenced(copy.blob.hash)).collect()
     }
@@ -234,6 +242,7 @@ impl BlobLifecycle {
         live.sort_unstable();
         self.unreferenced = unreferenced;
         for &blob in self.referenced.keys() {
+            // A set-aside copy marks the blob as damaged. Even if there is a live file too, a repair must verify it.
             if set_aside.contains(&blob.hash) {
                 self.repairs.record_damaged(blob);
             }

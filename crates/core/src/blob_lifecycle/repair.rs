@@ -18,6 +18,8 @@ pub(super) const MAX_REPAIRS: usize = 16;
 
 /// Interval between retried batches while no retry makes progress.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of batches that each stage retries per [`RETRY_INTERVAL`].
+const BATCHES_PER_RETRY: usize = 1;
 
 /// Minimum delay before a missing blob is requested again.
 const MISSING_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -56,6 +58,7 @@ struct Repair {
     has_file: bool,
 }
 
+/// A first attempt, which is due immediately.
 const NEW_REPAIR: Repair = Repair { stage: Stage::New, due: MonotonicTime(0), is_damaged: false, has_file: false };
 
 #[derive(Clone, Debug, Default)]
@@ -65,7 +68,7 @@ pub(super) struct RepairQueue {
     /// The repairs that are not in progress, ordered by stage and then by due time.
     waiting: BTreeSet<(Stage, MonotonicTime, BlobRef)>,
     lost: BTreeSet<BlobRef>,
-    /// The exclusive or of the [`checksum`] of each lost blob.
+    /// The exclusive or of the [`checksum`] of each lost blob. It shows whether two nodes have lost the same blobs.
     pub lost_checksum: u32,
     missing_bytes: u64,
     /// The number of batches in progress.
@@ -102,12 +105,14 @@ impl RepairQueue {
         let was_stored = !self.contains(blob);
         self.update(blob, |repair| {
             repair.is_damaged = true;
+            // A blob that counted as stored until now has a file, although a corrupt one.
             if was_stored {
                 repair.has_file = true;
             }
         });
     }
 
+    /// Records that the blob has a file. That completes the repair, unless the blob is known to be damaged.
     pub fn record_found(&mut self, blob: BlobRef) {
         let Some(repair) = self.repairs.get(&blob).copied() else { return };
         if !repair.is_damaged {
@@ -162,11 +167,11 @@ impl RepairQueue {
 
     /// Returns the batches to start.
     pub fn tick(&mut self, now: MonotonicTime) -> Vec<Vec<BlobRef>> {
-        let mut batches = self.start(now, Stage::New, MAX_REPAIRS);
+        let mut batches = self.start_batches(now, Stage::New, MAX_REPAIRS);
         if now >= self.next_retry {
             self.next_retry = now + RETRY_INTERVAL;
-            batches.extend(self.start(now, Stage::Failed, 1));
-            batches.extend(self.start(now, Stage::Lost, 1));
+            batches.extend(self.start_batches(now, Stage::Failed, BATCHES_PER_RETRY));
+            batches.extend(self.start_batches(now, Stage::Lost, BATCHES_PER_RETRY));
         }
         batches
     }
@@ -198,7 +203,7 @@ impl RepairQueue {
 
         let mut batches = Vec::new();
         for stage in full_speed_stages {
-            batches.extend(self.start(now, stage, MAX_REPAIRS));
+            batches.extend(self.start_batches(now, stage, MAX_REPAIRS));
         }
         batches
     }
@@ -210,7 +215,7 @@ impl RepairQueue {
         }
     }
 
-    fn start(&mut self, now: MonotonicTime, stage: Stage, max_batches: usize) -> Vec<Vec<BlobRef>> {
+    fn start_batches(&mut self, now: MonotonicTime, stage: Stage, max_batches: usize) -> Vec<Vec<BlobRef>> {
         let limit = max_batches.min(MAX_REPAIRS - self.running);
         let mut batches = Vec::new();
         for _ in 0..limit {
@@ -223,14 +228,14 @@ impl RepairQueue {
 
     /// Dequeues as many of the stage's due repairs as fit in one batch. The first blob fits regardless of its size.
     fn take_batch(&mut self, now: MonotonicTime, stage: Stage) -> Option<Vec<BlobRef>> {
-        let first = (stage, MonotonicTime(0), BlobRef { hash: FileHash([0; 32]), bytes: 0 });
+        let lowest_key_of_stage = (stage, MonotonicTime(0), BlobRef { hash: FileHash([0; 32]), bytes: 0 });
         let mut batch = Vec::new();
         let mut bytes = 0_u64;
-        while let Some(&key) = self.waiting.range(first..).next() {
-            let (next_stage, due, blob) = key;
+        while let Some(&key) = self.waiting.range(lowest_key_of_stage..).next() {
+            let (blob_stage, due, blob) = key;
             bytes = bytes.saturating_add(blob.bytes);
             let fits = batch.is_empty() || (bytes <= CHUNK_BYTES && batch.len() < MAX_BATCH_BLOBS);
-            if next_stage != stage || due > now || !fits {
+            if blob_stage != stage || due > now || !fits {
                 break;
             }
             self.waiting.remove(&key);

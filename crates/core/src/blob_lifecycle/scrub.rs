@@ -60,8 +60,9 @@ impl ScrubBatch {
 /// Decides when this node scrubs its next batch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ScrubSchedule {
-    /// When the node started. Cleared once this node, or one that shares its directory, has scrubbed since that time.
-    started_at: Option<UnixMillis>,
+    /// The node's start time, while the scrub that follows a start is still outstanding. It is cleared once this node,
+    /// or one that shares its directory, has scrubbed a batch since then.
+    startup_scrub_due_since: Option<UnixMillis>,
     /// Whether a read found a damaged blob. That triggers a new pass, because the disk may have damaged others too.
     is_disk_suspect: bool,
     last_batch: Vec<BlobRef>,
@@ -69,7 +70,7 @@ pub(super) struct ScrubSchedule {
 
 impl ScrubSchedule {
     pub fn new(wall_time: UnixMillis) -> ScrubSchedule {
-        ScrubSchedule { started_at: Some(wall_time), ..ScrubSchedule::default() }
+        ScrubSchedule { startup_scrub_due_since: Some(wall_time), ..ScrubSchedule::default() }
     }
 
     pub fn record_damage(&mut self, blob: BlobRef) {
@@ -88,23 +89,27 @@ impl ScrubSchedule {
     ) -> Option<ScrubBatch> {
         self.last_batch.clear();
         let is_between_passes = progress.cursor.is_none();
-        // If the clock went back, the stored times mean nothing, and the scrub is due.
-        if let Some(idle_ms) = wall_time.0.checked_sub(progress.updated_at.0) {
-            let has_scrubbed_since_start = self.started_at.is_some_and(|started_at| progress.updated_at >= started_at);
+        // The stored times can postpone the batch. If the clock went back, they mean nothing, so the checks are
+        // skipped.
+        let are_stored_times_valid = progress.updated_at <= wall_time;
+        if are_stored_times_valid {
+            let has_scrubbed_since_start =
+                self.startup_scrub_due_since.is_some_and(|started_at| progress.updated_at >= started_at);
             if has_scrubbed_since_start {
-                self.started_at = None;
+                self.startup_scrub_due_since = None;
             }
             if wall_time < progress.resume_at {
                 return None;
             }
+            let idle_time = Duration::from_millis(wall_time.0 - progress.updated_at.0);
             let is_pass_due =
-                self.started_at.is_some() || self.is_disk_suspect || Duration::from_millis(idle_ms) >= PASS_INTERVAL;
+                self.startup_scrub_due_since.is_some() || self.is_disk_suspect || idle_time >= PASS_INTERVAL;
             if is_between_passes && !is_pass_due {
                 return None;
             }
         }
 
-        self.started_at = None;
+        self.startup_scrub_due_since = None;
         if is_between_passes {
             // This batch starts a new pass, which checks the whole disk.
             self.is_disk_suspect = false;

@@ -1,7 +1,18 @@
 //! Nominee side of an election: validates the nomination against the local probe verdict and starts a Raft campaign.
 //!
 //! An accepted nomination is a *candidacy*. During a candidacy, the node starts one or more Raft *campaigns*, until a
-//! new leader is known or the candidacy expires. `mod.rs` defines the other terms, and the campaign types (E3).
+//! new leader is known or the candidacy expires.
+//!
+//! The *vacancy* is the lost leadership that the nominee is to replace. A *verdict* is one node's opinion on whether
+//! that leader is gone, and a *standing* is a node's verdict, load and log position. There are three types of campaign
+//! (E3):
+//!
+//! - `AgreedDeath`: a majority found the leader gone, so voters grant their votes immediately.
+//! - `PreVote`: voters refuse until the old leader's lease has expired, so the nominee keeps retrying.
+//! - `Initialise`: the node bootstraps a new cluster.
+//!
+//! Labels such as E3 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in mutation
+//! tests, which disable a rule to check that the violation is detected.
 
 use std::time::Duration;
 
@@ -45,6 +56,7 @@ pub(super) struct Candidacy {
     pub round: ElectionRoundId,
     pub vacancy: Option<ElectedCoordinator>,
     pub cause: ElectionCause,
+    /// The standings of the round, best first.
     pub ranked: Vec<CandidateStatus>,
     pub campaign: CampaignKind,
     /// When this node first learned of the vacancy.
@@ -73,13 +85,13 @@ impl Candidacy {
         }
     }
 
-    /// Whether a campaign without retries is in progress.
+    /// Whether a campaign is in progress that needs no periodic retries, i.e. any type but a pre-vote.
     fn awaits_votes(&self) -> bool {
         matches!(self.stage, CandidacyStage::Requested { retry_at: None, .. })
     }
 
     /// The term from which the last campaign was started.
-    pub fn campaign_term(&self) -> Option<Term> {
+    pub fn term_before_campaign(&self) -> Option<Term> {
         match self.stage {
             CandidacyStage::Ready => None,
             CandidacyStage::Requested { term, .. } | CandidacyStage::Rejected { term, .. } => Some(term),
@@ -107,17 +119,21 @@ impl Election {
         message: ElectionMessage,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let ElectionMessage::Election { round, vacancy, cause, standings, campaign } = message else { return };
+        let ElectionMessage::Election { round, vacancy, cause, standings, campaign: requested } = message else {
+            return;
+        };
+        // The node must have given its own verdict in this round.
         let Some(verdict) = self.local_response(round, vacancy).and_then(|response| response.verdict) else { return };
         let is_superseded = self.latest_leadership.is_some_and(|latest| latest.is_later_than(vacancy));
         let local_standing = standings.iter().find(|standing| standing.member == self.settings.me);
         let has_current_log = local_standing.is_some_and(|local| is_electable(local, &standings, &self.raft.voters));
         let is_behind = !has_current_log && self.enforces(ElectionRule::CheckLogs);
         let is_stopping = self.state == NodeState::Stopping;
-        if from.node != round.caller || is_superseded || is_behind || is_stopping {
+        let is_from_initiator = from.node == round.caller;
+        if !is_from_initiator || is_superseded || is_behind || is_stopping {
             return;
         }
-        let Some(campaign) = self.permitted_campaign(campaign, vacancy, verdict, &standings) else { return };
+        let Some(campaign) = self.permitted_campaign(requested, vacancy, verdict, &standings) else { return };
         self.send(now, round.caller, ElectionMessage::Ok { round }, effects);
         self.become_candidate(now, round, vacancy, cause, standings, campaign, effects);
     }
@@ -147,8 +163,8 @@ impl Election {
         }
     }
 
-    /// Chooses the campaign type after an agreed death: the transfer path if no later term is known, otherwise
-    /// pre-vote. Raft would correctly reject the transfer path in a later term.
+    /// Chooses the campaign type after a majority found the leader gone. That evidence holds only for the vacancy's
+    /// term, so if Raft has seen a later term, the node falls back to a pre-vote.
     fn campaign_after_agreed_death(&self, vacancy: Option<ElectedCoordinator>) -> CampaignKind {
         let is_latest = vacancy.is_some_and(|vacancy| vacancy.term >= self.raft.term);
         if is_latest || !self.enforces(ElectionRule::ThisLeadership) {
@@ -179,8 +195,9 @@ impl Election {
             return;
         }
         let detected_at = self.vacancy_detected_at(now, round, vacancy);
-        let lease = if campaign == CampaignKind::PreVote { self.settings.lease } else { Duration::ZERO };
-        let deadline = now + lease + self.settings.nominee_timeout;
+        // A pre-vote cannot succeed until the lease has expired, so it gets that much more time.
+        let lease_wait = if campaign == CampaignKind::PreVote { self.settings.lease } else { Duration::ZERO };
+        let deadline = now + lease_wait + self.settings.nominee_timeout;
         // Preserve the stage, so that a second nomination does not trigger a second campaign.
         let stage = self.candidate.running().map_or(CandidacyStage::Ready, |candidacy| candidacy.stage);
         let candidacy = Candidacy { round, vacancy, cause, ranked, campaign, detected_at, deadline, stage };
@@ -218,6 +235,7 @@ impl Election {
             return;
         }
         let is_retry = candidacy.stage != CandidacyStage::Ready;
+        // A coordinator whose leadership transfer is stuck is reachable, but rejects writes and must be replaced.
         let has_working_coordinator = self.coordinator().is_some() && candidacy.cause != STUCK_TRANSFER;
         if is_retry && has_working_coordinator {
             // The coordinator is reachable again and Raft has not replaced it, so there is no vacancy.
@@ -261,7 +279,7 @@ impl Election {
             // A later term may have begun since the nomination.
             candidacy.campaign = self.campaign_after_agreed_death(candidacy.vacancy);
         }
-        let members = match candidacy.campaign {
+        let initial_members = match candidacy.campaign {
             CampaignKind::Initialise => candidacy.ranked.iter().map(|standing| standing.member).collect(),
             CampaignKind::AgreedDeath | CampaignKind::PreVote => Vec::new(),
         };
@@ -272,7 +290,7 @@ impl Election {
             campaign: candidacy.campaign,
             term,
             vacancy: candidacy.vacancy,
-            members,
+            members: initial_members,
         });
 
         let history = self.campaign_history_for(candidacy.vacancy);
@@ -285,6 +303,7 @@ impl Election {
     pub(super) fn winning_candidacy(&self, term: Term) -> Option<&Candidacy> {
         let candidacy = self.candidate.latest()?;
         let history = self.campaign_history_for(candidacy.vacancy)?;
+        // A campaign starts a new term, so it can only have won a later term than the one it was started from.
         (term > history.first_term).then_some(candidacy)
     }
 

@@ -2,6 +2,8 @@
 //!
 //! A *standing* is one node's response: its load, last log position, state, and verdict on whether the coordinator is
 //! gone. The verdicts decide whether there is a campaign (E3), and the rest decides which node is nominated (E1).
+//!
+//! Labels such as E1 refer to the numbered rules in `mod.rs`.
 
 use std::cmp::Ordering;
 
@@ -43,9 +45,11 @@ impl LeaderProbeTally {
         self.responded >= self.quorum
     }
 
-    /// Returns the campaign type permitted for a nominee with the given verdict (E3), if any. The transfer path
-    /// requires that both the nominee and a quorum report the coordinator as gone. Pre-vote requires a quorum without a
-    /// working coordinator.
+    /// Returns the campaign type permitted for a nominee with the given verdict (E3), if any.
+    ///
+    /// - `AgreedDeath` wins without waiting for the old coordinator's lease to expire. It requires that both the
+    ///   nominee and a quorum report the coordinator as gone.
+    /// - `PreVote` waits for the lease, and only requires a quorum without a working coordinator.
     pub fn permitted_campaign(self, verdict: ProbeVerdict) -> Option<CampaignKind> {
         if self.gone >= self.quorum && verdict == ProbeVerdict::Gone {
             Some(CampaignKind::AgreedDeath)
@@ -116,8 +120,9 @@ impl Rank {
     }
 }
 
-/// Returns the electable nodes in rank order, excluding Stopping nodes and a coordinator that is still Raft leader
-/// locally and therefore cannot campaign.
+/// Returns the nodes that can be nominated to replace the coordinator in `vacancy`, in rank order. They must be
+/// electable and not Stopping. The old coordinator is left out while it considers itself Raft leader, because a leader
+/// cannot campaign.
 pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Option<ElectedCoordinator>) -> Vec<NodeId> {
     ranked
         .iter()
@@ -130,11 +135,12 @@ pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Opti
 /// Whether the standing is from the coordinator that is being replaced, and says that it is still the Raft leader.
 fn is_still_leader(standing: &CandidateStatus, vacancy: Option<ElectedCoordinator>) -> bool {
     let is_old_coordinator = vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node);
+    // The old coordinator's verdict (`finding`) is about itself. It gives these two only while it is the Raft leader.
     is_old_coordinator && matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
 }
 
-/// Finds the transfer target for the last step of `winner`'s election (E1): a lagging voter that beats the winner on
-/// state, preference or load. A tie does not justify a transfer.
+/// Finds the best voter that lost to `winner` only because its log was lagging. The winner transfers leadership to that
+/// voter once it has caught up (E1). The voter must be strictly better in state, preference or load.
 pub fn find_better_lagging_node(
     ranked: &[CandidateStatus],
     voters: &[MemberId],

@@ -10,6 +10,9 @@
 //! A leader without a quorum first waits, and then alternates between being silent and retrying ([`LossStage`]). It is
 //! *muted* in both of those stages. The retries are needed because a silent leader gets no acknowledgments. Also, a
 //! voter with a lagging log may not know that the leader is a member until the leader's entries arrive.
+//!
+//! The *lease* is the time for which followers reject other candidates after a Raft message from the leader. Labels
+//! such as E8 refer to the numbered rules in `mod.rs`.
 
 use std::time::Duration;
 
@@ -19,10 +22,10 @@ use image_cloud_base::time::MonotonicTime;
 use super::peers::{PeerElectionStatus, RAFT_HEARTBEATS_PER_LEASE};
 use super::{Election, ElectionEffect};
 
-/// Time between two retries, in leases. It must be long enough for the followers to elect another leader: a follower
-/// may trust the old leader for one more lease, and then has to wait for the dead-man switch (E6) if its membership
-/// differs from that of its peers.
-const MUTED_LEASES: u32 = 4;
+/// Duration of the silent stage, in leases. It must be long enough for the followers to elect another leader. In the
+/// worst case, a follower trusts the old leader for one more lease, and its membership differs from that of its peers.
+/// It then has to wait until Raft's own elections are enabled as a fallback (E6).
+const SILENT_STAGE_LEASES: u32 = 4;
 
 /// A leader's contact with a quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -32,15 +35,19 @@ pub(super) enum QuorumContact {
     Lost {
         missing: Missing,
         stage: LossStage,
+        /// When the timer of `stage` started.
         since: MonotonicTime,
     },
 }
 
-/// What a leader lacks from a quorum, most basic first.
+/// What a leader lacks from a quorum. The variants are ordered, most basic first, and are checked in that order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Missing {
+    /// The peers' heartbeats do not arrive.
     Heartbeats,
+    /// The peers' heartbeats arrive, but do not acknowledge those of the leader.
     HeartbeatAcks,
+    /// Heartbeats pass in both directions, but the leader's Raft messages are not acknowledged.
     RaftAcks,
 }
 
@@ -57,11 +64,11 @@ pub(super) enum LossStage {
 impl Election {
     /// Records how long ago this leader sent the latest Raft message that a quorum has acknowledged, if there is one.
     pub fn record_quorum_ack_age(&mut self, age: Option<Duration>) {
-        if let Some(leadership) = &mut self.leadership {
+        if let Some(leader_state) = &mut self.leader_state {
             let needs_acks = self.raft.voters.len() > 1;
             // A leader without any acknowledgment is treated like one whose acknowledgment is very old.
             let age = age.unwrap_or(Duration::MAX);
-            leadership.quorum_ack_age = if needs_acks { Some(age) } else { None };
+            leader_state.quorum_ack_age = if needs_acks { Some(age) } else { None };
         }
     }
 
@@ -75,31 +82,33 @@ impl Election {
     }
 
     pub(super) fn loss_stage(&self) -> Option<LossStage> {
-        let QuorumContact::Lost { stage, .. } = self.leadership.as_ref()?.quorum else { return None };
+        let QuorumContact::Lost { stage, .. } = self.leader_state.as_ref()?.quorum else { return None };
         Some(stage)
     }
 
     /// Mutes or unmutes this node.
     pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let Some(leadership) = &self.leadership else { return };
+        let Some(leader_state) = &self.leader_state else { return };
         let was_silent = self.is_silent();
-        let quorum = self.next_contact(now, leadership.quorum, leadership.quorum_ack_age);
-        if let Some(leadership) = &mut self.leadership {
-            leadership.quorum = quorum;
+        let quorum = self.next_contact(now, leader_state.quorum, leader_state.quorum_ack_age);
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.quorum = quorum;
         }
         if self.is_silent() != was_silent {
             effects.push(if was_silent { ElectionEffect::SpeakAgain } else { ElectionEffect::FallSilent });
         }
     }
 
-    /// Returns the state that follows `contact`. `ack_age` is the age of a quorum's latest Raft acknowledgment.
+    /// Returns the state that follows `contact`. `ack_age` is the age of a quorum's latest Raft acknowledgment, or
+    /// `None` if it is not measured.
     fn next_contact(&self, now: MonotonicTime, contact: QuorumContact, ack_age: Option<Duration>) -> QuorumContact {
         let Some(missing) = self.missing_from_quorum(ack_age) else { return QuorumContact::Reachable };
         let newly_lost = QuorumContact::Lost { missing, stage: LossStage::Waiting, since: now };
         let QuorumContact::Lost { missing: was_missing, stage, since } = contact else { return newly_lost };
 
-        // If something less basic is missing now, a link has returned. Its outage explains what is still missing, so
-        // the wait starts again.
+        // If the cause has moved to a later variant, e.g. from `Heartbeats` to `RaftAcks`, a link has returned. The
+        // acknowledgments need time to follow, so the wait starts again. It also does on any change of cause during the
+        // wait, because each cause is timed separately.
         let has_link_returned = missing > was_missing;
         let has_changed_while_waiting = stage == LossStage::Waiting && missing != was_missing;
         if has_link_returned || has_changed_while_waiting {
@@ -121,12 +130,10 @@ impl Election {
             return QuorumContact::Lost { missing, stage: next_stage, since: now };
         }
 
-        // Peers stop acknowledging the heartbeats of a silent node. That says nothing about the link, so the recorded
-        // cause stays as it is.
-        if missing == Missing::HeartbeatAcks {
-            return contact;
-        }
-        QuorumContact::Lost { missing, stage, since }
+        // The stage continues, and only the cause is updated. `HeartbeatAcks` never replaces another cause, because
+        // peers stop acknowledging a silent node even if the link works.
+        let cause = if missing == Missing::HeartbeatAcks { was_missing } else { missing };
+        QuorumContact::Lost { missing: cause, stage, since }
     }
 
     /// Returns the most basic thing that this leader lacks from a quorum, if any.
@@ -149,7 +156,8 @@ impl Election {
         match stage {
             LossStage::Waiting if missing == Missing::RaftAcks => elapsed >= raft_ack_timeout,
             LossStage::Waiting => elapsed >= self.quorum_loss_timeout(),
-            LossStage::Silent => ack_age.is_some() && elapsed >= MUTED_LEASES * self.settings.lease,
+            // `ack_age` shows whether a retry has failed, so a node that does not measure it stays silent.
+            LossStage::Silent => ack_age.is_some() && elapsed >= SILENT_STAGE_LEASES * self.settings.lease,
             LossStage::Retrying => self.has_lease_expired(ack_age) && elapsed >= raft_ack_timeout,
         }
     }
@@ -178,6 +186,7 @@ impl Election {
     fn quorum_loss_timeout(&self) -> Duration {
         let suspicion_timeout = self.settings.suspicion;
         let round_trip = self.round_trip.min(self.settings.lease / RAFT_HEARTBEATS_PER_LEASE);
-        suspicion_timeout.max((3 * round_trip).saturating_sub(suspicion_timeout))
+        let rest_of_three_round_trips = (3 * round_trip).saturating_sub(suspicion_timeout);
+        suspicion_timeout.max(rest_of_three_round_trips)
     }
 }

@@ -1,4 +1,7 @@
-//! Collects the facts on which the transfer policy decides (E4). Only a leader does so.
+//! Collects the facts from which `transfer_policy.rs` decides whether this leader should transfer leadership.
+//!
+//! A disk is *slow* if its current fsync is taking long, and *stalled* at twice that time (`slow_disks.rs`). A peer is
+//! *trusted* unless it is suspected of having failed, and *linked* if heartbeats pass in both directions (`peers.rs`).
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use super::{Election, ElectionRule};
 
 impl Election {
     pub(super) fn cluster_view(&self, now: MonotonicTime) -> ClusterView<'_> {
-        let needs_stalled_disk = self.needs_stalled_disk();
+        let depends_on_stalled_disk = self.depends_on_stalled_disk();
         let peers = self.trusted_peers().map(|report| PeerView {
             member: report.member,
             state: report.state,
@@ -22,7 +25,7 @@ impl Election {
             log: self.log_progress(report.member),
             reaches_majority: self.reaches_majority(report.member.node),
             is_report_current: self.is_report_current(now, report.member.node),
-            bypasses_stalled_disks: needs_stalled_disk && self.reaches_fast_quorum(report),
+            bypasses_stalled_disks: depends_on_stalled_disk && self.reaches_fast_quorum(report),
         });
         ClusterView {
             now,
@@ -31,7 +34,7 @@ impl Election {
             load: self.load,
             disk: &self.disk,
             is_being_removed: now < self.step_down_until,
-            unacked_time: self.leadership.as_ref().map_or(Duration::ZERO, |leadership| leadership.unacked_time),
+            unacked_time: self.leader_state.as_ref().map_or(Duration::ZERO, |leader_state| leader_state.unacked_time),
             slow_disk_delay: self.slow_disk_delay(),
             peers: peers.collect(),
         }
@@ -39,10 +42,12 @@ impl Election {
 
     /// Returns how much of this leader's log `member` has.
     pub(super) fn log_progress(&self, member: MemberId) -> LogProgress {
+        // Only mutation tests disable this rule.
         if !self.enforces(ElectionRule::HandOverToCaughtUp) {
             return LogProgress::CaughtUp;
         }
-        // Only an entry from this leader's term proves that all earlier entries match.
+        // `matched` is the last entry that the member has acknowledged. Only an entry from this leader's term proves
+        // that all earlier entries match.
         let matched = self.raft.matched.get(&member).filter(|matched| matched.term == self.raft.term);
         match matched {
             Some(matched) if matched.length >= self.raft.commit => LogProgress::CaughtUp,
@@ -52,7 +57,7 @@ impl Election {
     }
 
     /// Whether this node reaches a quorum, but each such quorum includes a peer whose disk is stalled.
-    fn needs_stalled_disk(&self) -> bool {
+    fn depends_on_stalled_disk(&self) -> bool {
         let is_stalled = |peer: &PeerElectionStatus| peer.disk.is_stalled(&self.settings);
         // Usually no disk is stalled. Checking that first avoids counting quorums.
         self.trusted_peers().any(is_stalled)

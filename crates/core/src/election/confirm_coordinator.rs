@@ -2,6 +2,15 @@
 //!
 //! A node learns of a *leadership* (a term and its leader) from its own Raft or from a peer, and keeps the latest one.
 //! When the node itself becomes leader, it builds the election result and announces it to its peers.
+//!
+//! - A *vacancy* is a leadership that appears to be lost. A *round* collects each node's *standing* (load, log position
+//!   and state) and nominates a replacement. A nomination that this node has accepted is its *candidacy*.
+//! - A node can also become leader without a candidacy: through a leadership transfer, or through a *native* election,
+//!   which Raft's own timeout starts. The *dead-man switch* enables native elections after a long time without a
+//!   leader.
+//!
+//! Labels such as E2 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in mutation
+//! tests, which disable a rule to check that the violation is detected.
 
 use std::time::Duration;
 
@@ -17,7 +26,8 @@ use super::campaign::{Candidacy, CandidateRole};
 use super::leadership_transfer::{COMPLETED_ELECTION, LeaderTransferNotice};
 use super::{Election, ElectionEffect, ElectionRule, RaftElectionToggle, RaftView, candidate_ranking};
 
-/// How long after a transfer notice a new leadership is still attributed to that transfer.
+/// Before a transfer, the coordinator sends the target a *notice* with the cause. If the target becomes leader within
+/// this time, it attributes its leadership to that transfer.
 const TRANSFER_NOTICE_TTL: Duration = Duration::from_secs(1);
 
 impl Election {
@@ -29,20 +39,21 @@ impl Election {
         let is_new_term = view.term > self.raft.term;
         let is_new_cluster = self.raft.voters.is_empty() && !view.voters.is_empty();
         self.raft = view;
-        self.update_leadership(now, effects);
+        self.update_leader_state(now, effects);
         if !self.is_uninitialized() {
             let voters = &self.raft.voters;
             self.peer_reports.retain(|_, report| voters.contains(&report.member));
         }
-        match self.raft.leader {
-            // This node's own leadership is recorded when it is announced.
-            Some(node) if node != self.local_id() => {
-                self.observe_leadership(ElectedCoordinator { term: self.raft.term, node });
+
+        if let Some(leader) = self.raft.leader {
+            // If this node is the leader, `announce_if_leader` records the leadership instead.
+            if leader != self.local_id() {
+                self.observe_leadership(ElectedCoordinator { term: self.raft.term, node: leader });
             }
+        } else if is_new_term || is_new_cluster {
             // A vote is in progress or the cluster was just bootstrapped. A leader may emerge shortly, so back off
             // before starting a round.
-            None if is_new_term || is_new_cluster => self.back_off(now),
-            Some(_) | None => {}
+            self.back_off(now);
         }
     }
 
@@ -55,7 +66,8 @@ impl Election {
         if leadership.node != self.local_id() {
             self.policy.record_successor();
         }
-        // A late report of the same leadership that the round considers vacant must not cancel the round.
+        // Only a leadership that is later than the vacancy fills it. A delayed report of the vacant leadership itself
+        // must cancel neither the round nor the candidacy.
         if self.round.as_ref().is_some_and(|round| leadership.is_later_than(round.vacancy)) {
             self.round = None;
         }
@@ -95,8 +107,13 @@ impl Election {
             let result = result.clone();
             effects.push(ElectionEffect::Send { to, message: ElectionMessage::Coordinator { leadership, result } });
         }
+        self.conclude_election(now, result, effects);
+    }
 
-        // If a better node lost only because its log was lagging, the election ends with a transfer to that node (E1).
+    /// Reports the result of the election that this node has won. If a better node lost only because its log was
+    /// lagging, a transfer to that node comes first, and the result is reported when the transfer ends (E1).
+    fn conclude_election(&mut self, now: MonotonicTime, result: ElectionResult, effects: &mut Vec<ElectionEffect>) {
+        let was_nominated = result.campaign.is_some();
         let better_node = candidate_ranking::find_better_lagging_node(
             &result.standings,
             &self.raft.voters,
@@ -104,7 +121,7 @@ impl Election {
             self.local_id(),
         );
         if let Some(better_node) = better_node
-            && result.campaign.is_some()
+            && was_nominated
             && !self.suspects(better_node.node)
         {
             self.prepare_transfer(now, better_node, result);
@@ -115,15 +132,17 @@ impl Election {
 
     /// Returns the term in which this node is the Raft leader, if any.
     fn confirmed_term(&self) -> Option<Term> {
-        // With this rule disabled, a nominee assumes victory as soon as it starts a campaign.
+        // Only in mutation tests: a nominee assumes victory as soon as it starts a campaign.
         if !self.enforces(ElectionRule::AnnounceConfirmed)
-            && let Some(campaign_term) = self.candidate.running().and_then(Candidacy::campaign_term)
+            && let Some(previous_term) = self.candidate.running().and_then(Candidacy::term_before_campaign)
         {
-            return Some(Term(campaign_term.0 + 1));
+            // A Raft campaign runs in the term after the one from which it was started.
+            return Some(Term(previous_term.0 + 1));
         }
-        self.leadership.as_ref().map(|leadership| leadership.term)
+        self.leader_state.as_ref().map(|leader_state| leader_state.term)
     }
 
+    /// Describes how this node became `coordinator`. `latest_leadership` must still be that of its predecessor.
     fn build_result(&self, now: MonotonicTime, coordinator: ElectedCoordinator) -> ElectionResult {
         let voters = self.raft.voters.len() as u32;
         let votes = self.raft.votes.clone();
@@ -146,6 +165,7 @@ impl Election {
                 ElectionResult {
                     coordinator,
                     vacancy: self.latest_leadership,
+                    // The `caller` is the node that initiated the change. A native election has none.
                     caller: if cause.is_leadership_transfer() { predecessor } else { None },
                     cause,
                     standings: self.reported_standings(),
@@ -177,11 +197,12 @@ impl Election {
         }
         let suspicion = self.latest_leadership.and_then(|latest| self.suspected.get(&latest.node));
         let follows_other_node = self.latest_leadership.is_some_and(|latest| latest.node != self.local_id());
+        let are_native_elections_off = self.dead_man_switch.native_elections() == RaftElectionToggle::Off;
         let cause = if let Some(suspicion) = suspicion {
             suspicion.cause
-        } else if follows_other_node && self.dead_man_switch.native_elections() == RaftElectionToggle::Off {
-            // Native elections are off and the old coordinator is not suspected, so this must be a transfer. A transfer
-            // that completes an election (E1) sends no notice.
+        } else if follows_other_node && are_native_elections_off {
+            // Without a candidacy or a native election, only a transfer can have made this node leader. There was no
+            // notice, and only one kind of transfer sends none: the one in `conclude_election`.
             COMPLETED_ELECTION
         } else {
             ElectionCause::NoCoordinator

@@ -1,5 +1,8 @@
-//! The dead-man switch (E6): enables Raft's native elections after a few seconds without a coordinator. With strategy
-//! `raft`, they are always enabled. Either way, they are suspended while slow disks sync votes (E9).
+//! The dead-man switch: a fallback in case the load-based Bully election produces no coordinator.
+//!
+//! Raft's *native* elections, which its own randomized timeouts start, are normally disabled. The switch enables them
+//! after a few seconds without a coordinator. With strategy `raft`, they are always enabled. Either way, they are
+//! suspended while slow disks sync votes. These are rules E6 and E9 in `mod.rs`.
 
 use std::time::Duration;
 
@@ -13,6 +16,7 @@ use super::{Election, ElectionEffect, ElectionStrategy, RaftElectionToggle};
 pub(super) struct DeadManSwitch {
     leaderless_since: Option<MonotonicTime>,
     enabled_at: Option<MonotonicTime>,
+    /// Whether slow disks keep native elections off for now, even if they are enabled.
     is_suspended: bool,
 }
 
@@ -46,11 +50,12 @@ impl DeadManSwitch {
         if self.enabled_at.is_some() && !self.is_suspended { RaftElectionToggle::On } else { RaftElectionToggle::Off }
     }
 
-    /// Whether there has been a coordinator since the switch was enabled. Until then, native elections are left to run.
+    /// Whether the switch is enabled, and there has been a coordinator at some point since then.
     fn has_elected_leader(&self) -> bool {
         let Some(enabled_at) = self.enabled_at else { return false };
         match self.leaderless_since {
             Some(lost_coordinator_at) => lost_coordinator_at > enabled_at,
+            // There is a coordinator now.
             None => true,
         }
     }

@@ -1,5 +1,5 @@
-//! Election eligibility. An empty node is excluded from elections until its incarnation becomes a voter (E0). A node
-//! with stale data is excluded permanently.
+//! Election eligibility. An empty node is excluded from elections until its incarnation becomes a voter. A node with
+//! stale data is excluded permanently. This is part of rule E0 in `mod.rs`.
 //!
 //! An *empty* node has no log. Its *incarnation* identifies its data directory, so a wiped node has a new one.
 //!
@@ -38,6 +38,7 @@ impl ElectionEligibility {
 impl Election {
     /// Excludes this node if its log is empty and it is missing from the voters in a peer's response.
     pub(super) fn check_peer_voters(&mut self, voters: &[MemberId], effects: &mut Vec<ElectionEffect>) {
+        // A peer that lists no voters is itself still waiting for bootstrap.
         let is_missing = !voters.is_empty() && !voters.contains(&self.settings.me);
         if is_missing {
             self.exclude_non_member(effects);
@@ -47,9 +48,9 @@ impl Election {
     /// Handles a peer's report that the cluster was bootstrapped without this incarnation. A node with a log ignores
     /// the report, because its own log lists the voters.
     pub(super) fn exclude_non_member(&mut self, effects: &mut Vec<ElectionEffect>) {
-        if self.raft.voters.is_empty() && self.eligibility == ElectionEligibility::Eligible {
+        if self.is_uninitialized() && self.eligibility == ElectionEligibility::Eligible {
             let node = self.local_id();
-            // A peer's rejection does not say whether another incarnation of this node is a member.
+            // The hint offers both commands, because the peer's report does not say whether this node is new or wiped.
             let reason = format!(
                 "node {node} has an empty data directory ({}) and is not a cluster member; hint: run `client status` \
                  for the exact next step, which is usually `client members add {node} ADDRESS` if the cluster formed \

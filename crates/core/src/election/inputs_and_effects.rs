@@ -2,6 +2,9 @@
 //!
 //! The node passes each event to `Election::step` as an [`ElectionInput`], and executes the [`ElectionEffect`]s that it
 //! returns. In the names below, a *hand-over* is a leadership transfer, and a *finding* is the verdict of a probe.
+//!
+//! A *round* is one attempt to replace a lost coordinator, and an *incarnation* identifies a node's data directory.
+//! `mod.rs` defines the other terms, and the numbered rules such as E4.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

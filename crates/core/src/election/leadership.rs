@@ -9,39 +9,44 @@ use super::check_quorum::QuorumContact;
 use super::leadership_transfer::{STALLED_COMMIT, TransferState};
 use super::{Election, ElectionEffect};
 
-/// Created when Raft confirms this node in a term, and dropped when that term ends. A transfer and its policy are not
-/// part of it, because they outlast the term.
+/// Created when Raft confirms this node as leader in a term, and dropped when that term ends. The state of a leadership
+/// transfer is kept in [`Election`] instead, because a transfer outlasts the term.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Leadership {
+pub(super) struct LeaderState {
     pub term: Term,
+    /// Whether this leader still reaches a quorum.
     pub quorum: QuorumContact,
-    /// Age of the latest Raft message that a quorum has acknowledged. `None` if it is not measured, or not needed.
+    /// Age of the latest Raft message that a quorum has acknowledged. `None` until it is first measured, and if this
+    /// node is the only voter.
     pub quorum_ack_age: Option<Duration>,
     /// Time that an entry has waited for a quorum acknowledgment.
     pub unacked_time: Duration,
 }
 
 impl Election {
-    /// Starts or ends this node's leadership to match the Raft state.
-    pub(super) fn update_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+    /// Creates, replaces or drops the [`LeaderState`] to match the Raft state.
+    pub(super) fn update_leader_state(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let is_raft_leader = self.raft.leader == Some(self.local_id());
-        let is_unchanged = if is_raft_leader { self.is_leader_in(self.raft.term) } else { self.leadership.is_none() };
+        let is_unchanged = if is_raft_leader { self.is_leader_in(self.raft.term) } else { self.leader_state.is_none() };
         if is_unchanged {
             return;
         }
 
-        // Muting and a stuck transfer both end with the term in which they began.
+        // A leader falls silent when it loses its quorum (`check_quorum.rs`), and is stuck when its transfer times out
+        // (`leadership_transfer.rs`). Both conditions end with its term.
         if self.is_silent() {
             effects.push(ElectionEffect::SpeakAgain);
         }
         if self.transfer == TransferState::Stuck {
             self.transfer = TransferState::Idle;
         }
-        self.leadership = None;
+        self.leader_state = None;
         self.policy.reset_term();
 
         if is_raft_leader {
-            self.leadership = Some(Leadership { term: self.raft.term, ..Leadership::default() });
+            self.leader_state = Some(LeaderState { term: self.raft.term, ..LeaderState::default() });
+            // If the previous leader stepped down because it could not commit, this node may face slow disks too. The
+            // transfer policy then waits longer before it passes leadership on again.
             let follows_stall = self.current_transfer_notice(now).is_some_and(|notice| notice.cause == STALLED_COMMIT);
             if follows_stall {
                 self.policy.record_takeover_after_stall(self.slow_disk_delay());
@@ -50,6 +55,6 @@ impl Election {
     }
 
     pub(super) fn is_leader_in(&self, term: Term) -> bool {
-        self.leadership.as_ref().is_some_and(|leadership| leadership.term == term)
+        self.leader_state.as_ref().is_some_and(|leader_state| leader_state.term == term)
     }
 }

@@ -5,6 +5,9 @@
 //! Idle ── E1 ──▶ CatchingUp ──▶ Requested ── timeout, still leader ──▶ Stuck ── the term ends ──▶ Idle
 //!   └──── E4 ─────────────────────▲   └───── any other outcome ──▶ Idle
 //! ```
+//!
+//! In the names of effects and settings, a *hand-over* is a leadership transfer. Labels such as E1 refer to the
+//! numbered rules in `mod.rs`.
 
 use std::mem;
 use std::time::Duration;
@@ -56,13 +59,14 @@ pub(super) struct LeaderTransferNotice {
     pub received_at: MonotonicTime,
 }
 
-// The released wire format has one value for the next three causes. The place where it appears tells them apart.
+// The next three constants are equal, because the released wire format has only one value for them. They cannot be
+// confused, because each is used in a different context.
 
-/// The cause of a transfer that has no notice: it completes an election.
+/// For a transfer without a [`LeaderTransferNotice`]: the transfer completes an election.
 pub(super) const COMPLETED_ELECTION: ElectionCause = ElectionCause::HandOver;
-/// The cause in a notice: the coordinator cannot commit its entries.
+/// In a [`LeaderTransferNotice`]: the coordinator cannot commit its entries.
 pub(super) const STALLED_COMMIT: ElectionCause = ElectionCause::HandOver;
-/// The cause of a round: its initiator is [`TransferState::Stuck`].
+/// In an election round: the node that started the round is [`TransferState::Stuck`].
 pub(super) const STUCK_TRANSFER: ElectionCause = ElectionCause::HandOver;
 
 impl Election {
@@ -94,7 +98,7 @@ impl Election {
         effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
         effects.push(ElectionEffect::HandOver { to, term, cause, with_entries });
         self.policy.record_start(now, reason, &self.settings);
-        self.await_successor(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
+        self.mark_transfer_requested(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
     }
 
     /// Returns the next transfer to a better node, assuming that the loads stay as they are.
@@ -113,7 +117,7 @@ impl Election {
         self.transfer = TransferState::CatchingUp { transfer, until: now + self.settings.catch_up };
     }
 
-    fn await_successor(&mut self, now: MonotonicTime, transfer: Transfer) {
+    fn mark_transfer_requested(&mut self, now: MonotonicTime, transfer: Transfer) {
         debug_assert!(self.is_leader_in(transfer.term), "only the Raft leader transfers leadership");
         debug_assert!(self.is_participating(), "a Failed or excluded node starts no transfer");
         debug_assert_ne!(transfer.to.node, self.local_id(), "the target is another node");
@@ -129,18 +133,20 @@ impl Election {
             TransferState::CatchingUp { transfer, until } => {
                 let Transfer { to, term, .. } = *transfer;
                 if now >= *until || !self.is_worth_waiting_for(now, transfer) {
-                    self.finish_transfer(now, None, effects);
+                    self.abandon_transfer(now, effects);
                 } else if self.can_take_over(now, to) {
                     effects.push(ElectionEffect::HandOver { to, term, cause: COMPLETED_ELECTION, with_entries: true });
-                    self.await_successor(now, transfer.clone());
+                    self.mark_transfer_requested(now, transfer.clone());
                 }
             }
             TransferState::Requested { transfer, since } => {
                 let elapsed = now.since(*since);
+                // The timeout is paused while a slow disk syncs a vote (E9).
+                let timeout = self.settings.hand_over;
                 if let Some(successor) = self.successor_of(transfer.term) {
                     let completed_in = (successor == transfer.to.node).then_some(elapsed);
                     self.finish_transfer(now, completed_in, effects);
-                } else if elapsed >= self.settings.hand_over && !self.is_paused() {
+                } else if elapsed >= timeout && !self.is_paused() {
                     self.time_out_transfer(now, transfer.clone(), effects);
                 }
             }
@@ -159,7 +165,8 @@ impl Election {
         let is_leader = self.is_leader_in(transfer.term) && self.successor_of(transfer.term).is_none();
         let can_target_win = !self.suspects(transfer.to.node) && self.may_reach_majority(now, transfer.to.node);
         let must_step_down = self.policy.reason_to_step_down(&self.cluster_view(now)).is_some();
-        // On slow disks, a lower load is not worth a second election.
+        // The target has to win a Raft election of its own. A lower load is not worth that if slow disks would make it
+        // take longer than the transfer timeout.
         let is_election_quick = self.slow_disk_delay() < self.settings.hand_over;
         is_leader && can_target_win && !must_step_down && is_election_quick
     }
@@ -174,13 +181,13 @@ impl Election {
             self.policy.record_timeout(now, reason, &self.settings);
         }
         if !self.is_leader_in(transfer.term) {
-            // The target's campaign has ended the term, so the vacancy leads to an election as usual.
-            self.finish_transfer(now, None, effects);
+            // The target's campaign has ended the term, so an ordinary election will find a leader.
+            self.abandon_transfer(now, effects);
             return;
         }
         let message = format!("leadership transfer to node {} timed out; starting a new election", transfer.to.node);
         self.raise_alarm(now, message, effects);
-        self.finish_transfer(now, None, effects);
+        self.abandon_transfer(now, effects);
         self.transfer = TransferState::Stuck;
     }
 
@@ -199,7 +206,7 @@ impl Election {
                 if self.is_leader_in(term) {
                     self.policy.record_rejection(now, to, &self.settings);
                 }
-                self.finish_transfer(now, None, effects);
+                self.abandon_transfer(now, effects);
             }
             // The rejection has arrived after the timeout. Raft never started the transfer, so it still accepts writes.
             TransferState::Stuck if self.is_leader_in(term) => self.transfer = TransferState::Idle,
@@ -207,8 +214,14 @@ impl Election {
         }
     }
 
+    /// Ends the transfer in progress, if any, without the target having become leader.
+    pub(super) fn abandon_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+        let completed_in = None;
+        self.finish_transfer(now, completed_in, effects);
+    }
+
     /// Finishes the transfer in progress, if any. `completed_in` is its duration if the target became leader.
-    pub(super) fn finish_transfer(
+    fn finish_transfer(
         &mut self,
         now: MonotonicTime,
         completed_in: Option<Duration>,

@@ -14,6 +14,7 @@
 //! - The *lease* is the time (1.2 s) after their last contact with a leader during which voters reject candidates.
 //! - An *incarnation* identifies a node's data directory. A node whose disk is wiped gets a new incarnation.
 //! - *Active*, *Recovering*, *Failed* (a simulated failure) and *Stopping* are the states in `node_lifecycle.rs`.
+//! - A *pre-vote* asks the voters whether they would grant their votes, without starting a new term.
 //! - *E0* to *E9* are the rules that follow the walkthrough.
 //!
 //! # Election walkthrough
@@ -100,11 +101,12 @@
 //!   - A node that does not reach a majority in both directions is nominated last (`peers.rs`).
 //!   - When a node gets a new incarnation, its peers discard what they knew about the old one.
 //! - **E6, dead-man switch.** After three seconds without a confirmed leader, Raft's native elections are enabled. They
-//!   are disabled once there has been a leader again and a quorum responds to a later Bully round. Strategy `raft`
-//!   keeps the switch on permanently.
+//!   stay enabled until they have produced a leader, and a quorum has then responded to a Bully round. Strategy
+//!   `raft` keeps the switch on permanently.
 //! - **E7, election history.** The leader records in the log the node that initiated the election or transfer, the
-//!   cause, every node's load, the votes and the time. If a winner transfers leadership (E1) or fails first, the next
-//!   leader records its announced result (`NodeCore::election_to_record`). The last 64 elections are retained.
+//!   cause, every node's load, the votes and the time. If the winner transfers leadership (E1) or fails before it has
+//!   written that record, the next leader records the result that the winner announced
+//!   (`NodeCore::election_to_record`). The last 64 elections are retained.
 //! - **E8, check-quorum.** A coordinator without a quorum mutes itself, because its messages might still arrive and
 //!   prevent a new election. It then sends one heartbeat per second, retries its appends every 5 s, and still responds
 //!   to handshakes, probes and vote requests. There are three triggers (`check_quorum.rs`):
@@ -162,7 +164,7 @@ use campaign::{CampaignHistory, CandidateRole};
 use dead_man_switch::DeadManSwitch;
 use eligibility::ElectionEligibility;
 use jitter::JitterRng;
-use leadership::Leadership;
+use leadership::LeaderState;
 use leadership_transfer::{LeaderTransferNotice, TransferState};
 use peers::{PeerElectionStatus, PeerSuspicion};
 use round::{ElectionRound, ElectionRoundStage, RoundScheduler};
@@ -186,6 +188,7 @@ pub struct Election {
     /// The coordinator last published by `CoordinatorConfirmed`, or `None` after `CoordinatorLost`.
     published: Option<ElectedCoordinator>,
     suspected: BTreeMap<NodeId, PeerSuspicion>,
+    /// What each peer's heartbeats have reported.
     peer_reports: BTreeMap<NodeId, PeerElectionStatus>,
     eligibility: ElectionEligibility,
     scheduler: RoundScheduler,
@@ -199,11 +202,12 @@ pub struct Election {
     /// The last term in which this node announced itself.
     announced_term: Term,
     /// Present only while this node is the Raft leader.
-    leadership: Option<Leadership>,
+    leader_state: Option<LeaderState>,
     transfer: TransferState,
     policy: TransferPolicy,
     /// The latest notice of a leadership transfer to this node.
     transfer_notice: Option<LeaderTransferNotice>,
+    /// The recent sync times of this node's disk.
     disk: SyncHistory,
     /// The time of the last step, if slow disks paused the election timeouts in it (E9).
     paused_at: Option<MonotonicTime>,
@@ -261,7 +265,7 @@ impl Election {
             candidate: CandidateRole::NotNominated,
             campaign_history: None,
             announced_term: Term(0),
-            leadership: None,
+            leader_state: None,
             transfer: TransferState::Idle,
             policy: TransferPolicy::default(),
             transfer_notice: None,
@@ -281,7 +285,7 @@ impl Election {
         self.handle(now, input, &mut effects);
 
         // Any input may have changed the state or the time, so each part of the election checks whether it can advance.
-        self.pause_for_slow_disks(now);
+        self.update_disk_pause(now);
         self.check_quorum(now, &mut effects);
         if self.is_participating() {
             self.announce_if_leader(now, &mut effects);
@@ -292,6 +296,7 @@ impl Election {
             self.maybe_transfer_leadership(now, &mut effects);
             self.start_round_if_vacant(now, &mut effects);
         } else {
+            // A Failed or excluded node starts nothing, but still reports when it loses its coordinator.
             self.publish_coordinator(now, &mut effects);
         }
         self.check_dead_man_switch(now, &mut effects);
@@ -302,7 +307,7 @@ impl Election {
     /// States what holds after every step.
     fn assert_invariants(&self) {
         let is_raft_leader = self.raft.leader == Some(self.local_id());
-        debug_assert_eq!(self.leadership.is_some(), is_raft_leader, "only the Raft leader has a leader's state");
+        debug_assert_eq!(self.leader_state.is_some(), is_raft_leader, "only the Raft leader has a leader's state");
         debug_assert_eq!(self.is_leader_in(self.raft.term), is_raft_leader, "that state belongs to the current term");
         debug_assert!(!self.peer_reports.contains_key(&self.local_id()), "a node is not its own peer");
         if self.transfer == TransferState::Stuck {
@@ -336,8 +341,8 @@ impl Election {
             }
             ElectionInput::Disk { waits } => self.disk.record(now, waits),
             ElectionInput::Entries { unconfirmed } => {
-                if let Some(leadership) = &mut self.leadership {
-                    leadership.unacked_time = unconfirmed;
+                if let Some(leader_state) = &mut self.leader_state {
+                    leader_state.unacked_time = unconfirmed;
                 }
             }
             ElectionInput::RoundTrip(round_trip) => self.round_trip = round_trip,
@@ -368,6 +373,8 @@ impl Election {
         self.load = load;
         let has_failure_ended = self.state == NodeState::Failed && state != NodeState::Failed;
         if has_failure_ended {
+            // The node has ignored all messages, so give it time to learn of a coordinator before it starts an
+            // election.
             self.back_off(now);
             self.dead_man_switch.reset_timer();
         }
@@ -376,7 +383,7 @@ impl Election {
             // A Failed node abandons everything that is in progress (E5).
             self.round = None;
             self.candidate = CandidateRole::NotNominated;
-            self.finish_transfer(now, None, effects);
+            self.abandon_transfer(now, effects);
             self.responses.clear();
         }
     }
@@ -464,6 +471,7 @@ impl Election {
         }
     }
 
+    /// Whether `rule` applies. It always does, except in mutation tests.
     fn enforces(&self, rule: ElectionRule) -> bool {
         self.settings.enforces(rule)
     }

@@ -1,10 +1,13 @@
-//! What this node knows about its peers, and which of them can lead (E5).
+//! What this node knows about its peers, and which of them can lead (rule E5 in `mod.rs`).
 //!
 //! A heartbeat proves only one direction of a link, so each heartbeat also acknowledges those that its sender receives.
 //! A peer is *reachable* if its heartbeats arrive, it acknowledges this node's heartbeats promptly, and its disk is not
 //! hung. Each node advertises the peers that it reaches, so the other nodes know whether it would have a quorum.
 //!
 //! Before cluster version 11 there are no acknowledgments, and every node is assumed to have a quorum.
+//!
+//! A peer's *report* is what its heartbeats say. A [`MemberId`] names one *incarnation* of a node, i.e. the node with
+//! one particular data directory. The *lease* is the time for which a Raft heartbeat keeps followers from voting.
 
 use std::time::Duration;
 
@@ -37,6 +40,7 @@ pub(super) struct PeerElectionStatus {
     pub state: NodeState,
     pub last_log: LogPosition,
     pub disk: SyncHistory,
+    /// The last log entry that the peer was slow to sync.
     pub slow_entry: SlowEntry,
     /// `None` if the peer sends no acknowledgments.
     links: Option<PeerLinks>,
@@ -46,7 +50,7 @@ pub(super) struct PeerElectionStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PeerLinks {
     /// When the acknowledgments started to arrive. `None` if none has arrived since the peer was last suspected.
-    since: Option<MonotonicTime>,
+    arriving_since: Option<MonotonicTime>,
     /// When the latest acknowledgment was sent, by the peer's clock.
     sent_at: MonotonicTime,
     /// When the latest acknowledgment arrived, by the local clock.
@@ -81,13 +85,18 @@ impl Election {
             report.links = None;
             return;
         };
-        let since = report.links.as_ref().and_then(|links| links.since).unwrap_or(now);
+        let arriving_since = report.links.as_ref().and_then(|links| links.arriving_since).unwrap_or(now);
         let own_ack = acks.peers.iter().find(|ack| ack.member == self.settings.me);
+        let round_trip = own_ack.map(|ack| match ack.echo {
+            // The echo is this node's own send time, advanced by the time that the peer held it (see `ack_for`).
+            Some(echo) => now.since(echo),
+            None => Duration::ZERO,
+        });
         report.links = Some(PeerLinks {
-            since: Some(since),
+            arriving_since: Some(arriving_since),
             sent_at: acks.sent_at,
             received_at: now,
-            round_trip: own_ack.map(|ack| now.since(ack.echo.unwrap_or(now))),
+            round_trip,
             reaches: acks.peers.iter().filter(|ack| ack.is_reachable).map(|ack| ack.member).collect(),
         });
     }
@@ -103,7 +112,7 @@ impl Election {
             return true;
         }
         // A leader that is suspected because its appends are missing may still be sending heartbeats.
-        self.links(node).is_some_and(|links| links.since.is_some())
+        self.links(node).is_some_and(|links| links.arriving_since.is_some())
     }
 
     fn ack_for(&self, now: MonotonicTime, report: &PeerElectionStatus) -> PeerAck {
@@ -113,6 +122,7 @@ impl Election {
         let max_round_trip = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
         let is_prompt = match &report.links {
             Some(links) => links.round_trip.is_some_and(|round_trip| round_trip < max_round_trip),
+            // A peer that sends no acknowledgments cannot be measured, and is assumed to be prompt.
             None => true,
         };
         let is_reachable = is_prompt && !report.disk.is_hung();
@@ -128,7 +138,8 @@ impl Election {
             .chain([own_round_trip])
             .collect();
         round_trips.sort_unstable();
-        round_trips.get(majority(self.nodes().len()) - 1).copied()
+        let slowest_in_majority = majority(self.nodes().len()) - 1;
+        round_trips.get(slowest_in_majority).copied()
     }
 
     pub(super) fn record_report(&mut self, now: MonotonicTime, heartbeat: &Heartbeat) {
@@ -155,7 +166,7 @@ impl Election {
     pub(super) fn suspect(&mut self, now: MonotonicTime, node: NodeId, cause: ElectionCause) {
         self.suspected.entry(node).or_insert(PeerSuspicion { cause, since: now });
         if let Some(links) = self.peer_reports.get_mut(&node).and_then(|report| report.links.as_mut()) {
-            links.since = None;
+            links.arriving_since = None;
         }
     }
 
@@ -166,10 +177,12 @@ impl Election {
 
     /// Whether the peer reports that it reaches a majority.
     pub(super) fn reaches_majority(&self, node: NodeId) -> bool {
-        self.reaches_majority_with(node, |_| false)
+        let assume_no_links = |_| false;
+        self.reaches_majority_with(node, assume_no_links)
     }
 
-    /// Whether the peer's report of its links is current. It is not if this node has just been paused or Failed.
+    /// Whether the peer's links were reported within the last heartbeat timeout. Even a healthy peer's report is older
+    /// just after a process pause or a simulated failure of this node.
     pub(super) fn is_report_current(&self, now: MonotonicTime, node: NodeId) -> bool {
         self.links(node).is_none_or(|links| now.since(links.received_at) < self.settings.suspicion)
     }
@@ -184,30 +197,33 @@ impl Election {
         self.peer_reports.get(&node)?.links.as_ref()
     }
 
-    /// Whether a node that has just responded to this node's round may reach a majority. The responder's report can be
-    /// a few heartbeats old, so it is assumed to reach this node, and any nodes that have only just appeared.
+    /// An optimistic version of `reaches_majority`, for a peer that has just responded to this node's election query.
+    ///
+    /// The peer's report can be a few heartbeats old, so it may lack new links. The peer is therefore assumed to reach
+    /// this node, and any node that has only just appeared. If the peer itself has just appeared, all its links are
+    /// assumed to work.
     pub(super) fn may_reach_majority(&self, now: MonotonicTime, node: NodeId) -> bool {
         let is_new = |node| self.has_just_appeared(now, node);
         is_new(node) || self.reaches_majority_with(node, |other| other == self.local_id() || is_new(other))
     }
 
     fn has_just_appeared(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let since = self.links(node).and_then(|links| links.since);
+        let since = self.links(node).and_then(|links| links.arriving_since);
         since.is_some_and(|since| now.since(since) < self.settings.suspicion)
     }
 
     /// Whether the peer reaches a majority, counting itself, the nodes that it reports, and any assumed ones.
-    fn reaches_majority_with(&self, node: NodeId, is_assumed: impl Fn(NodeId) -> bool) -> bool {
+    fn reaches_majority_with(&self, node: NodeId, is_link_assumed: impl Fn(NodeId) -> bool) -> bool {
         let Some(links) = self.links(node) else { return true };
         let nodes = self.nodes();
-        // The peer may not have noticed yet that the coordinator has failed.
+        // A reported link to a suspected coordinator does not count: the peer may not have noticed the failure yet.
         let failed_coordinator =
             self.latest_leadership.map(|latest| latest.node).filter(|coordinator| self.suspects(*coordinator));
         let mut reached = 0;
         for &other in &nodes {
             let is_reported = links.reaches.iter().any(|member| member.node == other);
             let has_link = is_reported && Some(other) != failed_coordinator;
-            if other == node || is_assumed(other) || has_link {
+            if other == node || is_link_assumed(other) || has_link {
                 reached += 1;
             }
         }
@@ -216,10 +232,12 @@ impl Election {
 
     /// Whether a peer can sync a vote, and is known to reach a majority even without this node.
     pub(super) fn has_possible_successor(&self) -> bool {
-        self.trusted_peers().any(|report| !report.disk.is_hung() && self.reaches_other_majority(report, |_| true))
+        let any_node = |_| true;
+        self.trusted_peers().any(|report| !report.disk.is_hung() && self.reaches_other_majority(report, any_node))
     }
 
-    /// Whether the peer is known to reach a majority of nodes that satisfy `condition`, without this node.
+    /// Whether the peer is known to reach a majority of nodes that satisfy `condition`, without this node. Unlike
+    /// `reaches_majority`, this needs evidence, so it is false for a peer that sends no acknowledgments.
     pub(super) fn reaches_other_majority(
         &self,
         report: &PeerElectionStatus,

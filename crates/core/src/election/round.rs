@@ -3,6 +3,12 @@
 //!
 //! A *standing* is one node's response: its load, last log position, state, and verdict on whether the coordinator is
 //! gone. A round without a winner is retried after a backoff. `mod.rs` has a walkthrough of a whole election.
+//!
+//! The *vacancy* is the lost leadership (term and node) that a round tries to replace. A *bootstrap round*, with cause
+//! `FirstStart`, has none: nodes with empty logs use it to form a new cluster.
+//!
+//! Labels such as E3 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in mutation
+//! tests, which disable a rule to check that the violation is detected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,14 +51,16 @@ pub(super) struct NominationState {
     fallbacks: Vec<NodeId>,
     /// When to fall back to the next candidate.
     deadline: MonotonicTime,
-    /// Time during which voters may still reject votes. Added to the deadline once, when the nominee accepts.
-    lease: Duration,
+    /// The time for which the old leader's lease may still make voters reject the nominee. It is added to the deadline
+    /// once, when the nominee accepts.
+    lease_wait: Duration,
 }
 
 /// State carried across rounds: the last round number and the backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RoundScheduler {
     last_number: u64,
+    /// The earliest time at which the next round may start.
     not_before: MonotonicTime,
     quick_retries_left: u32,
     /// Time and contents of the last report of nodes that bootstrap is waiting for.
@@ -77,11 +85,13 @@ impl Election {
     /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
     pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let is_stopping = self.state == NodeState::Stopping;
+        // A muted node is a leader that has lost its quorum, and leaves the election to the others (E8).
         if self.is_busy() || is_stopping || self.is_muted() || now < self.scheduler.not_before {
             return;
         }
         if self.is_uninitialized() {
-            self.start_round(now, None, ElectionCause::FirstStart, effects);
+            let vacancy = None;
+            self.start_round(now, vacancy, ElectionCause::FirstStart, effects);
         } else if self.settings.strategy == ElectionStrategy::Bully
             && self.is_voter()
             && let Some(cause) = self.election_cause(now)
@@ -90,6 +100,7 @@ impl Election {
         }
     }
 
+    /// Returns why the cluster needs a new coordinator, or `None` if no round should start yet.
     fn election_cause(&self, now: MonotonicTime) -> Option<ElectionCause> {
         if self.is_transfer_stuck() {
             return Some(STUCK_TRANSFER);
@@ -128,10 +139,12 @@ impl Election {
         for to in self.peers() {
             self.send(now, to, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
         }
+        // This node responds to its own query like any other node.
         self.send(now, self.local_id(), ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
         self.advance_round(now, effects);
     }
 
+    /// Records a node's standing. `latest` and `voters` are the leadership and the membership that the node knows.
     pub(super) fn handle_load_response(
         &mut self,
         from: MemberId,
@@ -236,19 +249,33 @@ impl Election {
             self.abandon_round(now);
             return;
         }
+        // A quorum has responded, so Raft's own elections may no longer be needed as a fallback (E6).
         self.release_dead_man_switch(effects);
 
         let ranked = candidate_ranking::sort_by_rank(standings, &voters, &self.settings.prefer);
+        let candidates = self.nomination_order(now, &ranked, vacancy);
+        self.nominate_first(now, ranked, candidates, effects);
+    }
+
+    /// Returns the nodes that can be nominated, in the order in which the round tries them.
+    fn nomination_order(
+        &self,
+        now: MonotonicTime,
+        ranked: &[CandidateStatus],
+        vacancy: Option<ElectedCoordinator>,
+    ) -> Vec<NodeId> {
         let mut candidates = if self.enforces(ElectionRule::CheckLogs) {
-            candidate_ranking::candidates(&ranked, &voters, vacancy)
+            candidate_ranking::candidates(ranked, &self.raft.voters, vacancy)
         } else {
-            // Only in mutation tests: with an empty list of voters, the logs do not affect the ranking.
-            let ignoring_logs = candidate_ranking::sort_by_rank(ranked.clone(), &[], &[]);
+            // Only in mutation tests: without voters, the logs do not affect the ranking.
+            let no_voters = [];
+            let no_preferences = [];
+            let ignoring_logs = candidate_ranking::sort_by_rank(ranked.to_vec(), &no_voters, &no_preferences);
             ignoring_logs.iter().map(|standing| standing.member.node).collect()
         };
         // Move the nodes that cannot reach a majority to the end (E5). The stable sort otherwise keeps the rank order.
         candidates.sort_by_key(|node| !self.may_reach_majority(now, *node));
-        self.nominate_first(now, ranked, candidates, effects);
+        candidates
     }
 
     /// E0: initializes the cluster if all nodes reported an empty log and this node ranks first. With `--bootstrap`, a
@@ -287,7 +314,8 @@ impl Election {
             return;
         }
         let Some(round) = self.round.take() else { return };
-        self.become_candidate(now, round.id, None, round.cause, ranked, CampaignKind::Initialise, effects);
+        let vacancy = None;
+        self.become_candidate(now, round.id, vacancy, round.cause, ranked, CampaignKind::Initialise, effects);
     }
 
     /// Nominates the first candidate if the verdicts permit a campaign. The remaining candidates become fallbacks.
@@ -312,7 +340,7 @@ impl Election {
         let Some(round) = &mut self.round else { return };
         let ElectionRound { id, vacancy, cause, .. } = *round;
         let deadline = now + self.settings.nominee_timeout;
-        let lease = match campaign {
+        let lease_wait = match campaign {
             CampaignKind::PreVote => self.settings.lease,
             CampaignKind::AgreedDeath | CampaignKind::Initialise => Duration::ZERO,
         };
@@ -322,7 +350,7 @@ impl Election {
             nominee,
             fallbacks: fallbacks.to_vec(),
             deadline,
-            lease,
+            lease_wait,
         });
         self.send(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
     }
@@ -342,9 +370,9 @@ impl Election {
         let Some(round) = &mut self.round else { return };
         let ElectionRoundStage::Nominated(nomination) = &mut round.stage else { return };
         if round.id == id && nomination.nominee == from.node {
-            nomination.deadline = nomination.deadline + nomination.lease;
+            nomination.deadline = nomination.deadline + nomination.lease_wait;
             // A duplicate `Ok` must not extend the deadline again.
-            nomination.lease = Duration::ZERO;
+            nomination.lease_wait = Duration::ZERO;
         }
     }
 

@@ -2,6 +2,9 @@
 //! suspected coordinator.
 //!
 //! A *vacancy* is the leadership (term and node) that the round's initiator, `round.caller`, considers lost.
+//!
+//! The *verdict* (`finding` in messages) says whether this node also finds that coordinator gone. The load is *frozen*:
+//! for one round timeout, all queries about the same vacancy get the same value.
 
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
@@ -10,7 +13,7 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::{Election, ElectionEffect, ElectionRule};
 
-/// This node's response to one round, retained to validate a later nomination (E3).
+/// This node's response to one round, retained to validate a later nomination (`campaign.rs`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ElectionRoundResponse {
     pub round: ElectionRoundId,
@@ -20,7 +23,7 @@ pub(super) struct ElectionRoundResponse {
     /// When the load was frozen, i.e. when the first query for this vacancy arrived.
     frozen_at: MonotonicTime,
     state: NodeState,
-    /// `None` while the probe of the coordinator is in flight.
+    /// `None` while the probe of the coordinator is in flight, and after `clear_verdicts`.
     pub verdict: Option<ProbeVerdict>,
 }
 
@@ -73,18 +76,32 @@ impl Election {
         let Some(vacancy) = vacancy else { return LocalVerdict::Known(ProbeVerdict::Unknown) };
         let is_superseded = self.raft.term > vacancy.term
             || self.latest_leadership.is_some_and(|latest| latest.is_later_than(Some(vacancy)));
+        // Only mutation tests disable the rule.
         if is_superseded && self.enforces(ElectionRule::ThisLeadership) {
-            LocalVerdict::Known(ProbeVerdict::Unknown)
-        } else if vacancy.node == caller {
-            // A coordinator only starts a round for its own leadership if it cannot lead: it restarted, or a leadership
-            // transfer failed. All other nodes therefore report `Gone`. The coordinator reports `RaftSilent` while it
-            // is still the Raft leader, because it cannot campaign in that state.
-            let is_still_leader = caller == self.local_id() && self.is_leader_in(vacancy.term);
-            LocalVerdict::Known(if is_still_leader { ProbeVerdict::RaftSilent } else { ProbeVerdict::Gone })
-        } else if vacancy.node == self.local_id() {
-            LocalVerdict::Known(if self.is_leader_in(vacancy.term) { ProbeVerdict::Alive } else { ProbeVerdict::Gone })
+            return LocalVerdict::Known(ProbeVerdict::Unknown);
+        }
+
+        if vacancy.node == self.local_id() {
+            return LocalVerdict::Known(self.verdict_on_own_leadership(vacancy, caller));
+        }
+        if vacancy.node == caller {
+            // A coordinator starts a round to replace itself only if it cannot lead: it has restarted, or its
+            // leadership transfer has failed.
+            return LocalVerdict::Known(ProbeVerdict::Gone);
+        }
+        LocalVerdict::NeedsProbe(vacancy.node)
+    }
+
+    /// Returns the verdict if this node is the coordinator that `caller` wants to replace.
+    fn verdict_on_own_leadership(&self, vacancy: ElectedCoordinator, caller: NodeId) -> ProbeVerdict {
+        if !self.is_leader_in(vacancy.term) {
+            ProbeVerdict::Gone
+        } else if caller == self.local_id() {
+            // This node is replacing itself after a failed transfer, but cannot campaign while it is the Raft leader.
+            // `RaftSilent` counts in favor of an election and, unlike `Gone`, keeps this node from being nominated.
+            ProbeVerdict::RaftSilent
         } else {
-            LocalVerdict::NeedsProbe(vacancy.node)
+            ProbeVerdict::Alive
         }
     }
 

@@ -1,4 +1,4 @@
-//! Says what a slow disk is, and pauses the election timeouts while such disks sync votes (E9).
+//! Says what a slow disk is, and pauses the election timeouts while such disks sync votes (rule E9 in `mod.rs`).
 //!
 //! A *sync* is an fsync of the Raft log. Each node samples how long its current sync has been pending, and reports that
 //! in its heartbeats. An idle disk reports zero however slow it is, so [`SyncHistory`] and [`SlowEntry`] also remember
@@ -18,7 +18,8 @@
 //! While a disk on which the quorum depends is syncing, the election therefore pauses:
 //!
 //! - Nominations and transfers do not time out, and a leader keeps waiting for Raft's acknowledgments (E8).
-//! - No campaign starts, except for the first one after an agreed death. Raft's native elections are suspended.
+//! - No campaign starts, except for the first one after a majority has found the coordinator gone.
+//! - The elections that Raft starts on its own timeouts are suspended.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -41,10 +42,11 @@ const LATENCY_WINDOW: Duration = Duration::from_secs(10);
 /// How long a [`SlowEntry`] is remembered. In an idle cluster, no later sync shows that the disk has recovered.
 const SLOW_ENTRY_TTL: Duration = Duration::from_mins(5);
 
-/// How long a pause outlasts a sync. The next sync is noticed after one round trip plus [`MIN_LATENCY`].
+/// How long a pause outlasts a sync. It bridges the gap to the election's next sync, which this node notices only after
+/// one round trip plus [`MIN_LATENCY`].
 const RESUME_DELAY: Duration = Duration::from_millis(400);
 
-/// The number of consecutive syncs in an election, and at most in a commit.
+/// The number of consecutive syncs in an election. A commit takes at most as many.
 const CONSECUTIVE_SYNCS: u32 = 3;
 
 /// One disk's current and recent sync times.
@@ -87,6 +89,7 @@ impl SyncHistory {
         now.since(sampled_at) < RESUME_DELAY && sample <= limit
     }
 
+    /// Records a sample: the current sync has been running for `pending`.
     pub fn record(&mut self, now: MonotonicTime, pending: Duration) {
         self.pending = pending;
         self.long_samples.retain(|(at, sample)| *sample > pending && now.since(*at) < LATENCY_WINDOW);
@@ -131,12 +134,14 @@ impl SlowEntry {
 
 impl Election {
     /// Starts, continues or ends the pause. Time spent in it is added to the deadlines of the nomination and candidacy.
-    pub(super) fn pause_for_slow_disks(&mut self, now: MonotonicTime) {
+    pub(super) fn update_disk_pause(&mut self, now: MonotonicTime) {
+        // `paused_at` is renewed on every call, so this adds only the time since the previous call.
         if let Some(paused_at) = self.paused_at {
             self.extend_nomination(now.since(paused_at));
             self.extend_candidacy(now.since(paused_at));
         }
         // Ignore a disk that is more than twice as slow as the fastest quorum, because that quorum can vote without it.
+        // If a quorum has fast disks, the limit is zero, and no disk causes a pause.
         let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());
         let is_syncing = self.reachable_disks().any(|disk| disk.is_syncing(now, limit));
         self.paused_at = is_syncing.then_some(now);
@@ -154,12 +159,14 @@ impl Election {
 
     /// Returns the latency of the slowest disk in the fastest reachable quorum, or zero if there is no such quorum.
     fn quorum_sync_latency(&self) -> Duration {
+        // Usually all disks are fast, and there is no need to sort them.
         if self.reachable_disks().all(|disk| disk.latency().is_zero()) {
             return Duration::ZERO;
         }
         let mut latencies: Vec<Duration> = self.reachable_disks().map(SyncHistory::latency).collect();
         latencies.sort_unstable();
-        latencies.get(majority(self.nodes().len()) - 1).copied().unwrap_or_default()
+        let slowest_in_quorum = majority(self.nodes().len()) - 1;
+        latencies.get(slowest_in_quorum).copied().unwrap_or_default()
     }
 
     fn reachable_disks(&self) -> impl Iterator<Item = &SyncHistory> {

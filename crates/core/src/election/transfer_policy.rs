@@ -3,6 +3,10 @@
 //! Start at [`TransferPolicy::decide`]. It sees only a [`ClusterView`] and the policy's own timers. `slow_disks.rs`
 //! defines when a disk is *slow*, *stalled* or *hung*. The times below are the defaults.
 //!
+//! A *sync* is an fsync of the Raft log, and *the role* is that of coordinator. In the names of settings, a *hand-over*
+//! is a transfer. Labels such as E4 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in
+//! mutation tests, which disable a rule to check that the violation is detected.
+//!
 //! # Why leadership moves
 //!
 //! The first row that applies gives the [`TransferReason`]. In the first five, the coordinator *must step down*, and
@@ -71,11 +75,12 @@ pub(super) struct TransferPolicy {
     quorum_allowance: Duration,
     /// Until this time, leadership does not move to a better node.
     cooldown_until: MonotonicTime,
-    /// Counts the transfers for load that have followed each other closely.
+    /// Counts the `LessLoaded` transfers that have followed each other closely.
     repeated_load_transfers: Backoff,
-    /// Until this time, another transfer for load counts as a repeat.
+    /// Until this time, another `LessLoaded` transfer counts as a repeat.
     repeat_until: MonotonicTime,
-    /// Counts the transfers for load since another node was coordinator. All but the current one have failed.
+    /// Counts the `LessLoaded` transfers that have failed or are in progress. It is reset when another node becomes
+    /// coordinator.
     failed_load_transfers: Backoff,
     /// Counts the transfers for a stalled disk that have timed out since another node was coordinator.
     failed_disk_transfers: Backoff,
@@ -181,7 +186,8 @@ const REPLICATION_STALL_FACTOR: u32 = 4;
 /// leaves time for the role to pass through the other nodes and return.
 const REPEAT_WINDOW_COOLDOWNS: u32 = 4;
 
-/// A limited backoff doubles this often, so that by default a node tries again after about a quarter of an hour.
+/// The limit of the backoffs for repeated `LessLoaded` and failed `StalledDisk` transfers. With the default cooldown,
+/// the longest wait is about a quarter of an hour.
 const MAX_DOUBLINGS: u32 = 4;
 
 // The decisions, which change nothing.
@@ -336,10 +342,11 @@ impl PeerView<'_> {
 }
 
 /// Whether the peer's load is lower by `hand_over_margin` (one job per worker), and by a quarter of the coordinator's.
-/// Placement keeps loads closer than that, so such a gap indicates load that placement cannot see.
+/// Job placement keeps loads closer than that, so such a gap indicates load that it cannot even out.
 fn is_much_less_loaded(peer: &PeerView<'_>, view: &ClusterView<'_>) -> bool {
     let load = view.load.hundredths();
-    // The overhead of the role would move with it. Its default of 0.25 is an allowance, not a measurement.
+    // The overhead of being coordinator would move to the peer, so it does not count toward the gap. Its default of
+    // 0.25 is an allowance, not a measurement.
     let load_as_follower = load.saturating_sub(view.settings.hand_over_cost.hundredths());
     let gap = load_as_follower.saturating_sub(peer.load.hundredths());
     if !view.settings.enforces(ElectionRule::Margin) {
@@ -419,11 +426,13 @@ impl TransferPolicy {
         self.targets.retry_at = now + settings.back_off;
     }
 
-    /// Records that a transfer has timed out.
+    /// Records that a transfer has timed out. An election follows, which this node may win again despite a stalled
+    /// disk.
     ///
-    /// The target may just have crashed, so a coordinator with a stalled disk that wins again retries immediately. But
-    /// if the target needs slow disks that a partition hides, every retry fails, and a slow coordinator is better than
-    /// none. The backoff has a limit, because the disk stays slow after the partition ends.
+    /// The first retry is then immediate, because the target may simply have crashed. Later retries back off, because
+    /// they may all fail: in a partial partition, the target may need votes from slow disks that this node cannot see.
+    /// A slow coordinator is better than none. The backoff has a limit, so that leadership still leaves the stalled
+    /// disk once the partition has ended.
     pub fn record_timeout(&mut self, now: MonotonicTime, reason: TransferReason, settings: &ElectionSettings) {
         if reason == TransferReason::StalledDisk {
             self.tolerates_disk_until = now + self.failed_disk_transfers.delay(settings.hand_over_cool_down);

@@ -5,7 +5,10 @@
 //! It also gives a *verdict* when an election round asks whether a peer is gone. Both may need a *probe*, which is an
 //! attempt to connect to the peer's port.
 //!
-//! It handles four situations, observed in measurements, that would mislead a simpler detector:
+//! A suspicion has one of three causes: `ConnectionRefused` (a probe was refused), `Silence` (no heartbeats), or
+//! `RaftSilence` (the Raft leader sends heartbeats, but no appends).
+//!
+//! The detector handles four situations, observed in measurements, that would mislead a simpler detector:
 //!
 //! - A killed process closes its connections before its listening port, so one probe is not enough.
 //! - After a local process pause, all peers appear unresponsive, so a late tick raises no suspicions.
@@ -101,7 +104,7 @@ pub enum FailureDetectorInput {
 /// The outcome of an attempt to connect to a node's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PortProbeOutcome {
-    /// The port accepted the connection. Hung and Failed nodes also do.
+    /// The port accepted the connection. That also happens if the node is hung, or is simulating a failure.
     Connected,
     /// Nothing is listening on the port.
     Refused,
@@ -143,7 +146,7 @@ pub enum FailureDetectorEffect {
 pub struct FailureDetector {
     settings: FailureDetectorSettings,
     peers: BTreeMap<NodeId, PeerLivenessState>,
-    leader_state: Option<LeaderAppendTracker>,
+    append_tracker: Option<LeaderAppendTracker>,
     started_at: Option<MonotonicTime>,
     last_tick: Option<MonotonicTime>,
     /// When the next tick is due, if that is later than one tick interval after the last.
@@ -173,7 +176,7 @@ impl FailureDetector {
         FailureDetector {
             settings,
             peers,
-            leader_state: None,
+            append_tracker: None,
             started_at: None,
             last_tick: None,
             tick_due: MonotonicTime::default(),
@@ -205,6 +208,7 @@ impl FailureDetector {
     pub fn measure_link(&mut self, now: MonotonicTime, node: NodeId, sent_unix_ms: u64) {
         let is_tick_late = self.is_tick_late(now);
         let Some(peer) = self.peers.get_mut(&node) else { return };
+        // If this process was paused, the delay of the heartbeat says nothing about the link.
         if is_tick_late {
             peer.stalls.ignore_gap();
         }
@@ -219,7 +223,8 @@ impl FailureDetector {
         }
     }
 
-    /// Expects heartbeats at the full rate from `start`, because this node has lost the coordinator.
+    /// Stops allowing for sparse heartbeats from `start` on. Call it when this node has lost the coordinator, because
+    /// only followers of the same coordinator use the sparse rate.
     pub fn expect_full_rate(&mut self, start: MonotonicTime) {
         for peer in self.peers.values_mut() {
             let last_heartbeat = peer.last_heartbeat.unwrap_or(start);
@@ -243,12 +248,12 @@ impl FailureDetector {
 
     /// Returns when the Raft leader's next append becomes overdue, unless the leader is already suspected.
     fn append_deadline(&self) -> Option<MonotonicTime> {
-        let leader_state = self.leader_state?;
-        let leader = self.peers.get(&leader_state.leader)?;
+        let append_tracker = self.append_tracker?;
+        let leader = self.peers.get(&append_tracker.leader)?;
         if leader.suspicion.is_some() {
             return None;
         }
-        Some(leader_state.last_append + self.settings.lease)
+        Some(append_tracker.last_append + self.settings.lease)
     }
 
     /// Announces that the caller sleeps until `due`, which must not be mistaken for a pause.
@@ -285,6 +290,7 @@ impl FailureDetector {
             // suspected, or it would count as the coordinator again.
             peer.suspicion = Some(ElectionCause::RaftSilence);
         } else if cause != ElectionCause::RaftSilence {
+            // A heartbeat disproves every cause but missing appends, which `clear_raft_suspicion` handles.
             peer.suspicion = None;
             effects.push(FailureDetectorEffect::Trusted { node });
         }
@@ -297,6 +303,7 @@ impl FailureDetector {
         for peer in self.peers.values_mut() {
             peer.stalls.ignore_gap();
         }
+        // Act as if each peer had just sent a heartbeat, and the leader an append.
         for node in seen_peers {
             self.handle_heartbeat(now, node, effects);
         }
@@ -304,6 +311,8 @@ impl FailureDetector {
         self.handle_append(now, effects);
     }
 
+    /// Probes a peer whose connection has closed. A probe that is already in flight becomes the first of the new
+    /// series.
     fn handle_close(&mut self, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
         let attempts = self.settings.probes;
         let Some(peer) = self.peers.get_mut(&node) else { return };
@@ -313,11 +322,11 @@ impl FailureDetector {
         let is_probing = peer.probe_series.is_some();
         peer.record_close(attempts);
         if !is_probing {
-            effects.push(self.probe(node, Duration::ZERO));
+            effects.push(self.probe_effect(node, Duration::ZERO));
         }
     }
 
-    fn probe(&self, node: NodeId, delay: Duration) -> FailureDetectorEffect {
+    fn probe_effect(&self, node: NodeId, delay: Duration) -> FailureDetectorEffect {
         FailureDetectorEffect::Probe { node, after: delay, limit: self.settings.probe_limit }
     }
 
@@ -334,27 +343,32 @@ impl FailureDetector {
         series.attempts_left = series.attempts_left.saturating_sub(1);
         let can_retry = series.attempts_left > 0;
         match outcome {
+            // A refusal proves that the process is gone, unless a newer heartbeat shows that it has restarted.
             PortProbeOutcome::Refused if !peer.has_heartbeat_since_probe() => {
+                // A peer that has never sent a heartbeat may not have started yet, so it is not suspected.
                 if peer.last_heartbeat.is_some() && peer.suspicion.is_none() {
                     peer.suspicion = Some(ElectionCause::ConnectionRefused);
                     effects.push(FailureDetectorEffect::Suspected { node, cause: ElectionCause::ConnectionRefused });
                 }
                 peer.report_verdict(node, ProbeVerdict::Gone, effects);
             }
+            // A connect timeout counts only if the heartbeats are overdue too.
             PortProbeOutcome::NoAnswer if is_unresponsive => peer.report_verdict(node, ProbeVerdict::Gone, effects),
             // A killed process closes its connections before its listening port, so the next probe may be refused.
             PortProbeOutcome::Connected | PortProbeOutcome::Refused if can_retry => {
                 peer.start_probe();
-                effects.push(self.probe(node, self.settings.probe_gap));
+                effects.push(self.probe_effect(node, self.settings.probe_gap));
             }
             PortProbeOutcome::Connected => {
                 peer.record_open_port(now);
-                self.report_alive(now, node, effects);
+                self.report_not_gone(now, node, effects);
             }
-            PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => self.report_alive(now, node, effects),
+            // The probe has failed, but recent heartbeats contradict it, or the first one is not overdue yet.
+            PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => self.report_not_gone(now, node, effects),
         }
     }
 
+    /// Gives a verdict immediately if the node's heartbeats have stopped, and otherwise once its port has been probed.
     fn handle_verdict_request(
         &mut self,
         now: MonotonicTime,
@@ -365,6 +379,7 @@ impl FailureDetector {
         let have_heartbeats_stopped = self.last_heard(node).is_some() && self.is_unresponsive(now, node);
         let is_gone = have_heartbeats_stopped && !self.was_paused(now);
         let Some(peer) = self.peers.get_mut(&node) else {
+            // There is no evidence against a node that is not monitored.
             effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive });
             return;
         };
@@ -379,28 +394,29 @@ impl FailureDetector {
             return;
         }
         peer.start_probe_series(self.settings.probes);
-        // Reuse a recent probe, because requests can come in bursts: on a busy computer, many nodes suspect the
-        // coordinator in turn, and each asks all the others.
+        // A recent successful probe ends the series at once, without a new connection. Requests can come in bursts: on
+        // a busy computer, many nodes suspect the coordinator in turn, and each asks all the others.
         if peer.has_recent_probe(now, self.settings.lease) {
-            self.report_alive(now, node, effects);
+            self.report_not_gone(now, node, effects);
         } else {
-            effects.push(self.probe(node, Duration::ZERO));
+            effects.push(self.probe_effect(node, Duration::ZERO));
         }
     }
 
     fn follow_leader(&mut self, now: MonotonicTime, leader: Option<NodeId>, effects: &mut Vec<FailureDetectorEffect>) {
-        if self.leader_state.map(|leader_state| leader_state.leader) != leader {
+        if self.append_tracker.map(|append_tracker| append_tracker.leader) != leader {
             self.clear_raft_suspicion(effects);
-            self.leader_state = leader.map(|leader| LeaderAppendTracker { leader, last_append: now, overdue_ticks: 0 });
+            self.append_tracker =
+                leader.map(|leader| LeaderAppendTracker { leader, last_append: now, overdue_ticks: 0 });
         }
     }
 
     fn handle_append(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
-        if let Some(leader_state) = &mut self.leader_state {
-            leader_state.last_append = now;
-            leader_state.overdue_ticks = 0;
-            // A leader whose appends arrive is alive, with or without heartbeats.
-            if let Some(peer) = self.peers.get_mut(&leader_state.leader) {
+        if let Some(append_tracker) = &mut self.append_tracker {
+            append_tracker.last_append = now;
+            append_tracker.overdue_ticks = 0;
+            // An append shows that the leader is alive, so restart the timeout for its first heartbeat.
+            if let Some(peer) = self.peers.get_mut(&append_tracker.leader) {
                 peer.expected_since = Some(now);
             }
         }
@@ -409,11 +425,11 @@ impl FailureDetector {
 
     /// Clears a suspicion that was based on missing appends from the Raft leader.
     fn clear_raft_suspicion(&mut self, effects: &mut Vec<FailureDetectorEffect>) {
-        let Some(node) = self.leader_state.map(|leader_state| leader_state.leader) else { return };
+        let Some(node) = self.append_tracker.map(|append_tracker| append_tracker.leader) else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let Some(cause) = peer.suspicion else { return };
-        // A leader that has never sent a heartbeat can only be suspected for missing appends, regardless of the
-        // reported cause.
+        // If the leader has never sent a heartbeat, `check_appends` reports its missing appends as `Silence`, so that
+        // suspicion is cleared too.
         if cause == ElectionCause::RaftSilence || peer.last_heartbeat.is_none() {
             peer.suspicion = None;
             effects.push(FailureDetectorEffect::Trusted { node });
@@ -427,7 +443,7 @@ impl FailureDetector {
         self.report_overdue_verdicts(now, effects);
         if was_paused {
             // The pause may explain the missing heartbeats, so give the peers until the next ticks.
-            self.reset_overdue_ticks();
+            self.discount_local_pause();
         } else {
             self.check_heartbeats(now, effects);
             self.check_appends(now, effects);
@@ -439,17 +455,18 @@ impl FailureDetector {
         let overdue = self.peers.iter().filter(|(_, peer)| peer.is_verdict_overdue(now, self.settings.patience));
         let overdue_nodes: Vec<NodeId> = overdue.map(|(node, _)| *node).collect();
         for node in overdue_nodes {
-            self.report_alive(now, node, effects);
+            self.report_not_gone(now, node, effects);
         }
     }
 
-    fn reset_overdue_ticks(&mut self) {
+    /// Keeps a pause of this process from counting against the peers, either as overdue ticks or as a link stall.
+    fn discount_local_pause(&mut self) {
         for peer in self.peers.values_mut() {
             peer.overdue_ticks = 0;
             peer.stalls.ignore_gap();
         }
-        if let Some(leader_state) = &mut self.leader_state {
-            leader_state.overdue_ticks = 0;
+        if let Some(append_tracker) = &mut self.append_tracker {
+            append_tracker.overdue_ticks = 0;
         }
     }
 
@@ -466,16 +483,16 @@ impl FailureDetector {
 
     /// Suspects the Raft leader if its appends are overdue.
     fn check_appends(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
-        let Some(leader_state) = &mut self.leader_state else { return };
-        let Some(peer) = self.peers.get_mut(&leader_state.leader) else { return };
-        let is_overdue = now.since(leader_state.last_append) > self.settings.lease;
-        leader_state.overdue_ticks = if is_overdue { leader_state.overdue_ticks.saturating_add(1) } else { 0 };
-        if leader_state.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion.is_none() {
+        let Some(append_tracker) = &mut self.append_tracker else { return };
+        let Some(peer) = self.peers.get_mut(&append_tracker.leader) else { return };
+        let is_overdue = now.since(append_tracker.last_append) > self.settings.lease;
+        append_tracker.overdue_ticks = if is_overdue { append_tracker.overdue_ticks.saturating_add(1) } else { 0 };
+        if append_tracker.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion.is_none() {
             // A leader known only from the log has sent neither appends nor heartbeats, so report it as entirely
             // unresponsive.
             let cause = if peer.last_heartbeat.is_some() { ElectionCause::RaftSilence } else { ElectionCause::Silence };
             peer.suspicion = Some(cause);
-            effects.push(FailureDetectorEffect::Suspected { node: leader_state.leader, cause });
+            effects.push(FailureDetectorEffect::Suspected { node: append_tracker.leader, cause });
         }
     }
 
@@ -502,13 +519,13 @@ impl FailureDetector {
 
     /// Whether the node is the Raft leader, and has sent no append for a lease.
     fn is_raft_stalled(&self, now: MonotonicTime, node: NodeId) -> bool {
-        self.leader_state.is_some_and(|leader_state| {
-            leader_state.leader == node && now.since(leader_state.last_append) > self.settings.lease
+        self.append_tracker.is_some_and(|append_tracker| {
+            append_tracker.leader == node && now.since(append_tracker.last_append) > self.settings.lease
         })
     }
 
     /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.
-    fn report_alive(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
+    fn report_not_gone(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
         let verdict = if self.is_raft_stalled(now, node) { ProbeVerdict::RaftSilent } else { ProbeVerdict::Alive };
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report_verdict(node, verdict, effects);

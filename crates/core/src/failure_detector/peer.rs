@@ -1,5 +1,9 @@
 //! Per-peer state of the failure detector: the peer's heartbeats, the probes of its port, and the election rounds that
 //! wait for a verdict on whether it is gone.
+//!
+//! A *probe* is an attempt to connect to the port. Probes run in a *series*, because a killed process closes its port
+//! slightly after its connections. In the settings, `suspicion` is the heartbeat timeout and `patience` is the verdict
+//! timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,12 +22,14 @@ pub(super) struct PeerLivenessState {
     /// When the peer became known as the coordinator, or last sent an append. Until its first heartbeat arrives, the
     /// timeout runs from this time.
     pub expected_since: Option<MonotonicTime>,
+    /// Adapts the heartbeat timeout to the delays seen on the peer's link.
     pub stalls: StallHistory,
     /// Number of consecutive ticks on which the heartbeat was overdue.
     pub overdue_ticks: u8,
     /// The cause of the current suspicion, if any.
     pub suspicion: Option<ElectionCause>,
     pub probe_series: Option<PortProbeSeries>,
+    /// The state of the connection that carries the heartbeats.
     connection: PeerConnectionState,
     /// When a probe last connected, unless the heartbeat connection has closed since.
     probed_at: Option<MonotonicTime>,
@@ -69,7 +75,8 @@ impl PeerLivenessState {
         self.probe_series = Some(PortProbeSeries { attempts_left: attempts, activity: PeerActivityDuringProbe::Idle });
     }
 
-    /// Records that the last probe of a series has connected.
+    /// Records that the last probe of a series has connected. The result is kept for reuse only if a heartbeat
+    /// connection is open, because only its closing would reveal that the result is out of date.
     pub fn record_open_port(&mut self, now: MonotonicTime) {
         let is_connected = self.last_heartbeat.is_some() && self.connection == PeerConnectionState::Open;
         self.probed_at = is_connected.then_some(now);
@@ -99,7 +106,7 @@ impl PeerLivenessState {
         self.pending_rounds.values().any(|(_, since)| now.since(*since) >= timeout)
     }
 
-    /// Starts the next probe in the series.
+    /// Records that the next probe of the series starts, so earlier heartbeats no longer override its outcome.
     pub fn start_probe(&mut self) {
         if let Some(probe_series) = &mut self.probe_series {
             probe_series.activity = PeerActivityDuringProbe::Idle;

@@ -13,7 +13,8 @@ use image_cloud_base::time::MonotonicTime;
 /// Upper bound of the learned timeout. A longer gap is an outage, and is ignored.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout as a multiple of the gap. The links at both ends can stall one after the other.
+/// The learned timeout is this multiple of the gap between two heartbeats, because the links at both ends can stall one
+/// after the other.
 const SAFETY_FACTOR: u32 = 2;
 
 /// How long a raised timeout takes to return to the configured one. Wi-Fi scans recur within a few minutes.
@@ -37,6 +38,7 @@ impl StallHistory {
         self.sparse_allowance + self.full_rate_timeout(now, configured)
     }
 
+    /// Extends the timeout for the next heartbeat, which the peer has announced to send within `interval`.
     pub fn expect_sparse(&mut self, interval: Duration) {
         self.sparse_interval = interval.min(MAX_TIMEOUT);
         // Allow two intervals, because TCP resends a lost heartbeat only after its timeout of 200 ms, or once the next
@@ -59,12 +61,15 @@ impl StallHistory {
 
     /// Records a heartbeat, and raises the timeout if a stall has delayed it.
     pub fn record_heartbeat(&mut self, now: MonotonicTime, sent_unix_ms: u64, configured: Duration) {
+        // An announced interval applies to only one heartbeat, which is this one.
         let announced = self.sparse_interval;
         self.sparse_interval = Duration::ZERO;
         self.sparse_allowance = Duration::ZERO;
         let previous = self.last_heartbeat.replace((now, sent_unix_ms));
         let Some((last_arrival, last_sent_unix_ms)) = previous else { return };
 
+        // Compare the gap between the arrivals with the gap between the send times. The link has stalled if the sender
+        // accounts for less than half of the gap.
         let gap = now.since(last_arrival).saturating_sub(announced);
         let sender_gap = Duration::from_millis(sent_unix_ms.abs_diff(last_sent_unix_ms)).saturating_sub(announced);
         let arrived_late = gap > configured;

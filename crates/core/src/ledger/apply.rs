@@ -13,6 +13,10 @@
 //! Before cluster version 10, a key reset has no receipt, and the last row covers only image commands. A duplicate of
 //! any other command is then recognized only by the record that the original created. If that record has changed in
 //! the meantime, the duplicate is applied again.
+//!
+//! A *view* spends one of a recipient's permitted views of an image. A *fingerprint* is a hash of a request's contents,
+//! which tells a duplicate from a different request with the same ID. In protocol names, a *letter* is an inbox item,
+//! a *link* is a share link, and *kept* refers to a blob that the cluster stores.
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -41,7 +45,7 @@ impl Ledger {
     /// nothing.
     pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
         let result = match &write.request {
-            LedgerRequest::Kv(operations) => self.apply_operations(commit, write, operations),
+            LedgerRequest::Kv(operations) => self.apply_kv(commit, write, operations),
             LedgerRequest::User { signed, command } => self.apply_user(commit, write, *signed, command),
             LedgerRequest::Image(command) => self.apply_image(commit, write, command),
             LedgerRequest::Letter(command) => {
@@ -53,6 +57,7 @@ impl Ledger {
             LedgerRequest::ReserveUpload { signed, blob, quota_bytes } => {
                 self.apply_signed(commit, write, Some(*signed), |ledger, owner| {
                     ledger.reserve_upload(owner, *blob, *quota_bytes)?;
+                    // `User` is the output that carries no data, so reservations use it too.
                     Ok(LedgerCommandOutput::User)
                 })
             }
@@ -73,11 +78,11 @@ impl Ledger {
         {
             return is_cached || self.images.is_no_op(user, write.id, command);
         }
-        self.is_deduplicated(write) && is_cached
+        self.uses_dedup_table(write) && is_cached
     }
 
     /// Whether the write's result can be in a deduplication table.
-    fn is_deduplicated(&self, write: &LedgerWriteCommand) -> bool {
+    fn uses_dedup_table(&self, write: &LedgerWriteCommand) -> bool {
         match &write.request {
             LedgerRequest::Kv(_) | LedgerRequest::Image(_) => true,
             LedgerRequest::Link(command) if matches!(command.action, ShareLinkAction::View { .. }) => false,
@@ -88,6 +93,7 @@ impl Ledger {
     }
 
     fn result(&self, commit: u64, outcome: Result<LedgerCommandOutput, LedgerError>) -> LedgerCommandResult {
+        // A rejection names the index of the failed operation. An error of the whole command uses index 0.
         let outcome = outcome.map_err(|why| LedgerCommandRejection { operation: 0, why });
         LedgerCommandResult { commit, revision: self.revision, outcome }
     }
@@ -105,7 +111,8 @@ impl Ledger {
         self.users.authenticate(write.caller, signed, self.entry_timestamp)
     }
 
-    /// Looks for an earlier copy of a key-value write. The history may have one even if another write has reused the ID.
+    /// Looks for an earlier copy of a key-value write, first among the recent results and then in the write history.
+    /// The history is searched even after `IdReused`, because it may hold this write from before the ID was reused.
     fn lookup_kv_write(&self, write: &LedgerWriteCommand, fingerprint: RequestFingerprint) -> DedupLookup {
         let recent = self.dedup.lookup(write.caller, write.id, fingerprint);
         if matches!(recent, DedupLookup::Hit(_)) {
@@ -117,7 +124,7 @@ impl Ledger {
         }
     }
 
-    fn apply_operations(
+    fn apply_kv(
         &mut self,
         commit: u64,
         write: &LedgerWriteCommand,
@@ -130,11 +137,12 @@ impl Ledger {
             DedupLookup::Miss => {}
         }
 
-        let outcome = self.kv.apply(operations, self.time, self.revision + 1);
+        let next_revision = self.revision + 1;
+        let outcome = self.kv.apply(operations, self.time, next_revision);
         if let Ok(results) = &outcome
             && results.iter().any(|result| result.is_mutation())
         {
-            self.revision += 1;
+            self.revision = next_revision;
         }
 
         let outcome = outcome.map(LedgerCommandOutput::Kv);
@@ -167,7 +175,7 @@ impl Ledger {
         write: &LedgerWriteCommand,
         evaluate: impl FnOnce(&mut Ledger) -> Evaluation,
     ) -> Result<LedgerCommandResult, LedgerError> {
-        if !self.is_deduplicated(write) {
+        if !self.uses_dedup_table(write) {
             return Ok(evaluate(self).result);
         }
         let fingerprint = fingerprint(&write.request);
@@ -183,6 +191,8 @@ impl Ledger {
         Ok(result)
     }
 
+    /// Applies an account command. The user table authenticates these itself, because the caller may be an
+    /// administrator, or may not be registered yet.
     fn apply_user(
         &mut self,
         commit: u64,
@@ -192,6 +202,7 @@ impl Ledger {
     ) -> Result<LedgerCommandResult, LedgerError> {
         self.apply_once(write, |ledger| {
             let outcome = ledger.users.apply(write, signed, command, ledger.entry_timestamp, ledger.version);
+            // `NotOfThisTime` means that the signature's timestamp is too far from the cluster time.
             let must_sign_again = matches!(outcome, Err(LedgerError::NotOfThisTime { .. }));
             let result = ledger.result(commit, outcome.map(|()| LedgerCommandOutput::User));
             Evaluation { result, needs_caching: !must_sign_again }
@@ -210,8 +221,9 @@ impl Ledger {
             return Ok(self.image_result(&view));
         }
         self.apply_signed(commit, write, command.signed, |ledger, caller| {
-            let item = ledger.edit_link(commit, caller, write.id, command)?;
-            Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(item) }))
+            // A link's number and state are reported in the same form as an inbox item's.
+            let number_and_state = ledger.edit_link(commit, caller, write.id, command)?;
+            Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(number_and_state) }))
         })
     }
 
@@ -233,12 +245,14 @@ impl Ledger {
         command: &ImageRightsCommand,
     ) -> Evaluation {
         let context = self.image_context(commit, caller, write.id, command);
+        // A share link holds rights like a user, with the link's ID as its user ID.
         let can_hold_rights = |user| self.users.can_hold_rights(user) || self.share_links.get(user).is_some();
         let outcome = self.images.apply(&context, can_hold_rights);
 
+        // If the image's record holds the request ID, the record detects duplicates, and the result need not be cached.
         let is_id_recorded = match &outcome {
             Ok(applied) => applied.is_recorded,
-            // The image's record already holds a reused ID, with the command that first used it.
+            // A rejected command is not recorded, but `IdReused` means that an earlier command with this ID was.
             Err(reason) => *reason == LedgerError::IdReused,
         };
         let result = match outcome {
@@ -248,8 +262,7 @@ impl Ledger {
         Evaluation { result, needs_caching: !is_id_recorded && !command.action.is_reevaluated_on_retry() }
     }
 
-    /// Applies an inbox command, and tracks which blobs it withdraws or offers again. The protocol calls an inbox item
-    /// a letter, and an offer whose blob the cluster stores `OfferKept`.
+    /// Applies an inbox command, and tracks which blobs it withdraws or offers again.
     fn apply_inbox(
         &mut self,
         commit: u64,
@@ -262,7 +275,7 @@ impl Ledger {
             caller,
             id: write.id,
             command,
-            max_timestamp: self.latest_timestamp,
+            latest_timestamp: self.latest_timestamp,
             entry_timestamp: self.entry_timestamp,
             link_blob_bytes: self.share_links.blobs().owner_bytes(caller),
             version: self.version,
@@ -270,6 +283,7 @@ impl Ledger {
         if let InboxAction::OfferKept { kept: blob, .. } = &command.action {
             self.uploads.check_not_discarded(caller, [blob.file])?;
         }
+        // Closing an offer removes its blob from the inbox table, so the blob is looked up beforehand.
         let closed_offer = match command.action {
             InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
             _ => None,
@@ -280,6 +294,8 @@ impl Ledger {
         if let Some((owner, blob)) = closed_offer {
             self.record_withdrawal(owner, blob);
         }
+        // Offering a withdrawn blob again cancels its deletion. A retry of an offer that has since been closed succeeds
+        // without referencing the blob, and cancels nothing.
         if let InboxAction::OfferKept { kept: blob, .. } = &command.action
             && self.references(caller, blob.file)
         {

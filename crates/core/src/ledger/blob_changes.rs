@@ -1,4 +1,7 @@
-//! The difference between the blob references of two ledgers, so that nodes follow the ledger without walking it.
+//! The difference between the blob references of two ledgers.
+//!
+//! A node must store every blob (encrypted file) that an offer or a share link references. By comparing the ledger with
+//! an earlier state of it, the node updates its list of those blobs without scanning all references.
 
 use image_cloud_base::protocol::blobs::BlobRef;
 
@@ -19,9 +22,10 @@ impl Ledger {
     /// then replaces all of the old references with all of the new ones.
     pub fn blob_references_not_in(&self, other: &Ledger) -> Vec<BlobRef> {
         let empty = Ledger::default();
-        let baseline = if self.users.differs_in_bans(&other.users) { &empty } else { other };
+        let baseline = if self.users.differs_in_expelled_users(&other.users) { &empty } else { other };
         let offers = self.inbox.offer_blobs().blobs().added_since(baseline.inbox.offer_blobs().blobs());
         let links = self.share_links.blobs().added_since(baseline.share_links.blobs());
-        offers.chain(links).filter(|(owner, _)| self.users.can_hold_rights(*owner)).map(|(_, blob)| blob).collect()
+        let valid_references = offers.chain(links).filter(|(owner, _)| self.users.can_hold_rights(*owner));
+        valid_references.map(|(_, blob)| blob).collect()
     }
 }

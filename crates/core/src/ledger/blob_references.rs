@@ -1,4 +1,7 @@
 //! Which blobs are in use across offers, share links and uploads, and the storage quota.
+//!
+//! A *blob* is an encrypted file that the nodes store. Its owner first uploads it, and then *shares* it: in an *offer*
+//! to another user, or in a share link. A link has one blob per image, and one more for its list of images.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +12,8 @@ use image_cloud_base::protocol::ledger::LedgerError;
 use super::Ledger;
 use super::uploads::UploadDecision;
 
-/// How far an upload may exceed the storage quota. Removing an image from a share link takes a new image list, which
-/// must be possible with a full quota.
+/// How far an upload may exceed the storage quota. Removing an image from a share link requires uploading a new
+/// image list, which must be possible even if the quota is used up.
 const MAX_QUOTA_OVERRUN_BYTES: u64 = 1 << 20;
 /// The overrun is also limited to the quota divided by this number, which matters for small quotas.
 const QUOTA_OVERRUN_DIVISOR: u64 = 16;
@@ -24,7 +27,7 @@ impl Ledger {
     }
 
     /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
-    /// links.
+    /// links. Offers and links are numbered from the same sequence, so `number` identifies at most one of them.
     pub fn find_blob(&self, user: UserId, number: u64) -> Option<BlobRef> {
         if let Some(item) = self.inbox.get_for_user(user, number)
             && self.users.can_hold_rights(item.from)
@@ -54,10 +57,12 @@ impl Ledger {
     /// # Errors
     /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
     pub fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
-        let shared = self.share_links.blobs().owner_bytes(owner) + self.inbox.offer_blobs().blobs().owner_bytes(owner);
+        let shared_bytes =
+            self.share_links.blobs().owner_bytes(owner) + self.inbox.offer_blobs().blobs().owner_bytes(owner);
         let allowed_overrun = MAX_QUOTA_OVERRUN_BYTES.min(quota_bytes / QUOTA_OVERRUN_DIVISOR);
         let limit = quota_bytes.saturating_add(allowed_overrun);
-        let fits = shared.saturating_add(blob.bytes) <= limit || self.references(owner, blob);
+        // A blob that the owner already shares needs no additional space.
+        let fits = shared_bytes.saturating_add(blob.bytes) <= limit || self.references(owner, blob);
         if fits { Ok(()) } else { Err(LedgerError::TooMuchKept { most_bytes: quota_bytes }) }
     }
 

@@ -1,4 +1,7 @@
 //! Blob references: which blobs the nodes must store, for which owner, and each owner's total size.
+//!
+//! A *blob* is an encrypted file. An *offer* is an inbox item that shares an image with another user. The offer table
+//! here and the share link table each count their references in a `BlobRefCounts`.
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
@@ -24,6 +27,7 @@ impl BlobRefCounts {
     pub fn add(&mut self, owner: UserId, blob: BlobRef) {
         let count = self.ref_counts.entry((owner, blob)).or_default();
         *count += 1;
+        // A blob counts toward its owner's total only once, however many references it has.
         if *count == 1 {
             let bytes = self.bytes.entry(owner).or_default();
             *bytes = bytes.saturating_add(blob.bytes);
@@ -64,7 +68,8 @@ impl BlobRefCounts {
         self.ref_counts.keys().copied()
     }
 
-    /// Returns the entries that `earlier` lacks. Skips the parts that both maps share.
+    /// Returns the entries that `earlier` lacks. This is fast if one map was cloned from the other, because the
+    /// comparison skips the tree nodes that they share.
     pub fn added_since<'a>(&'a self, earlier: &'a BlobRefCounts) -> impl Iterator<Item = (UserId, BlobRef)> {
         earlier.ref_counts.diff(&self.ref_counts).filter_map(|change| match change {
             DiffItem::Add(key, _) => Some(*key),
@@ -80,6 +85,7 @@ impl BlobRefCounts {
 pub struct OfferBlobTable {
     /// The owner and blob of each open offer, keyed by inbox item number.
     offers: OrdMap<u64, (UserId, OfferBlob)>,
+    /// The reference counts of the blobs in `offers`.
     #[serde(skip_serializing)]
     files: BlobRefCounts,
 }

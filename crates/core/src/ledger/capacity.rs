@@ -31,18 +31,18 @@ impl Ledger {
             + self.kv.footprint_bytes(KEY_OVERHEAD_BYTES)
     }
 
-    /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions
-    /// and duplicates of applied writes.
+    /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts duplicates of
+    /// applied writes, and writes that only delete data, reduce access or replace a user's keys.
     pub fn has_capacity_for(&self, write: &LedgerWriteCommand, limit: u64) -> bool {
         let fits = self.footprint_bytes() + write.size_bytes() as u64 <= limit;
         // Removing a right needs space only if the image has no record yet, because the command must then create one.
-        let is_shrinking = match &write.request {
+        let is_allowed_when_full = match &write.request {
             LedgerRequest::Image(command) => {
                 command.action.only_reduces_rights() && self.images.contains(command.image)
             }
             _ => write.is_allowed_when_full(),
         };
-        fits || is_shrinking || self.is_duplicate(write)
+        fits || is_allowed_when_full || self.is_duplicate(write)
     }
 
     /// Number of results cached for deduplication.
@@ -55,7 +55,8 @@ impl Ledger {
         self.dedup.size_bytes()
     }
 
-    /// Approximate size of the cached results of all other commands, in bytes.
+    /// Approximate size of the cached results of all other commands, in bytes. "Unrecorded" sets them apart from the
+    /// results that are stored in an image's record.
     pub fn unrecorded_dedup_bytes(&self) -> u64 {
         self.command_results.size_bytes()
     }

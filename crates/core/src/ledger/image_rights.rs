@@ -1,6 +1,6 @@
 //! The image table: each user's remaining views of an image, and the image's audit chain.
 //!
-//! Initially, an image's rights are those in its wrap, the part of the sealed file that only nodes can unseal. The
+//! Initially, an image's rights are those in its wrap, the part of the encrypted file that only nodes can read. The
 //! first permitted command creates a record in this table, which is authoritative from then on. The record is removed
 //! once both its own expiry and the wrap's have passed, since an expired wrap grants no rights. If either has no
 //! expiry, the record is permanent, so that spent views cannot be restored. From cluster version 9, a removed record
@@ -8,6 +8,8 @@
 //!
 //! The wrap's *terms* are the image's owner, initial rights and expiry. A *lease* reserves views for offline use. The
 //! *audit chain* lists the commands that changed a record, and each entry's hash covers that of the previous entry.
+//! The protocol calls that hash a `Link`. A *right* is one user's view counts. `SetQuota` sets a user's remaining
+//! views, and is unrelated to the *owner's quota*, which limits the size of an owner's records.
 //!
 //! The audit chain also stores the request ID of each applied command, so duplicates are detected for the lifetime of
 //! the record. The key-value deduplication table is insufficient here, because a signature is valid for two minutes on
@@ -152,8 +154,8 @@ pub(super) struct ImageCommandContext<'a> {
     pub caller: UserId,
     pub id: RequestId,
     pub command: &'a ImageRightsCommand,
-    /// The time that expiry is checked against.
-    pub max_timestamp: UnixMillis,
+    /// The highest timestamp of any entry so far (see `Ledger::latest_timestamp`). Expiry is checked against it.
+    pub latest_timestamp: UnixMillis,
     /// This entry's timestamp. Recorded in the audit chain and used to check lease expiry.
     pub entry_timestamp: UnixMillis,
     pub version: ClusterVersion,
@@ -174,7 +176,7 @@ impl ImageTable {
         context: &ImageCommandContext<'_>,
         can_hold_rights: impl Fn(UserId) -> bool,
     ) -> Result<AppliedCommandOutput, LedgerError> {
-        let ImageCommandContext { commit, caller, id, command, max_timestamp, .. } = *context;
+        let ImageCommandContext { commit, caller, id, command, latest_timestamp, .. } = *context;
         let existing = self.records.get(&command.image);
         if let Some(record) = existing
             && let Some(entry) = record.applied_entry(caller, id)
@@ -188,7 +190,8 @@ impl ImageTable {
 
         let terms = match existing {
             Some(record) => &record.terms,
-            // The node omits the terms if it has seen a record. The error does not reveal that the record existed.
+            // If the command has no terms either, its node saw a record that has since been removed. `NoRight` avoids
+            // revealing that the record existed.
             None => command.terms.as_ref().ok_or(LedgerError::NoRight)?,
         };
         if is_owner_view(terms, caller, &command.action) {
@@ -199,7 +202,9 @@ impl ImageTable {
 
         let new_record = match existing {
             Some(_) => None,
-            None => Some(LedgerImageRecord::from_wrap(command.image, terms, caller, max_timestamp, &self.tombstones)?),
+            None => {
+                Some(LedgerImageRecord::from_wrap(command.image, terms, caller, latest_timestamp, &self.tombstones)?)
+            }
         };
         self.change_rights(context, new_record, &can_hold_rights)
     }
@@ -219,7 +224,8 @@ impl ImageTable {
             None => self.records.get(&image).ok_or(LedgerError::NoRight)?,
         };
         let owner = record.terms.owner;
-        // Only the owner gets this error. `perform` rejects a grant by anyone else.
+        // The recipient of a grant must be able to hold rights. This is checked only if the caller is the owner,
+        // because `perform` rejects a grant by anyone else.
         if let ImageRightsAction::Grant { user, .. } | ImageRightsAction::SetQuota { user, .. } = action
             && owner == context.caller
             && !can_hold_rights(*user)
@@ -228,7 +234,7 @@ impl ImageTable {
         }
 
         let lease = match *action {
-            ImageRightsAction::Return { lease, .. } => record.returnable_lease(context.caller, lease),
+            ImageRightsAction::Return { lease: lease_id, .. } => record.returnable_lease(context.caller, lease_id),
             _ => None,
         };
         let mut updated = record.state.clone();
@@ -242,8 +248,8 @@ impl ImageTable {
         self.check_owner_quota(owner, new_record.as_ref(), action)?;
         self.update(image, owner, new_record, |record| {
             record.state = updated;
-            if let ImageRightsAction::Return { lease, views } = *action {
-                let returned = record.returned.entry((context.caller, lease)).or_default();
+            if let ImageRightsAction::Return { lease: lease_id, views } = *action {
+                let returned = record.returned.entry((context.caller, lease_id)).or_default();
                 returned.views += views;
                 returned.times += 1;
             }
@@ -287,7 +293,8 @@ impl ImageTable {
             return Err(LedgerError::OwnerIsFull);
         }
         let right = with_views_left(previous, left);
-        self.update(image, context.caller, None, |record| {
+        let new_record = None;
+        self.update(image, context.caller, new_record, |record| {
             record.state.rights.insert(user, right);
             record.append_to_audit(context, Some(right));
         });
@@ -328,7 +335,7 @@ impl ImageTable {
         image: ImageId,
         owner: UserId,
         new_record: Option<LedgerImageRecord>,
-        update: impl FnOnce(&mut LedgerImageRecord),
+        modify: impl FnOnce(&mut LedgerImageRecord),
     ) {
         let bytes = self.bytes.entry(owner).or_default();
         if let Some(new_record) = new_record {
@@ -342,7 +349,7 @@ impl ImageTable {
 
         let Some(record) = self.records.get_mut(&image) else { return };
         let old_expiry = record.removable_at();
-        update(record);
+        modify(record);
         *bytes += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
 
@@ -352,16 +359,17 @@ impl ImageTable {
         {
             self.by_expiry.remove(&(expiry, image));
         }
+        // Insert even if the expiry is unchanged, because a new record is not in the index yet.
         if let Some(expiry) = new_expiry {
             self.by_expiry.insert((expiry, image));
         }
     }
 
     /// Removes expired records, up to a limit.
-    pub fn expire(&mut self, max_timestamp: UnixMillis, leaves_tombstones: bool) {
+    pub fn expire(&mut self, latest_timestamp: UnixMillis, leaves_tombstones: bool) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
             let Some(&(expiry, image)) = self.by_expiry.get_min() else { break };
-            if expiry > max_timestamp {
+            if expiry > latest_timestamp {
                 break;
             }
             self.by_expiry.remove(&(expiry, image));
@@ -403,13 +411,12 @@ impl ImageTable {
         image: ImageId,
         terms: &UnwrappedAccessTerms,
         caller: UserId,
-        max_timestamp: UnixMillis,
+        latest_timestamp: UnixMillis,
     ) -> Result<ImageRightsRecord, LedgerError> {
         let record = match self.records.get(&image) {
             Some(record) => record.to_image_record(),
-            None => {
-                LedgerImageRecord::from_wrap(image, terms, caller, max_timestamp, &self.tombstones)?.to_image_record()
-            }
+            None => LedgerImageRecord::from_wrap(image, terms, caller, latest_timestamp, &self.tombstones)?
+                .to_image_record(),
         };
         let has_right = terms.owner == caller || record.rights.contains_key(&caller);
         if has_right { Ok(record) } else { Err(LedgerError::NoRight) }
@@ -462,14 +469,14 @@ impl LedgerImageRecord {
         image: ImageId,
         terms: &UnwrappedAccessTerms,
         caller: UserId,
-        max_timestamp: UnixMillis,
+        latest_timestamp: UnixMillis,
         tombstones: &ImageTombstoneTable,
     ) -> Result<LedgerImageRecord, LedgerError> {
-        if terms.expires.is_some_and(|expires| expires <= max_timestamp || tombstones.covers(image, expires)) {
+        if terms.expires.is_some_and(|expires| expires <= latest_timestamp || tombstones.covers(image, expires)) {
             let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
             return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
         }
-        // Nodes run the same check when sealing, so a wrap that fails it was not created by a node.
+        // Nodes run the same check when they encrypt an image, so a wrap that fails it was not created by a node.
         check_rights(&terms.rights)?;
         Ok(LedgerImageRecord::new(image, terms))
     }
@@ -528,6 +535,7 @@ impl LedgerImageRecord {
             right,
             link: self.audit_hash,
         };
+        // So far, `link` is only a placeholder, which `compute_hash` ignores.
         entry.link = entry.compute_hash(self.audit_hash);
         self.audit_hash = entry.link;
         self.audit.push_back(entry);
@@ -571,11 +579,15 @@ impl ImageRightsState {
             return Err(LedgerError::NotTheOwner);
         }
         match *action {
-            ImageRightsAction::View => self.spend(caller, context.max_timestamp, 1, |right| right.spent += 1).map(Some),
+            ImageRightsAction::View => {
+                let views = 1;
+                self.spend(caller, context.latest_timestamp, views, |right| right.spent += views).map(Some)
+            }
             ImageRightsAction::Lease { views, .. } => {
-                self.spend(caller, context.max_timestamp, views, |right| right.leased += views).map(Some)
+                self.spend(caller, context.latest_timestamp, views, |right| right.leased += views).map(Some)
             }
             ImageRightsAction::Burn => {
+                // The caller gives up their remaining views.
                 let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
                 right.burnt += right.left;
                 right.left = 0;
@@ -612,12 +624,12 @@ impl ImageRightsState {
     fn spend(
         &mut self,
         caller: UserId,
-        max_timestamp: UnixMillis,
+        latest_timestamp: UnixMillis,
         views: u64,
         record_usage: impl FnOnce(&mut ViewBalance),
     ) -> Result<ViewBalance, LedgerError> {
         let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-        if self.expires.is_some_and(|expires| expires <= max_timestamp) {
+        if self.expires.is_some_and(|expires| expires <= latest_timestamp) {
             return Err(LedgerError::Expired);
         }
         if right.left == 0 {

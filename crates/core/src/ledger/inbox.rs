@@ -8,7 +8,11 @@
 //! resent item requests a different number of views, it replaces the original under a new number. The request that a
 //! number refers to therefore never changes.
 //!
-//! Items count toward their sender's ledger quota.
+//! Items count toward their sender's ledger quota, together with the sender's image records. An offer's *blob*, the
+//! encrypted image that the nodes store, counts toward the separate storage quota.
+//!
+//! In protocol names, *kept* refers to such a blob, an item's `matter` says whether it is a view request or an offer,
+//! and its `terms` are the image's owner, initial rights and expiry.
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::blobs::OfferBlob;
@@ -30,7 +34,7 @@ use super::snapshot_serde;
 /// Approximate size of an inbox item, excluding the image name and the rights in its terms.
 const ITEM_BYTES: u64 = 640;
 /// Approximate size of one right in an item's terms.
-const TERM_BYTES: u64 = 48;
+const RIGHT_BYTES: u64 = 48;
 /// Approximate size of a user's presence record.
 const PRESENCE_BYTES: u64 = 512;
 /// Maximum number of items, and separately of presence records, removed per log entry, to bound apply latency. Later
@@ -51,7 +55,7 @@ pub struct InboxTable {
     /// Index of open items by sender and recipient.
     #[serde(skip_serializing)]
     open: OrdSet<(UserId, UserId, u64)>,
-    /// The item created by each request, for deduplication.
+    /// Index of items by sender and request ID, which detects retried commands.
     #[serde(skip_serializing)]
     ids: OrdMap<(UserId, RequestId), u64>,
     /// Approximate size of each sender's items, in bytes.
@@ -106,9 +110,9 @@ pub struct InboxRecord {
     /// When the item was created.
     pub at: UnixMillis,
     pub state: InboxItemState,
-    /// The request that created the item.
+    /// The ID of the command that created the item or last resent it.
     id: RequestId,
-    /// The request that last changed the item's state.
+    /// The ID of the command that last changed the item's state.
     #[serde(rename = "answered_by")]
     resolved_by: Option<RequestId>,
 }
@@ -118,7 +122,7 @@ impl InboxRecord {
         InboxRecord {
             from: context.caller,
             letter: item.clone(),
-            at: context.max_timestamp,
+            at: context.latest_timestamp,
             state: InboxItemState::Open,
             id: context.id,
             resolved_by: None,
@@ -132,10 +136,10 @@ impl InboxRecord {
 
     fn footprint_bytes(&self) -> u64 {
         let NewInboxItem { name, terms, .. } = &self.letter;
-        ITEM_BYTES + name.len() as u64 + TERM_BYTES * terms.rights.len() as u64
+        ITEM_BYTES + name.len() as u64 + RIGHT_BYTES * terms.rights.len() as u64
     }
 
-    fn is_request(&self) -> bool {
+    fn is_view_request(&self) -> bool {
         matches!(self.letter.matter, InboxItemKind::Request { .. })
     }
 }
@@ -150,12 +154,14 @@ struct UserPresenceRecord {
 
 /// An inbox command and all inputs, other than the tables, that determine its result.
 pub(super) struct InboxCommandContext<'a> {
+    /// Log index of the command's entry.
     pub commit: u64,
     pub caller: UserId,
     pub id: RequestId,
     pub command: &'a InboxLedgerCommand,
-    /// The time that expiry is checked against.
-    pub max_timestamp: UnixMillis,
+    /// The highest timestamp of any entry so far (see `Ledger::latest_timestamp`). Expiry is checked against it.
+    pub latest_timestamp: UnixMillis,
+    /// This entry's own timestamp.
     pub entry_timestamp: UnixMillis,
     /// Total size of the blobs referenced by the user's share links, in bytes.
     pub link_blob_bytes: u64,
@@ -252,7 +258,7 @@ impl InboxTable {
             caller: context.caller,
             id: context.id,
             command: &grant,
-            max_timestamp: context.max_timestamp,
+            latest_timestamp: context.latest_timestamp,
             entry_timestamp: context.entry_timestamp,
             version: context.version,
         };
@@ -268,6 +274,7 @@ impl InboxTable {
         let closed_state = if is_sender { InboxItemState::Withdrawn } else { InboxItemState::Refused };
         match record.state {
             InboxItemState::Open | InboxItemState::Fetched => self.set_state(number, closed_state, context.id),
+            // The caller has already closed the item.
             state if state == closed_state => {}
             state => return Err(LedgerError::LetterAnswered { state }),
         }
@@ -277,7 +284,7 @@ impl InboxTable {
     /// Records that the caller has fetched the image of an offer.
     fn mark_fetched(&mut self, context: &InboxCommandContext<'_>, number: u64) -> Result<(), LedgerError> {
         let record = self.received_item(context.caller, number)?;
-        if record.is_request() {
+        if record.is_view_request() {
             return Err(LedgerError::NoSuchLetter);
         }
         match record.state {
@@ -306,7 +313,7 @@ impl InboxTable {
         }
     }
 
-    /// Creates an item, unless the request is a retry or an identical item is open. Returns the item's number.
+    /// Creates an item, unless the command is a retry or an identical item is open. Returns the item's number.
     fn create_item(
         &mut self,
         context: &InboxCommandContext<'_>,
@@ -322,26 +329,28 @@ impl InboxTable {
         if item.to == caller {
             return Err(LedgerError::ToOneself);
         }
-        // A view request must not reveal whether the owner was expelled.
-        if !new_record.is_request() && !can_hold_rights(item.to) {
+        // The recipient of an offer must be able to hold rights. A view request skips this check, so that it does not
+        // reveal whether the image's owner was expelled.
+        if !new_record.is_view_request() && !can_hold_rights(item.to) {
             return Err(LedgerError::NoSuchUser);
         }
 
-        let open_items: Vec<(u64, ImageId)> = self.open_between(caller, item.to, new_record.is_request()).collect();
-        let existing = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
-        if let Some(number) = existing
+        let open_items: Vec<(u64, ImageId)> =
+            self.open_between(caller, item.to, new_record.is_view_request()).collect();
+        let open_for_image = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
+        if let Some(number) = open_for_image
             && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
         {
-            // Store the new request's ID. If the response is lost, the client retries, possibly after the item was
-            // closed, and must still get this item.
+            // An identical item is open, so reuse it, and give it this command's ID. A retry of this command then finds
+            // the item by that ID, even if the item has been closed in the meantime.
             if let Some(record) = self.remove(number) {
                 self.insert(number, InboxRecord { id, ..record });
             }
             return Ok(number);
         }
 
-        let max_open = if new_record.is_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS };
-        if existing.is_none() && open_items.len() >= max_open {
+        let max_open = if new_record.is_view_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS };
+        if open_for_image.is_none() && open_items.len() >= max_open {
             return Err(LedgerError::TooManyLetters);
         }
         let used_bytes = self.sender_bytes(caller) + images.owner_bytes(caller);
@@ -349,7 +358,7 @@ impl InboxTable {
             return Err(LedgerError::OwnerIsFull);
         }
 
-        if let Some(number) = existing {
+        if let Some(number) = open_for_image {
             // The changed item replaces the old one under a new number. Otherwise the recipient, having seen only the
             // old item, could approve more views than intended.
             self.set_state(number, InboxItemState::Withdrawn, id);
@@ -365,7 +374,7 @@ impl InboxTable {
         let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
         let records = numbers.filter_map(|number| Some((number, self.items.get(&number)?)));
         records
-            .filter(move |(_, record)| record.is_request() == want_requests)
+            .filter(move |(_, record)| record.is_view_request() == want_requests)
             .map(|(number, record)| (number, record.letter.image))
     }
 
@@ -374,7 +383,7 @@ impl InboxTable {
         self.bytes.get(&sender).copied().unwrap_or_default()
     }
 
-    /// Sets an item's state and records the request that changed it.
+    /// Sets an item's state and records the ID of the command that changed it.
     fn set_state(&mut self, number: u64, state: InboxItemState, id: RequestId) {
         if let Some(record) = self.remove(number) {
             self.insert(number, InboxRecord { state, resolved_by: Some(id), ..record });
@@ -398,6 +407,8 @@ impl InboxTable {
         self.items.insert(number, record);
     }
 
+    /// Removes an item and its index entries. Its blob stays, because an item is also removed just to be reinserted
+    /// with changes.
     fn remove(&mut self, number: u64) -> Option<InboxRecord> {
         let record = self.items.remove(&number)?;
         let (from, to) = (record.from, record.letter.to);
@@ -417,15 +428,15 @@ impl InboxTable {
     }
 
     /// Removes expired items and presence records, up to a limit.
-    pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
+    pub(super) fn expire(&mut self, latest_timestamp: UnixMillis) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let Some(number) = self.first_expired(max_timestamp) else { break };
+            let Some(number) = self.first_expired(latest_timestamp) else { break };
             self.remove(number);
             self.blobs.remove(number);
         }
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
             let Some(&(until, user)) = self.presence_by_expiry.get_min() else { break };
-            if until > max_timestamp {
+            if until > latest_timestamp {
                 break;
             }
             self.presence_by_expiry.remove(&(until, user));

@@ -1,7 +1,8 @@
 //! The key-value table.
 //!
 //! A write is a list of operations that succeed or fail together. Each key records the revisions that created and last
-//! modified it, so that a write can require it to be unchanged. A key may have a TTL, which is measured in ledger time.
+//! modified it, so that a write can require it to be unchanged. A key may have a TTL, which is measured in ledger time
+//! (`leader_clock.rs`). The *revision* is a counter that advances with every change to the table.
 
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{
@@ -59,6 +60,7 @@ struct VersionedValue {
     value: Bytes,
     create_revision: u64,
     mod_revision: u64,
+    /// How often the key has been written since it was created, counting from 1.
     version: u64,
     expires: Option<LedgerTime>,
 }
@@ -122,7 +124,8 @@ impl KvTable {
             }
             KvOperation::Delete { key } => {
                 let existed = self.get_live(key, now).is_some();
-                // Leave an expired key to `expire`, whose result notifies watchers.
+                // Only a live key is removed here. An expired one is left for `expire` to remove, so that the clients
+                // that watch the key are notified of its expiry.
                 if existed {
                     self.remove(key);
                 }

@@ -1,4 +1,6 @@
 //! The parts of the ledger that later releases added. A snapshot stores each one separately, after the original ledger.
+//!
+//! Each part has a getter, and a `with_…` method that attaches the part when a snapshot is read.
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 
@@ -32,6 +34,7 @@ impl Ledger {
         Ledger { share_links: links, ..self }
     }
 
+    /// The key resets, which let users register new keys.
     pub fn resets(&self) -> &UserKeyResetTable {
         &self.users.resets
     }
@@ -41,6 +44,7 @@ impl Ledger {
         self
     }
 
+    /// The blobs that are no longer shared, and that the nodes should delete promptly.
     pub fn withdrawals(&self) -> &WithdrawnBlobTable {
         &self.withdrawals
     }

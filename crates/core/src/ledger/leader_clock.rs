@@ -70,7 +70,9 @@ impl LeaderClock {
 
         // A new leader may still be applying its predecessor's entries, whose timestamps can be later than its own.
         let micros = corrected.max(to_micros(ledger_time));
-        self.last = Some(LeaderClockReading { term, read_at: last.read_at.max(now), micros });
+        // If `now` precedes the last reading, keep the later time, so that no interval is counted twice.
+        let read_at = last.read_at.max(now);
+        self.last = Some(LeaderClockReading { term, read_at, micros });
         LedgerTime(micros / 1000)
     }
 }

@@ -1,9 +1,9 @@
 //! Cluster wall-clock time: the latest time that the clocks of a majority of voters have reached. The leader records it
 //! in each entry.
 //!
-//! Anything that has expired by an entry's timestamp is removed permanently, so no single clock may determine it. Each heartbeat
-//! carries the sender's wall-clock time, which the receiver extrapolates with its own monotonic clock. Every node
-//! therefore knows the cluster time, not just the leader.
+//! Anything that has expired by an entry's timestamp is removed permanently, so no single clock may determine that
+//! timestamp. Each heartbeat carries the sender's wall-clock time, which the receiver extrapolates with its own
+//! monotonic clock. Every node therefore knows the cluster time, not just the leader.
 //!
 //! Cluster time normally never decreases. A clock that is far behind is treated as faulty and excluded; if fewer than a
 //! majority remain, the earliest of them is used. The exception is when a majority of clocks is far behind: then the
@@ -78,6 +78,8 @@ impl MajorityClock {
         last_applied_timestamp: UnixMillis,
     ) -> Option<UnixMillis> {
         self.readings.retain(|_, reading| now.since(reading.received_at) < READING_TTL);
+
+        // The cluster time has already reached `floor`. If no clock was adjusted, it should be at `expected` by now.
         let floor = self.last_returned.max(last_applied_timestamp);
         let expected = match self.last_quorum_reading {
             Some(reading) => reading.extrapolate(now).max(floor),
@@ -98,12 +100,15 @@ impl MajorityClock {
         // Clocks that are far behind are excluded as faulty, unless they are the majority.
         let lagging = clocks.iter().filter(|wall_time| is_far_behind(**wall_time, expected)).count();
         if lagging < quorum {
+            // The lagging clocks are at the end of the list.
             clocks.truncate(clocks.len() - lagging);
         }
 
         // Take the latest time that a majority has reached, or the earliest clock if fewer than a majority remain.
         let counted_clocks = quorum.min(clocks.len());
         let quorum_time = clocks[counted_clocks - 1];
+
+        // A small step back is ignored. A large one means that the earlier cluster time was wrong.
         let must_move_back = is_far_behind(quorum_time, floor);
         let time = if must_move_back { quorum_time } else { quorum_time.max(floor) };
 
@@ -128,6 +133,7 @@ impl MajorityClock {
         let mut reported = Vec::new();
         for (member, reading) in &self.readings {
             let member_time = reading.extrapolate(now);
+            // A difference that does not fit in an `i64` counts as the largest possible skew.
             let ahead_ms = member_time.0.checked_signed_diff(time.0).unwrap_or(i64::MAX);
             let threshold_ms = if previously_skewed.contains_key(member) { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
             if ahead_ms.unsigned_abs() <= threshold_ms {

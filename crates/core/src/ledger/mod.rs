@@ -9,6 +9,9 @@
 //!
 //! Users, images, inbox items and keys have separate tables and commands, so key-value commands cannot modify users or
 //! images.
+//!
+//! When an image expires, its record of spent views is removed. A *tombstone* (`tombstones.rs`) then keeps the record
+//! from being created again.
 
 mod apply;
 mod blob_changes;
@@ -75,6 +78,7 @@ const MAX_REVISIONS_PER_MS: u64 = 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     revision: u64,
+    /// The ledger time of the last entry.
     #[serde(rename = "stamp")]
     time: LedgerTime,
     /// The highest wall-clock timestamp of any entry. Image and inbox expiry is checked against it. From cluster
@@ -101,13 +105,14 @@ pub struct Ledger {
     /// The share link table. Also serialized separately.
     #[serde(skip)]
     share_links: ShareLinkTable,
-    /// Serialized separately, from cluster version 9.
+    /// The blobs that the nodes should delete promptly. Serialized separately, from cluster version 9.
     #[serde(skip)]
     withdrawals: WithdrawnBlobTable,
-    /// Serialized separately, from cluster version 9.
+    /// The recent uploads, which count against their owners. Serialized separately, from cluster version 9.
     #[serde(skip)]
     uploads: UploadTable,
-    /// Empty before cluster version 13, and serialized separately from then on.
+    /// The results of the latest key-value writes, which outlast those in `dedup`. Empty before cluster version 13,
+    /// and serialized separately from then on.
     #[serde(skip)]
     write_history: WriteHistory,
     /// The cluster version, which selects the rules. Serialized separately.
@@ -118,13 +123,14 @@ pub struct Ledger {
 impl Ledger {
     /// Switches to the rules of a later cluster version. An earlier version is ignored.
     pub fn upgrade(&mut self, version: ClusterVersion) {
-        let reaches = |feature| self.version < feature && feature <= version;
-        if reaches(ClusterVersion::WITHDRAWALS) {
-            // Older snapshots omit this table, so replicas may have diverged.
+        let newly_enables = |feature| self.version < feature && feature <= version;
+        if newly_enables(ClusterVersion::WITHDRAWALS) {
+            // Older snapshots omit this table, so it may differ between replicas. Clearing it makes them agree.
             self.withdrawals = WithdrawnBlobTable::default();
         }
-        if reaches(ClusterVersion::IMAGE_TOMBSTONES) {
-            // The records removed so far left no tombstones.
+        if newly_enables(ClusterVersion::IMAGE_TOMBSTONES) {
+            // The records removed so far left no tombstones. The floor stands in for those: no image that has expired
+            // by now can get a new record.
             self.images.tombstones = ImageTombstoneTable::with_floor(self.latest_timestamp);
         }
         self.version = self.version.max(version);
@@ -138,6 +144,9 @@ impl Ledger {
         if timestamp > self.latest_timestamp || self.is_clock_correction(timestamp) {
             self.latest_timestamp = timestamp;
         }
+
+        // Each table expires by the time in which its records are dated: ledger time for durations, `latest_timestamp`
+        // for expiry dates, and the entry's own timestamp for withdrawals.
         self.images.expire(self.latest_timestamp, self.has_tombstones());
         self.uploads.expire(self.time);
         self.inbox.expire(self.latest_timestamp);
@@ -165,7 +174,7 @@ impl Ledger {
             caller,
             id,
             command,
-            max_timestamp: self.latest_timestamp,
+            latest_timestamp: self.latest_timestamp,
             entry_timestamp: self.entry_timestamp,
             version: self.version,
         }
@@ -196,6 +205,7 @@ impl Ledger {
     /// revision. `unix_ms`, the Unix time in milliseconds, gives distinct revisions to ledgers restored from the same
     /// state at different times.
     pub fn skip_lost_revisions(&mut self, unix_ms: u64) {
+        // With a correct clock, this exceeds every revision so far. If it does not, the clock must be wrong.
         let time_based = unix_ms * MAX_REVISIONS_PER_MS;
         self.revision = if time_based > self.revision { time_based } else { self.revision + FALLBACK_REVISION_SKIP };
     }

@@ -59,7 +59,8 @@ impl Ledger {
         self.users.is_invited(invitation, self.entry_timestamp)
     }
 
-    /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
+    /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed. A *receipt* is stored
+    /// like an invitation, and records that an administrator's command was applied (see `users.rs`).
     pub fn invitation_expiry(&self, invitation: InvitationId) -> Option<UnixMillis> {
         self.users.invitation_expiry(invitation, self.entry_timestamp)
     }
@@ -116,6 +117,7 @@ impl Ledger {
     }
 
     /// Returns the share link with this ID if it has not expired and its owner is still allowed to share.
+    /// A link's ID is a [`UserId`], because a link holds rights to images like a user.
     pub fn active_link(&self, id: UserId) -> Option<&ShareLinkRecord> {
         let link = self.share_links.get(id)?;
         let is_active = link.until > self.latest_timestamp && self.users.can_hold_rights(link.owner);

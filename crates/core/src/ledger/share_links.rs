@@ -1,7 +1,7 @@
 //! The share link table. Rights and view counts are stored in the image table, with the link's ID acting as a user ID.
 //!
-//! A link stops working when it expires, when its owner revokes it, or when the owner is expelled. The link is looked
-//! up before request deduplication, so from then on even a retry of an already spent view fails.
+//! A link stops working when it expires, when its owner revokes it, or when the owner is expelled. From then on, even
+//! a retry of a view that was already counted fails, because the link is checked before the request's ID.
 
 mod commands;
 mod put;
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::blobs::BlobRefCounts;
 use super::snapshot_serde;
 
-/// Approximate size of a link, excluding its images and note.
+/// Approximate size of a link, excluding its images and [`ShareLinkRecord::note`].
 const LINK_BYTES: u64 = 640;
 /// Approximate size of one image entry in a link.
 const IMAGE_BYTES: u64 = 192;
@@ -32,12 +32,13 @@ const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 #[serde(from = "ShareLinkTableSnapshot")]
 pub struct ShareLinkTable {
     links: OrdMap<UserId, ShareLinkRecord>,
-    /// Index of links by owner and number.
+    /// The ID of each link, keyed by its owner and number.
     #[serde(skip_serializing)]
     by_owner: OrdMap<(UserId, u64), UserId>,
-    /// Expiry index.
+    /// Expiry index: each link's expiry time and ID.
     #[serde(skip_serializing)]
     by_expiry: OrdSet<(UnixMillis, UserId)>,
+    /// The blobs (encrypted files) that the links reference.
     #[serde(skip_serializing)]
     blobs: BlobRefCounts,
     #[serde(skip_serializing)]
@@ -104,7 +105,7 @@ impl ShareLinkRecord {
         }
     }
 
-    /// Returns a copy of the link with additional images and an updated image list.
+    /// Returns a copy of the link with additional images and the update's image list and note. The expiry is unchanged.
     pub(super) fn extended(&self, request_id: RequestId, update: &NewShareLink) -> ShareLinkRecord {
         let mut link =
             ShareLinkRecord { list: update.list, note: update.note.clone(), made_by: request_id, ..self.clone() };
@@ -148,10 +149,10 @@ impl ShareLinkTable {
     }
 
     /// Removes expired links, up to a limit.
-    pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
+    pub(super) fn expire(&mut self, latest_timestamp: UnixMillis) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
             let Some(&(expires_at, id)) = self.by_expiry.get_min() else { break };
-            if expires_at > max_timestamp {
+            if expires_at > latest_timestamp {
                 break;
             }
             self.remove(id);

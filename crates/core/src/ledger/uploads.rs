@@ -3,9 +3,13 @@
 //! The storage quota limits the blobs that an owner shares. This table also limits the rest: uploads that were never
 //! offered, and blobs that were replaced or have expired, all of which would otherwise stay on disk for a week.
 //!
+//! A *blob* is an encrypted file. It is *shared* while an offer or a share link references it, and *withdrawn* once the
+//! last of those is closed. A client first uploads a batch of blobs, called a *share*, and then shares them. The ledger
+//! *discards* an upload by marking it for deletion. An upload's *charge* is the size that counts against its owner.
+//!
 //! | An owner's | Limit | At the limit |
 //! |---|---|---|
-//! | shared blobs, plus the new one | the quota | The upload is rejected. |
+//! | shared blobs, plus the new one | the quota | The upload is rejected (in `blob_references.rs`). |
 //! | uploads of the last 8 days, unless withdrawn | 2 × the quota | Unshared uploads are discarded. |
 //! | the same, plus uploads awaiting deletion | 3 × the quota | The upload is rejected for up to 5 minutes. |
 //!
@@ -14,7 +18,7 @@
 //! large, so the upload is rejected and all unshared uploads are discarded. The limit of 3 × the quota lets the next
 //! share start while the nodes are still deleting them.
 //!
-//! All durations are in ledger time, so a clock jump does not affect them.
+//! All durations are in ledger time (`leader_clock.rs`), so a clock jump does not affect them.
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
@@ -24,14 +28,14 @@ use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
 
-/// How long an upload counts: longer than an unshared blob stays on disk, including its quarantine.
+/// How long an upload counts: longer than the nodes take to delete a blob that was never shared.
 const UPLOAD_TTL_MS: u64 = 8 * 24 * 3_600_000;
 /// How long a discarded upload counts: enough for every running node to delete it.
 const DISCARDED_TTL_MS: u64 = 5 * 60_000;
 /// The age at which an unshared upload is considered abandoned.
 const MIN_ABANDONED_AGE_MS: u64 = 10 * 60_000;
 
-/// Each upload is charged at least this fraction of the quota, which bounds the number of records per owner.
+/// Each upload is charged at least the quota divided by this number, which bounds the number of records per owner.
 const MIN_CHARGE_DIVISOR: u64 = 1 << 16;
 /// Approximate size of a record and its index entry.
 const RECORD_BYTES: u64 = 192;
@@ -118,6 +122,7 @@ impl UploadTable {
         let charge = blob.bytes.max(quota / MIN_CHARGE_DIVISOR);
         let reserved = self.reserved_with(owner, charge);
         let total = reserved.saturating_add(self.charge(owner, UploadState::Discarded));
+        // Only a new upload is checked against the total, because a retried one was already part of it.
         if previous.is_none() && total > max_total {
             return UploadDecision { result: Err(LedgerError::UploadsAwaitDeletion), discarded: Vec::new() };
         }
@@ -141,11 +146,13 @@ impl UploadTable {
         }
 
         // The upload still does not fit, so reject it and discard the other candidates too.
+        // The loop above has discarded the first candidates, in order.
         let remaining = &candidates[discarded.len()..];
         for &(_, candidate) in remaining {
             self.discard(now, owner, candidate);
             discarded.push(candidate);
         }
+        // A rejected retry keeps the record that was removed at the start.
         if let Some(previous) = previous {
             self.insert(owner, blob, previous);
         }
@@ -209,8 +216,8 @@ impl UploadTable {
 
     /// Returns the owner's reserved uploads that are not shared, each with the time of its reservation.
     fn unshared_oldest_first(&self, owner: UserId, is_shared: impl Fn(BlobRef) -> bool) -> Vec<(LedgerTime, BlobRef)> {
-        let first = (owner, BlobRef { hash: FileHash([0; 32]), bytes: 0 });
-        let owned = self.uploads.range(first..).take_while(|((user, _), _)| *user == owner);
+        let lowest_key = (owner, BlobRef { hash: FileHash([0; 32]), bytes: 0 });
+        let owned = self.uploads.range(lowest_key..).take_while(|((user, _), _)| *user == owner);
         let mut unshared: Vec<_> = owned
             .filter(|((_, blob), record)| record.state == UploadState::Reserved && !is_shared(*blob))
             .map(|((_, blob), record)| (record.since, *blob))

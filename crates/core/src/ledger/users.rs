@@ -6,7 +6,8 @@
 //! A *receipt* records that an administrator's command was applied, so that a retry has no effect. It is derived from
 //! the request ID and stored among the invitations until it expires, but nobody can register with it.
 //!
-//! A *key reset* lets a user who has lost their keys register their name again with new ones.
+//! A *key reset* lets a user who has lost their keys register their name again with new ones. A user's ID is
+//! derived from the keys with which they first registered, and stays the same when their keys change.
 
 use image_cloud_base::id::{RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -31,6 +32,9 @@ const MAX_INVITATIONS: usize = 10_000;
 
 /// Replaces the key ID of a user whose keys were reset, until they register new keys.
 const REVOKED_KEY: UserKeyId = UserKeyId([0; 8]);
+
+/// Replaces the deadline of a key reset once the user has registered new keys, so that the reset works only once.
+const ELAPSED_DEADLINE: UnixMillis = UnixMillis(0);
 
 /// Users and invitations. Backed by persistent maps, so clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +98,7 @@ pub struct UserKeyResetTable(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Reset")]
 struct UserKeyResetRecord {
-    /// Deadline for registering the name with new keys. Zero once the user has done so.
+    /// Deadline for registering the name with new keys, or [`ELAPSED_DEADLINE`] once the user has done so.
     until: UnixMillis,
     /// When the keys were last reset.
     #[serde(rename = "done")]
@@ -137,6 +141,7 @@ impl UserTable {
         let caller = write.caller;
         match command {
             UserAccountCommand::Register { name, keys, admission } => {
+                // `KeyReplaced` is the error for any request that is not signed with the expected keys.
                 let signed = signed.ok_or(LedgerError::KeyReplaced)?;
                 let is_self_signed = signed.key == keys.id() && caller == CommandCaller::User(keys.user());
                 if !is_self_signed {
@@ -218,15 +223,18 @@ impl UserTable {
         if let Some(owner) = name_owner
             && let Some(record) = self.users.get(&owner)
         {
-            // A user's ID is derived from the keys with which they first registered.
             let are_original_keys = owner == user;
+
+            // After a key reset, the user cannot register the revoked keys or the original ones again.
             let are_known_keys = record.keys == keys || are_original_keys;
             if record.key == REVOKED_KEY && are_known_keys {
                 return Err(LedgerError::KeysReset);
             }
+
+            // A retry succeeds without effect. It normally has the user's current keys. The original keys also count,
+            // because the user may have replaced them before the retry arrived, but not once the user is expelled.
             let repeats_first_registration = are_original_keys && !record.is_expelled;
             if repeats_first_registration || record.key == keys.id() {
-                // This is a retry: the name was already registered with these keys.
                 return Ok(());
             }
         }
@@ -252,7 +260,8 @@ impl UserTable {
         if let Some(owner) = name_owner {
             // This completes a key reset. The user keeps their ID and all rights.
             self.replace_keys(owner, keys);
-            self.resets.0.insert(owner, UserKeyResetRecord { until: UnixMillis(0), reset_at: Some(entry_timestamp) });
+            let completed = UserKeyResetRecord { until: ELAPSED_DEADLINE, reset_at: Some(entry_timestamp) };
+            self.resets.0.insert(owner, completed);
             return Ok(());
         }
         self.name_bytes += name.len() as u64;
@@ -287,7 +296,8 @@ impl UserTable {
         let unexpired = self.invitations.iter().filter(|(_, expiry)| **expiry > entry_timestamp);
         self.invitations = unexpired.map(|(id, expiry)| (*id, *expiry)).collect();
         // With receipts, each invitation takes two entries, so the limit on entries doubles.
-        if self.invitations.len() >= MAX_INVITATIONS * ids.len() {
+        let entries_per_invitation = ids.len();
+        if self.invitations.len() >= MAX_INVITATIONS * entries_per_invitation {
             return Err(LedgerError::TooManyInvitations);
         }
         self.invitations.extend(ids.iter().map(|id| (*id, until)));
@@ -314,8 +324,8 @@ impl UserTable {
         self.users.get(&user).is_some_and(|record| !record.is_expelled)
     }
 
-    /// Whether a user of both tables is expelled in only one of them.
-    pub fn differs_in_bans(&self, other: &UserTable) -> bool {
+    /// Whether any user who is in both tables is expelled in only one of them.
+    pub fn differs_in_expelled_users(&self, other: &UserTable) -> bool {
         self.users.diff(&other.users).any(|change| match change {
             DiffItem::Update { old: (_, old), new: (_, new) } => old.is_expelled != new.is_expelled,
             _ => false,

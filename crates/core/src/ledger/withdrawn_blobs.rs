@@ -1,6 +1,8 @@
-//! The blobs whose last offer or share link was explicitly withdrawn or declined, and the unshared uploads that were
-//! discarded over their owner's quota. Nodes delete these promptly, and quarantine every other unreferenced blob
-//! (`core::blob_lifecycle`). Losing an entry is therefore safe: it only delays a deletion.
+//! The blobs (encrypted files) that the nodes should delete promptly.
+//!
+//! A blob is listed here if its last offer or share link was explicitly withdrawn or declined, or if it is an unshared
+//! upload that was discarded because its owner uploaded too much. Nodes also delete every other unreferenced blob, but
+//! only after a waiting period (`core::blob_lifecycle`). Losing an entry is therefore safe: it only delays a deletion.
 //!
 //! No command reads this table. Snapshots include it from cluster version 9; before that, each node knows only the
 //! withdrawals in its own log.
@@ -48,8 +50,9 @@ impl WithdrawnBlobTable {
 
     /// The withdrawals after `time`, oldest first.
     pub fn after(&self, time: UnixMillis) -> impl Iterator<Item = (UnixMillis, FileHash)> {
-        let first = (UnixMillis(time.0.saturating_add(1)), FileHash([0; 32]));
-        self.by_time.range(first..).copied()
+        let next_millisecond = UnixMillis(time.0.saturating_add(1));
+        let lowest_hash = FileHash([0; 32]);
+        self.by_time.range((next_millisecond, lowest_hash)..).copied()
     }
 
     pub(super) fn insert(&mut self, hash: FileHash, timestamp: UnixMillis) {

@@ -2,7 +2,8 @@
 //! requests.
 //!
 //! The *caller* is the node that connects. A *member* is one incarnation of a node, i.e. the node with one particular
-//! data directory. An *old copy* is a stale data directory, e.g. one that was restored from a backup.
+//! data directory. An *old copy* is a stale data directory, e.g. one that was restored from a backup. Its log
+//! ends at the position `has`, although the member once acknowledged the later position `had`.
 //!
 //! Raft has no authentication, and an append with a high enough term can truncate entries that a majority has stored.
 //! The sender named in a request must therefore match the connection's certificate.
@@ -76,13 +77,16 @@ impl AdmissionContext<'_> {
         if caller.node != certified_node {
             return Some(HandshakeRejection::NotCertified { claimed: caller.node, certified: certified_node });
         }
-        // While this node is being replaced, its other incarnation is also a member and may connect.
-        if caller == me || (must_be_configured_peer && caller.node == me.node) {
+        // A member must not connect to itself. Another incarnation of this node may connect, because both are members
+        // during a replacement. The configuration has no incarnations, so a configured peer needs a different node ID.
+        let has_conflicting_node_id = must_be_configured_peer && caller.node == me.node;
+        if caller == me || has_conflicting_node_id {
             return Some(HandshakeRejection::SameNode { node: me.node });
         }
         if membership.removed.contains(&caller) {
             return Some(HandshakeRejection::Removed { caller });
         }
+        // A joining node has no configured nodes to compare with, so any caller passes.
         let is_configured = nodes.is_empty() || nodes.contains(&caller.node);
         if must_be_configured_peer && !is_configured {
             return Some(HandshakeRejection::UnknownNode { here: me.node, caller: caller.node });
@@ -101,6 +105,7 @@ impl AdmissionContext<'_> {
             });
         }
         if let Some(StaleData { has, had }) = self.old_copy {
+            // In this rejection, `caller` names the member with the stale data, which here is this node.
             return Some(HandshakeRejection::OldCopy { caller: me, has, had });
         }
 
@@ -120,8 +125,8 @@ pub fn should_disconnect(membership: &Membership, hello: &PeerHandshakeRequest) 
 }
 
 /// Whether callers not known as members may connect for this purpose. A lagging or newly joined node learns the
-/// membership through Raft, so it may not know the sender yet. The leader also requests a new node's introduction
-/// before that node is a member.
+/// membership through Raft, so it may not know the sender yet. The leader also asks a new node to identify itself
+/// (`Admission`) before that node has joined and knows any members.
 const fn allows_non_members(purpose: PeerTrafficClass) -> bool {
     matches!(purpose, PeerTrafficClass::Raft(_) | PeerTrafficClass::Admission)
 }
@@ -131,8 +136,8 @@ const fn allows_non_members(purpose: PeerTrafficClass) -> bool {
 pub enum PeerMembership {
     /// An incarnation of the caller's node is a member, or there is no membership yet.
     Member,
-    /// This incarnation was removed. Also used if an earlier one was removed and this node is in contact with a leader,
-    /// which would have replicated any rejoin.
+    /// This incarnation was removed. Also used if an earlier one was removed and this node is in contact with a leader:
+    /// if the caller had joined again, this node would have learned of that from the leader.
     Removed,
     /// The caller's node is unknown. Also used if an earlier incarnation was removed and this node has no contact with
     /// a leader.
@@ -196,7 +201,8 @@ pub fn admit(
         },
         PeerMembership::Unknown => match kind {
             RaftRequestKind::By(_) | RaftRequestKind::Question => Ok(()),
-            // A transfer target has almost the entire log, so its membership already includes the leader.
+            // No quorum depends on a forwarded write. A genuine transfer never comes from an unknown leader, because
+            // its target has almost the entire log, and so knows the membership.
             RaftRequestKind::Transfer(_) | RaftRequestKind::Write => Err(RaftRequestRejection::Unknown(from.node)),
         },
     }

@@ -17,8 +17,8 @@ struct BloomFilterBlock {
     words: [u64; 8],
 }
 
-/// Number of bits set per ID.
-const BITS_PER_ID: u32 = 6;
+/// Number of bit positions that each ID sets in its block.
+const POSITIONS_PER_ID: u32 = 6;
 /// Number of IDs that a block is sized for, which gives each ID 16 bits of space.
 const IDS_PER_BLOCK: usize = 32;
 /// Number of hash bits that it takes to select one of a block's 512 bits.
@@ -28,7 +28,9 @@ const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 impl BloomFilter {
     /// Creates an empty filter for `count` IDs.
     pub fn with_capacity(count: usize) -> BloomFilter {
-        BloomFilter { blocks: vec![BloomFilterBlock::default(); count / IDS_PER_BLOCK + 1] }
+        // The extra block covers the remainder of the division, and ensures that there is at least one block.
+        let block_count = count / IDS_PER_BLOCK + 1;
+        BloomFilter { blocks: vec![BloomFilterBlock::default(); block_count] }
     }
 
     /// Builds a filter for `count` IDs that contains `ids`.
@@ -68,7 +70,7 @@ const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl RequestIdHash {
     /// Mixes both halves of the ID into all bits, since clients may put a counter in any of its bytes. A client that
-    /// picks colliding IDs only slows down its own lookups, which then search each run.
+    /// picks colliding IDs only slows down its own lookups, which then have to search the cached results.
     pub fn new(id: &DedupId) -> RequestIdHash {
         let id = u128::from_be_bytes(*id);
         let high = (id >> 64) as u64;
@@ -85,7 +87,7 @@ impl RequestIdHash {
 /// top bits already selected the block.
 fn bit_positions(RequestIdHash(hash): RequestIdHash) -> impl Iterator<Item = (usize, u64)> {
     let mixed = hash.wrapping_mul(MULTIPLIER);
-    (1..=BITS_PER_ID).map(move |number| {
+    (1..=POSITIONS_PER_ID).map(move |number| {
         // Each position takes the next bits of the hash, starting from the top.
         let shift = u64::BITS - POSITION_BITS * number;
         let position = (mixed >> shift) & POSITION_MASK;

@@ -2,6 +2,8 @@
 //!
 //! The numbers passed to [`hash_fields`] are arbitrary tags that distinguish the kinds of command. Fingerprints are
 //! replicated state, so a tag must never change.
+//!
+//! In protocol names, a *letter* is an inbox item, and a *link* is a share link.
 
 use image_cloud_base::protocol::inbox::InboxAction;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest};
@@ -13,14 +15,15 @@ use image_cloud_base::protocol::user::UserAccountCommand;
 pub(in crate::ledger) type RequestFingerprint = u64;
 
 /// Hashes the parts of a request that every retry repeats. That excludes the signature, and whatever the receiving node
-/// adds: its ID, its limits, expiry times, encrypted names and an image's terms. User, inbox and share link commands
-/// therefore hash only their kind and target.
+/// adds: its ID, its limits, expiry times, encrypted names and an image's initial rights. User, inbox and share link
+/// commands therefore hash only their kind and target.
 pub(in crate::ledger) fn fingerprint(request: &LedgerRequest) -> RequestFingerprint {
     let mut hasher = blake3::Hasher::new();
     let mut hash = |tag, fields: &[&[u8]]| hash_fields(&mut hasher, tag, fields);
     match request {
         LedgerRequest::Kv(operations) => hash_operations(&mut hasher, operations),
         LedgerRequest::Image(command) => {
+            // The action hashes its own kind and fields, in the same way as for the image's audit log.
             hasher.update(&command.image.0);
             command.action.hash_into(&mut hasher);
         }

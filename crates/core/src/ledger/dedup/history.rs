@@ -4,8 +4,8 @@
 //! history recognizes that copy by its caller, request ID and content together, so a different write can reuse the ID.
 //!
 //! The history is an append-only log in a few segments. Only new writes evict old ones, a segment at a time, so an idle
-//! cluster has nothing to expire. A Bloom filter rules out almost every new write. Late copies are rare,
-//! and scan the segments.
+//! cluster has nothing to expire. For almost every new write, a Bloom filter shows that it is not in the history.
+//! The remaining lookups, such as those of late copies, are rare enough to scan the segments.
 //!
 //! The size limits determine which late copies are recognized. All nodes must agree on that, so changing a limit
 //! requires a new cluster version.
@@ -23,7 +23,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::bloom_filter::{BloomFilter, RequestIdHash};
 use super::{DedupKey, RequestFingerprint};
 
-/// Number of writes that are remembered: a week's worth at ten a minute. Unit tests use fewer, to reach eviction.
+/// A full history holds at least this many writes, if their results fit [`RESULT_BUDGET_BYTES`]. That is a week's worth
+/// at ten a minute. Unit tests use fewer, to reach eviction.
 pub(super) const MIN_WRITES: usize = if cfg!(test) { 32 } else { 100_000 };
 
 /// Bytes budgeted for an encoded result: enough for any rejection, 4 increments or 40 puts. Larger results shorten the
@@ -44,8 +45,9 @@ const FILTER_CAPACITY_PER_SEGMENT: usize = 2 * MAX_SEGMENT_WRITES;
 /// Identifies a write and its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::ledger) struct WriteKey {
-    /// As bytes, so that the key needs no padding.
+    /// The hash of the write's content. It is stored as bytes, because an integer would add padding to the key.
     fingerprint: [u8; size_of::<RequestFingerprint>()],
+    /// The caller and the request ID.
     request: DedupKey,
 }
 
@@ -54,7 +56,8 @@ impl WriteKey {
         WriteKey { fingerprint: fingerprint.to_be_bytes(), request: DedupKey::new(write.caller, write.id) }
     }
 
-    /// Includes the fingerprint, so that the filter also rules out new writes that reuse an ID.
+    /// Hashes the key for the Bloom filter. The hash includes the fingerprint, so that the filter also rules out new
+    /// writes that reuse an ID.
     fn filter_hash(&self) -> RequestIdHash {
         let (DedupKey::Anonymous(id) | DedupKey::Authenticated(id)) = self.request;
         let fingerprint = RequestFingerprint::from_be_bytes(self.fingerprint);

@@ -65,7 +65,7 @@ const RESULT_OVERHEAD_BYTES: u64 = 64;
 /// ID for an authenticated one.
 type DedupId = [u8; 16];
 
-/// A result's ID and the table that holds it. Anonymous callers choose arbitrary IDs, so they use a separate table to
+/// A result's ID and the store that holds it. Anonymous callers choose arbitrary IDs, so they use a separate store to
 /// prevent collisions with authenticated callers' hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum DedupKey {
@@ -101,7 +101,9 @@ struct DedupGeneration {
 // The released format fixtures use this type name.
 #[serde(rename = "Kept")]
 struct CachedWriteResult {
+    /// The request's fingerprint: a hash of its content.
     content: RequestFingerprint,
+    /// The log index at which the write was applied.
     commit: u64,
     revision: u64,
     outcome: CachedCommandOutcome,
@@ -110,14 +112,16 @@ struct CachedWriteResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Outcome")]
 enum CachedCommandOutcome {
+    /// A key-value write with a single operation.
     One(KvOperationResult),
-    /// `Arc<Vec<_>>` is one word. `Arc<[_]>` is a fat pointer and would enlarge every cached result.
+    /// Any other key-value write. `Arc<Vec<_>>` takes one word, whereas `Arc<[_]>` would take two and enlarge every
+    /// cached result.
     Several(Arc<Vec<KvOperationResult>>),
     Refused(Box<LedgerCommandRejection>),
     Image(Box<ImageRightsOutcome>),
-    /// From cluster version 10.
+    /// A user command or an upload reservation. Cached from cluster version 10.
     User,
-    /// From cluster version 10.
+    /// An inbox or share link command, whose output the protocol calls `Letter`. Cached from cluster version 10.
     Inbox(Box<InboxOutcome>),
 }
 
@@ -168,10 +172,10 @@ impl DedupTable {
     fn lookup_in(
         &self,
         id: &DedupId,
-        table: impl Fn(&DedupGeneration) -> &DedupResultStore,
+        select_store: impl Fn(&DedupGeneration) -> &DedupResultStore,
     ) -> Option<CachedWriteResult> {
         let hash = RequestIdHash::new(id);
-        self.generations.iter().rev().find_map(|generation| table(generation).get(id, hash))
+        self.generations.iter().rev().find_map(|generation| select_store(generation).get(id, hash))
     }
 
     /// Caches the result of a request for which [`DedupTable::lookup`] returned a miss.
@@ -202,6 +206,7 @@ impl DedupTable {
 
     /// Drops the generations whose newest result is older than `ttl_ms` milliseconds.
     pub fn expire(&mut self, now: LedgerTime, ttl_ms: u64) {
+        // Ledger time may run slightly fast, so a margin ensures that `ttl_ms` of real time have passed.
         let retention = leader_clock::with_drift_margin(ttl_ms);
         while self.generations.front().is_some_and(|oldest| oldest.last.0 + retention < now.0) {
             self.generations.pop_front();
@@ -221,6 +226,7 @@ impl DedupTable {
 }
 
 impl DedupGeneration {
+    /// Compacts the generation once it receives no more results.
     fn close(&mut self) {
         self.anonymous.close();
         self.authenticated.close();

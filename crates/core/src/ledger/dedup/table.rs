@@ -67,6 +67,8 @@ impl DedupResultStore {
         self.memtable.insert(id, result);
         if self.memtable.len() >= RUN_LENGTH {
             self.flush_memtable();
+            // Absorb each preceding group that is no larger, like a carry in a binary counter. The number of groups
+            // therefore grows only logarithmically.
             self.merge_groups(|merged_runs, previous_runs| previous_runs <= merged_runs);
         }
     }
@@ -184,7 +186,7 @@ impl<'de> Deserialize<'de> for DedupResultStore {
 
             fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<DedupResultStore, A::Error> {
                 let mut runs = Vec::new();
-                let mut run = Vec::new();
+                let mut entries = Vec::new();
                 let mut last_id = None;
                 let mut size_bytes = 0;
                 while let Some((id, result)) = access.next_entry::<DedupId, CachedWriteResult>()? {
@@ -193,14 +195,14 @@ impl<'de> Deserialize<'de> for DedupResultStore {
                     }
                     last_id = Some(id);
                     size_bytes += result.size_bytes();
-                    run.push((id, result));
-                    if run.len() >= RUN_LENGTH {
-                        runs.push(Arc::new(SortedDedupRun::from_sorted(&run)));
-                        run.clear();
+                    entries.push((id, result));
+                    if entries.len() >= RUN_LENGTH {
+                        runs.push(Arc::new(SortedDedupRun::from_sorted(&entries)));
+                        entries.clear();
                     }
                 }
-                if !run.is_empty() {
-                    runs.push(Arc::new(SortedDedupRun::from_sorted(&run)));
+                if !entries.is_empty() {
+                    runs.push(Arc::new(SortedDedupRun::from_sorted(&entries)));
                 }
                 let groups = if runs.is_empty() { Vec::new() } else { vec![DedupRunGroup::new(runs)] };
                 Ok(DedupResultStore { groups, memtable: OrdMap::new(), size_bytes })

@@ -2,6 +2,10 @@
 //!
 //! A link holds views like a user, with the link's ID as its user ID. Links share their numbers, states and errors with
 //! inbox items, which the protocol calls letters.
+//!
+//! `Make` creates a link or adds images (`pictures`) to one. `Put`, from cluster version 9, can also remove images and
+//! change the expiry. A link references one *blob* (encrypted file) per image, and one for its `list` of images.
+//! A blob that is no longer shared is *withdrawn*: marked for prompt deletion.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::blobs::BlobRef;
@@ -54,6 +58,7 @@ impl Ledger {
 
         // A link has no keys, so this signature is a placeholder. The image table does not read it.
         let signed = SignatureKeyAndTime { key: UserKeyId([0; 8]), at: self.entry_timestamp };
+        // The `terms` (initial rights) are omitted, because the image's record was created when it was linked.
         let command = ImageRightsCommand { image, terms: None, node, signed, action: ImageRightsAction::View };
         let context = self.image_context(commit, link_id, write.id, &command);
         // A view grants no rights, so the predicate for who can receive them is never called.
@@ -90,6 +95,7 @@ impl Ledger {
                 self.close_link(caller, *number)?;
                 Ok((*number, InboxItemState::Withdrawn))
             }
+            // Views never get here, because `apply_link` passes them to `view_link_image`.
             ShareLinkAction::View { .. } => Err(LedgerError::NoSuchLink),
         }
     }
@@ -110,7 +116,9 @@ impl Ledger {
         } else if self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS {
             return Err(LedgerError::TooManyLetters);
         }
-        if link.until <= now || link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS) {
+        // `Expired` is also the error for an expiry that is too far in the future.
+        let exceeds_max_ttl = link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS);
+        if link.until <= now || exceeds_max_ttl {
             return Err(LedgerError::Expired);
         }
 
@@ -119,6 +127,7 @@ impl Ledger {
             Some(existing) => existing.extended(id, link),
         };
         if updated.pictures.len() > MAX_IMAGES_PER_LINK {
+            // `Make` uses the same error for too many images as for too many links.
             return Err(LedgerError::TooManyLetters);
         }
         self.check_added_blobs_fit(context, existing, &updated)?;
@@ -128,6 +137,7 @@ impl Ledger {
         if existing.is_none() {
             self.inbox.reserve_number(number);
         }
+        // Sharing a withdrawn blob again cancels its deletion.
         for blob in updated.blobs() {
             self.withdrawals.remove(blob.hash);
         }
@@ -167,7 +177,8 @@ impl Ledger {
             let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
             let command = ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
             let image_context = self.image_context(commit, caller, id, &command);
-            images.apply(&image_context, |user| user == link.id)?;
+            let can_hold_rights = |user| user == link.id;
+            images.apply(&image_context, can_hold_rights)?;
         }
         Ok(images)
     }
@@ -177,7 +188,8 @@ impl Ledger {
         let Some(id) = self.share_links.id_by_number(owner, number) else {
             // A retry finds the link already removed, so any number that may have been a link's is accepted.
             let was_assigned = number < self.inbox.next_number();
-            let may_be_retry = was_assigned && self.inbox.get_for_user(owner, number).is_none();
+            let is_inbox_item = self.inbox.get_for_user(owner, number).is_some();
+            let may_be_retry = was_assigned && !is_inbox_item;
             return if may_be_retry { Ok(()) } else { Err(LedgerError::NoSuchLetter) };
         };
         let blobs: Vec<BlobRef> = match self.share_links.get(id) {

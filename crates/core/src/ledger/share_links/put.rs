@@ -2,6 +2,12 @@
 //!
 //! An edit changes both the link table and the image table, where the link holds its views like a user. It is made on
 //! cheap copies of the two tables, which replace the originals only after every check has passed.
+//!
+//! An edit has two parts. `link` holds the link's ID, its new settings, and the images to add (`pictures`). `change`
+//! says what happens to the images that the link already has.
+//!
+//! A link's ID serves as its user ID. Links share their numbers and errors with inbox items, which the protocol calls
+//! letters. An image's `terms` are its initial rights, which a command needs only if the image has no record yet.
 
 use image_cloud_base::id::{NodeId, RequestId, UserId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -71,6 +77,7 @@ impl Ledger {
         }
         self.images = images;
         self.share_links = links;
+        // Sharing a withdrawn blob again cancels its deletion.
         for blob in updated.blobs() {
             self.withdrawals.remove(blob.hash);
         }
@@ -93,18 +100,22 @@ impl Ledger {
             if existing.until <= now {
                 return Err(LedgerError::NoSuchLink);
             }
+            // The edit names the image list that it is based on. If the link has another list, another edit came first.
             if change.previous_list != Some(existing.list.hash) {
                 return Err(LedgerError::LinkChanged);
             }
         } else {
-            if change.previous_list.is_some() {
+            let expects_existing_link = change.previous_list.is_some();
+            if expects_existing_link {
                 return Err(LedgerError::NoSuchLink);
             }
             if self.share_links.owned_by(owner).count() >= MAX_OPEN_LINKS {
                 return Err(LedgerError::TooManyLetters);
             }
         }
-        if link.until <= now || link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS) {
+        // `Expired` is also the error for an expiry that is too far in the future.
+        let exceeds_max_ttl = link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS);
+        if link.until <= now || exceeds_max_ttl {
             return Err(LedgerError::Expired);
         }
         Ok(())
@@ -142,21 +153,24 @@ impl Ledger {
     ) -> Result<ImageTable, LedgerError> {
         let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
         let existing = self.share_links.get(link.id);
-        let set_quota = ImageRightsAction::SetQuota { user: link.id, left: link.views };
+        let set_views = ImageRightsAction::SetQuota { user: link.id, left: link.views };
+        let can_hold_rights = |user| user == link.id;
         let mut images = self.images.clone();
 
         // Revoke the views of the removed images. If requested, reset the views of the images that stay.
         if let Some(existing) = existing {
             for &image in existing.pictures.keys() {
                 if !self.images.contains(image) {
+                    // The image has expired, and its record has been removed.
                     continue;
                 }
                 if !updated.pictures.contains_key(&image) {
                     let revoke = ImageRightsAction::Revoke { user: link.id };
                     let command = ImageRightsCommand { image, terms: None, node, signed, action: revoke };
-                    images.apply(&self.image_context(commit, caller, id, &command), |user| user == link.id)?;
+                    images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
                 } else if change.resets_views {
-                    let command = ImageRightsCommand { image, terms: None, node, signed, action: set_quota };
+                    let command = ImageRightsCommand { image, terms: None, node, signed, action: set_views };
+                    // Unlike `apply`, this skips the limit that older cluster versions put on the views ever granted.
                     images.reset_quota(&self.image_context(commit, caller, id, &command))?;
                 }
             }
@@ -166,8 +180,8 @@ impl Ledger {
         for (_, image, terms) in &link.pictures {
             if updated.pictures.contains_key(image) {
                 let command =
-                    ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action: set_quota };
-                images.apply(&self.image_context(commit, caller, id, &command), |user| user == link.id)?;
+                    ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action: set_views };
+                images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
             }
         }
 
@@ -180,7 +194,7 @@ impl Ledger {
     }
 
     /// Gives the link's images the link's new expiry. An image's expiry applies to all of its recipients, so an image
-    /// that has other recipients is skipped. From cluster version 10, so is one that has its own, earlier expiry.
+    /// that has other recipients is skipped. From cluster version 10, an image with its own expiry is skipped too.
     fn move_image_expiries(
         &self,
         images: &mut ImageTable,
@@ -193,19 +207,21 @@ impl Ledger {
         // An image's record holds one action per request ID, and the edit's ID may already have set the views.
         // Inverting its bits gives this second action an ID of its own.
         let id = RequestId(context.id.0.map(|byte| !byte));
+        let can_hold_rights = |user| user == link.id;
+        // An image's expiry counts as its own if it precedes both the link's old expiry and its new one.
         let earlier_link_expiry = previous_expiry.min(link.until);
 
         for &image in updated.pictures.keys() {
             let Some(record) = images.get(image) else { continue };
-            let expires_before_link = record.expires.is_some_and(|expires| expires < earlier_link_expiry);
-            if self.version >= ClusterVersion::OWN_IMAGE_EXPIRY && expires_before_link {
+            let has_own_expiry = record.expires.is_some_and(|expires| expires < earlier_link_expiry);
+            if self.version >= ClusterVersion::OWN_IMAGE_EXPIRY && has_own_expiry {
                 continue;
             }
             let is_only_recipient = record.rights.len() == 1;
             if is_only_recipient {
                 let action = ImageRightsAction::Expire { at: Some(link.until) };
                 let command = ImageRightsCommand { image, terms: None, node, signed, action };
-                images.apply(&self.image_context(commit, caller, id, &command), |user| user == link.id)?;
+                images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
             }
         }
         Ok(())
