@@ -1,5 +1,7 @@
 //! Raises the cluster version ([`ClusterVersion`]) once every member runs a binary that supports it. New clusters do this
 //! automatically.
+//!
+//! The cluster version determines which formats and messages the members may use. Some released names call it *level*.
 
 use std::time::Duration;
 

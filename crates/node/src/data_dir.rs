@@ -31,8 +31,10 @@ use thiserror::Error;
 
 use crate::raft::log_tail;
 
-/// The format number of cluster version 7. From version 8, the format number equals the cluster version, so that an
-/// older binary can report the mismatch instead of treating the data as corrupt.
+/// The format number that release 0.1.0 wrote. It stands for cluster version 7 ([`ClusterVersion::UNVERSIONED`]).
+///
+/// From version 8, the format number equals the cluster version, so that an older binary
+/// can report the mismatch instead of treating the data as corrupt.
 const LEGACY_FORMAT: u32 = 5;
 
 const LOCK_FILE: &str = "lock";
@@ -53,6 +55,8 @@ pub struct DataDir {
     path: PathBuf,
     member: MemberId,
     version: AtomicU16,
+    /// The open lock file, or `None` once [`DataDir::prepare_rename`] has closed it.
+    ///
     /// Not `parking_lot`'s mutex, which would remove `RefUnwindSafe` from this public type.
     lock: Mutex<Option<File>>,
 }
@@ -171,7 +175,7 @@ impl DataDir {
     }
 
     /// Describes up to `limit` of the most recent log entries in a data directory. Read-only, and safe to call while
-    /// the node is running.
+    /// the node is running. Entries that only advance the replicated clock are omitted unless `include_all` is set.
     ///
     /// # Errors
     /// Fails if `path` is not a data directory, is unreadable or is corrupt.
@@ -230,7 +234,9 @@ impl DataDir {
         DataDir::open(&temp_path, node)
     }
 
-    /// Swaps the two directories. If the file system supports atomic exchange, both paths are valid at all times.
+    /// Swaps the two directories on disk. Both values keep their paths, which then lead to the other directory.
+    ///
+    /// If the file system supports atomic exchange, both paths are valid at all times.
     /// Otherwise a crash can leave `other` under the name of `self` plus `.aside`. On Windows, both locks are released.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
         self.prepare_rename();
@@ -246,6 +252,7 @@ impl DataDir {
     /// Renames the directory and syncs its parent. `to` must hold no data. On Windows, the lock is released.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
         self.prepare_rename();
+        // Remove what an interrupted start left at the target. If that fails, the rename reports the error.
         if !to.is_symlink() && is_unfinished(to) {
             let _ = remove_dir_all(to);
         }
@@ -463,6 +470,7 @@ fn create_identity(path: &Path, node: NodeId) -> Result<MemberId, DataDirError> 
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random).map_err(|_| DataDirError::NoRandomness { path: path.to_owned() })?;
     let member = MemberId { node, incarnation: Incarnation(u64::from_be_bytes(random)) };
+    // A new node does not know its cluster's version yet. `set_cluster_version` raises the format later.
     write_identity(path, member, LEGACY_FORMAT)?;
     Ok(member)
 }

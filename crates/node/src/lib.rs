@@ -12,6 +12,9 @@
 //! | [`services`] | The ledger, rights, users, membership and blobs, as the HTTP handlers call them |
 //! | [`http`], [`admin`] | The HTTP API; offline commands such as `init` and `restore` |
 //! | [`daemon`] | Process startup, wiring and shutdown |
+//!
+//! The *ledger* is the state that Raft replicates. The *pure cores* are the state machines of the core crate, which do
+//! no I/O.
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 

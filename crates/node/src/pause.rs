@@ -1,8 +1,9 @@
 //! Detects long pauses of this process, such as Ctrl-Z or a closed laptop lid.
 //!
 //! A write that waited through a pause must be rejected. Its client may have completed it on another node, and the
-//! ledger may since have forgotten the request ID, so the write would be applied twice. This module holds the process's
-//! [`PauseDetector`], and each request's [`Arrival`], from which the detector decides whether the request is that old.
+//! ledger (the replicated state) may since have forgotten the request ID, so the write would be applied twice. This
+//! module holds the process's [`PauseDetector`] and each request's [`Arrival`]. From the arrival, the detector decides
+//! whether a request is *fresh* or may have waited through a pause.
 //!
 //! A write is checked wherever it may have waited:
 //!
@@ -48,6 +49,8 @@ pub fn observe() -> PauseDetector {
     match process.detector.observe(now_with_sleep()) {
         Some(PauseEvent::Resumed(length)) => process.report("resumed after a pause of", length),
         Some(PauseEvent::ClockJumped(length)) => process.report("the clock jumped forward by", length),
+        // The servers have had a second to accept the connections that queued up during the pause. Connections count as
+        // fresh from now on, so no old one may remain in a queue.
         Some(PauseEvent::Drained) => process.close_queued_connections(),
         _ => {}
     }

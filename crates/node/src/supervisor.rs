@@ -1,8 +1,8 @@
 //! Detects that a node can no longer do its work, so that it stops instead of looking healthy.
 //!
 //! Any panic on a supervised thread is fatal to the node, whichever task or library raised it. The node's main thread
-//! is supervised, so new tasks need no registration. Work on a single request opts out with [`isolate`]. A task or
-//! thread that must also never return uses [`essential`] or [`Supervisor::run_thread`].
+//! is supervised, so new tasks need no registration. Work on a single request opts out with [`isolate`]. Other threads
+//! opt in with [`Supervisor::run_thread`]. A task that must never return uses [`essential`].
 //!
 //! The supervisor only reports the failure: `daemon::run` returns it, and the caller decides whether the process exits.
 //! Panics on the other threads of a host process reach the previous panic hook unchanged.
@@ -67,6 +67,7 @@ impl Supervisor {
     pub fn run_thread<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let result = PanicScope::Fatal(self.clone()).run(work);
         if result.is_none() {
+            // This is a fallback. If the panic hook is installed, it has already reported a more precise reason.
             self.fail("a thread panicked".to_owned());
         }
         result
@@ -111,7 +112,8 @@ pub fn install_panic_hook() {
     });
 }
 
-/// Logs a panic and returns its description. The default hook would block on a full stderr pipe.
+/// Logs a panic and returns its description. This replaces the default hook, which would block if stderr is a full
+/// pipe.
 fn log_panic(panic: &PanicHookInfo<'_>) -> String {
     let description = panic.to_string().replace('\n', " ");
     let backtrace = Backtrace::capture();

@@ -44,7 +44,8 @@ pub trait NodeHost {
         timeout: Duration,
     ) -> BoxFuture<'static, Option<StateSyncResponse>>;
 
-    /// Returns the addresses that a member has advertised. All nodes therefore bootstrap with identical addresses.
+    /// Returns the addresses that a member has advertised. Unlike configured addresses, they are the same on all nodes,
+    /// so they are used to bootstrap the cluster.
     fn addresses(&self, member: MemberId) -> Option<MemberAddresses>;
 
     /// Throttles heartbeats, or resumes them. A leader without a quorum is muted so that its peers can replace it.
@@ -109,6 +110,7 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         ElectionEffect::HandOver { to, term, with_entries, .. } => {
             let raft = host.raft().clone();
             host.spawn(Box::pin(async move {
+                // `with_entries` means waiting until the entries in flight have reached the target.
                 let result = if with_entries {
                     raft.transfer_leadership(to).await
                 } else {
@@ -125,7 +127,9 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
             host.raft().set_silent(is_muted);
             host.set_muted(is_muted);
         }
+        // Native elections are Raft's own, which serve as a fallback.
         ElectionEffect::NativeElections(toggle) => host.raft().set_native_elections(toggle == RaftElectionToggle::On),
+        // The core handles these effects itself, or the caller only reports them.
         ElectionEffect::AskFinding { .. }
         | ElectionEffect::CoordinatorConfirmed(_)
         | ElectionEffect::CoordinatorLost
@@ -138,7 +142,9 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
     }
 }
 
-/// Asks Raft to elect this node. The task reports only a failure, because a success changes the Raft state.
+/// Asks Raft to elect this node. Only a failure is reported to the core, which sees a success in the Raft state.
+///
+/// `vacancy` is the coordinator to replace. `initial_members` are the members of a cluster that is being bootstrapped.
 fn start_campaign(
     host: &impl NodeHost,
     kind: CampaignKind,
@@ -155,6 +161,7 @@ fn start_campaign(
         };
         let result = match kind {
             CampaignKind::Initialise => raft.initialize(addresses).await,
+            // `AgreedDeath` means that a quorum has confirmed the failure of the coordinator.
             CampaignKind::AgreedDeath | CampaignKind::PreVote => raft.campaign(kind, vacancy).await,
         };
         match result {

@@ -142,7 +142,7 @@ impl NodeActor {
     fn tick(&mut self, context: &mut Context<Self>) {
         panic_if_requested("actor");
         let now = time::now();
-        self.measure_tick_lateness(now);
+        self.record_tick_timing(now);
 
         let sample = self.jobs.sample_load();
         let timings = executor::raft_timings(self.raft.group(), self.raft.disk_wait_time());
@@ -152,7 +152,7 @@ impl NodeActor {
 
         self.report_clock_skew();
         if console::is_concise() {
-            show_narration(self.narrator.tick(now, &self.core));
+            show_narration(self.narrator.on_tick(now, &self.core));
         }
         console::summarize_jobs(now, sample.load);
     }
@@ -167,7 +167,7 @@ impl NodeActor {
         for effect in effects {
             executor::execute(&ActorHost { node: self, context }, &effect);
             if console::is_concise() {
-                show_narration(self.narrator.effect(&self.core, &effect));
+                show_narration(self.narrator.on_effect(&self.core, &effect));
             }
             self.report(effect, previous_coordinator);
         }
@@ -193,7 +193,7 @@ impl NodeActor {
     }
 
     /// Reports this tick to the job queue, which measures the load. A late tick means that the node is starved of CPU.
-    fn measure_tick_lateness(&mut self, now: MonotonicTime) {
+    fn record_tick_timing(&mut self, now: MonotonicTime) {
         let due = self.core.tick_due().unwrap_or(now);
         let planned_interval = due.since(self.last_tick);
         self.last_tick = now;
@@ -203,6 +203,7 @@ impl NodeActor {
 
     /// Publishes the node's state, term and coordinator to the other threads.
     fn publish_view(&self) {
+        // For elections, a node counts as Recovering until it has synced its state, even if it already accepts jobs.
         let is_syncing = self.core.recovery.state_for_elections() == NodeState::Recovering;
         self.shared.is_syncing.store(is_syncing, Ordering::Relaxed);
         self.shared.publish(executor::leadership_view(&self.core));
@@ -215,7 +216,8 @@ impl NodeActor {
         *self.shared.quorum_round_trip.lock() = self.core.election.quorum_round_trip();
     }
 
-    /// Proposes the next record of the replicated election history, if one is due.
+    /// Proposes the next record of the replicated election history, if one is due. The first record marks a new
+    /// cluster, so it also starts raising the cluster version.
     fn record_election(&mut self, context: &Context<Self>) {
         let last_recorded = || self.raft.group().machine().last_recorded_election();
         let Some(result) = self.core.election_to_record(time::now(), last_recorded) else { return };
@@ -384,7 +386,7 @@ impl Handler<ElectionMessageReceived> for NodeActor {
         if let ElectionMessage::Coordinator { result, .. } = &message
             && console::is_concise()
         {
-            show_narration(self.narrator.election(result));
+            show_narration(self.narrator.on_election(result));
         }
         let effects = self.core.receive(time::now(), from, message);
         self.apply_effects(effects, context);

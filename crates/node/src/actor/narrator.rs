@@ -31,7 +31,8 @@ pub struct Narrator {
 }
 
 impl Narrator {
-    pub fn election(&mut self, result: &ElectionResult) -> Option<String> {
+    /// Describes an election, once per term.
+    pub fn on_election(&mut self, result: &ElectionResult) -> Option<String> {
         let term = result.coordinator.term;
         if term <= self.shown_term {
             return None;
@@ -40,9 +41,9 @@ impl Narrator {
         Some(narration::election(result, &format!(" in term {term}")))
     }
 
-    pub fn effect(&mut self, core: &NodeCore, effect: &NodeCoreEffect) -> Option<String> {
+    pub fn on_effect(&mut self, core: &NodeCore, effect: &NodeCoreEffect) -> Option<String> {
         match effect {
-            NodeCoreEffect::Election(ElectionEffect::Decided(result)) => self.election(result),
+            NodeCoreEffect::Election(ElectionEffect::Decided(result)) => self.on_election(result),
             NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => {
                 let has_ever_responded = core.liveness.last_heard(*node).is_some();
                 if !has_ever_responded {
@@ -52,6 +53,7 @@ impl Narrator {
                 let what = if *cause == ElectionCause::ConnectionRefused { "has exited" } else { "stopped responding" };
                 Some(format!("node {node} {what}{role}"))
             }
+            // For elections, an Active node still counts as Recovering until it has synced its state.
             NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Active, .. })
                 if core.recovery.state_for_elections() != NodeState::Active =>
             {
@@ -61,8 +63,10 @@ impl Narrator {
         }
     }
 
-    pub fn tick(&mut self, now: MonotonicTime, core: &NodeCore) -> Option<String> {
+    /// Describes the situation once, after it has lasted for [`SETTLE_DELAY`].
+    pub fn on_tick(&mut self, now: MonotonicTime, core: &NodeCore) -> Option<String> {
         let situation = match core.election.coordinator() {
+            // The text about the election has already named this coordinator.
             Some(elected) if elected.term <= self.shown_term => String::new(),
             // After a restart, the log names a coordinator that may be gone, so wait for its first heartbeat.
             Some(elected) if core.liveness.last_heard(elected.node).is_some() => {
@@ -89,7 +93,8 @@ pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
     if core.has_failed() || core.election.is_excluded() {
         return None;
     }
-    let peers = core.peers.statuses(now, |_| None);
+    let ignore_link_problems = |_| None;
+    let peers = core.peers.statuses(now, ignore_link_problems);
     let missing = peers.iter().filter(|peer| peer.last_seen_ms.is_none() || core.election.suspects(peer.node));
     let missing: Vec<NodeId> = missing.map(|peer| peer.node).collect();
     let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
@@ -102,7 +107,7 @@ pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
         return Some(format!("waiting for {} to start (run `cloud-node {first}`{place})", names.join(" and ")));
     }
 
-    // Later elections need a majority.
+    // Later elections need a majority of all nodes: the peers and this node.
     let nodes = peers.len() + 1;
     let reachable = nodes - missing.len();
     if reachable >= majority(nodes) {

@@ -5,6 +5,9 @@
 //! This module delivers those inputs in order. Real and simulated nodes call one method per event, and `executor.rs`
 //! executes the returned effects.
 //!
+//! A *tick* is a run of the node's timer. The *coordinator* is the elected node, once Raft confirms it as the leader.
+//! In names, *liveness* is the failure detector, and *failure* is the injector of simulated failures.
+//!
 //! A node that is replaced keeps its [`NodeId`], but becomes a new *incarnation* with a different [`MemberId`].
 
 mod election_history;
@@ -55,14 +58,16 @@ pub struct NodeCore {
     last_append: Option<MonotonicTime>,
     /// The latest parts of each node's load, including this node's.
     load_parts: BTreeMap<NodeId, LoadParts>,
+    /// The election results that the replicated election history may still lack.
     unrecorded: UnrecordedElections,
     /// The peers that the state machines know, and the incarnation that each ID stands for. Empty before bootstrap.
+    /// The incarnation is `None` for a coordinator that is not in the local membership.
     watched: BTreeMap<NodeId, Option<MemberId>>,
     /// The latest confirmed coordinator, even if it is suspected.
     last_coordinator: Option<ElectedCoordinator>,
     schedule: tick_schedule::TickSchedule,
     /// The state that the last tick reported to the election.
-    ticked_state: NodeState,
+    state_at_last_tick: NodeState,
 }
 
 /// Settings for all state machines.
@@ -114,16 +119,18 @@ pub struct NodeTickMeasurements {
 
 impl NodeCore {
     pub fn new(now: MonotonicTime, seed: u64, settings: NodeCoreSettings) -> NodeCore {
+        // The failure injector must not draw the same random numbers as the election.
+        let failure_seed = seed.wrapping_add(1);
         NodeCore {
             schedule: tick_schedule::TickSchedule::new(settings.liveness.tick),
             member: settings.election.me,
-            ticked_state: NodeState::Recovering,
+            state_at_last_tick: NodeState::Recovering,
             peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
             liveness: FailureDetector::new(settings.liveness),
             placement: NodeLoadTable::new(job_placement::JobPlacementSettings::default()),
             recovery: NodeRecovery::new(settings.recovery, now),
-            failures: FailureInjector::new(settings.failures, seed.wrapping_add(1), now),
+            failures: FailureInjector::new(settings.failures, failure_seed, now),
             raft: RaftView::default(),
             last_append: None,
             load_parts: BTreeMap::new(),
@@ -167,7 +174,7 @@ impl NodeCore {
         if self.has_failed() || self.raft.leader != Some(self.peers.me()) {
             return None;
         }
-        self.unrecorded.next(now, &self.raft, last_recorded)
+        self.unrecorded.next_proposal(now, &self.raft, last_recorded)
     }
 
     /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
@@ -193,7 +200,8 @@ impl NodeCore {
 
     /// Returns the earliest time at which a state machine needs a tick.
     fn earliest_deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let has_state_changed = self.ticked_state != self.recovery.state_for_elections();
+        // The election needs a tick immediately to learn this node's new state, or to advance a change of coordinator.
+        let has_state_changed = self.state_at_last_tick != self.recovery.state_for_elections();
         let is_in_transition = has_state_changed || self.election.is_changing_coordinator(now);
         let election_deadline = if is_in_transition { Some(now) } else { None };
         let liveness_deadline = if self.has_failed() { None } else { self.liveness.deadline(now) };
@@ -222,7 +230,8 @@ impl NodeCore {
         self.placement.step(now, own_report);
 
         if !self.has_failed() {
-            if self.last_append != sample.last_append {
+            let has_new_append = self.last_append != sample.last_append;
+            if has_new_append {
                 self.last_append = sample.last_append;
                 self.dispatch(now, FailureDetectorInput::Appended, &mut effects);
             }
@@ -230,7 +239,7 @@ impl NodeCore {
         }
 
         let state = self.recovery.state_for_elections();
-        self.ticked_state = state;
+        self.state_at_last_tick = state;
         self.dispatch(now, ElectionInput::Own { load: sample.load, state }, &mut effects);
         self.dispatch(now, ElectionInput::Disk { waits: sample.disk_waits }, &mut effects);
         self.dispatch(now, ElectionInput::Entries { unconfirmed: sample.unconfirmed }, &mut effects);
@@ -340,7 +349,7 @@ impl NodeCore {
         self.step(now, ElectionInput::Received { from, message })
     }
 
-    /// Handles a membership change.
+    /// Handles a membership change. This causes no effects, so the result is always empty.
     pub fn on_membership_change(&mut self, now: MonotonicTime, membership: Membership) -> Vec<NodeCoreEffect> {
         self.peers.set_membership(membership);
         self.watch_peers(now);
@@ -362,6 +371,7 @@ impl NodeCore {
             let watched = peers.into_iter().map(|node| (node, membership.resolve_member(node))).collect();
             self.replace_watched(now, watched);
         }
+        // The detector must also notice a coordinator that fails before its first heartbeat arrives.
         if let Some(coordinator) = self.last_coordinator {
             self.liveness.expect_heartbeats(now, coordinator.node);
         }
@@ -399,7 +409,12 @@ impl NodeCore {
         while let Some(input) = inputs.pop_front() {
             for effect in self.deliver(now, input) {
                 self.propagate(now, &effect, &mut inputs);
-                let announcement = self.track_election(now, &effect);
+                let mut announcement = None;
+                if let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = &effect {
+                    // This node has won an election.
+                    self.unrecorded.on_decided(now, result.clone());
+                    announcement = Self::announcement_for_successor(result);
+                }
                 effects.push(effect);
                 if let Some(announcement) = announcement {
                     effects.push(announcement);
@@ -426,19 +441,19 @@ impl NodeCore {
         }
     }
 
-    /// Retains the result of an election that this node won. If the election ended in a transfer, returns a second
-    /// announcement for the successor, which records the result and may have missed the first.
-    fn track_election(&mut self, now: MonotonicTime, effect: &NodeCoreEffect) -> Option<NodeCoreEffect> {
-        let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = effect else { return None };
-        self.unrecorded.on_decided(now, result.clone());
+    /// Returns a message that repeats `result` to the successor, if the election ended in a leadership transfer. The
+    /// successor must record the result, and may have missed the first announcement.
+    fn announcement_for_successor(result: &ElectionResult) -> Option<NodeCoreEffect> {
         let to = result.handed_over_to?;
         let message = ElectionMessage::Coordinator { leadership: result.coordinator, result: result.clone() };
         Some(NodeCoreEffect::Election(ElectionEffect::Send { to, message }))
     }
 
-    /// Enqueues the inputs that `effect` implies for the other state machines.
+    /// Passes `effect` on to the other state machines. Inputs that can cause further effects are added to `inputs`, and
+    /// all other updates are applied directly.
     fn propagate(&mut self, now: MonotonicTime, effect: &NodeCoreEffect, inputs: &mut VecDeque<NodeCoreInput>) {
         match effect {
+            // A *finding* is the failure detector's verdict on one node. It returns to the election as `Found`.
             NodeCoreEffect::Election(ElectionEffect::AskFinding { round, node }) => {
                 inputs.push_back(FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
@@ -465,6 +480,7 @@ impl NodeCore {
             NodeCoreEffect::Liveness(FailureDetectorEffect::Trusted { node }) => {
                 inputs.push_back(ElectionInput::Trusted { node: *node }.into());
             }
+            // A recovering node takes the placement table and the coordinator from a peer's `StateSync` response.
             NodeCoreEffect::Recovery(NodeRecoveryEffect::Adopt(response)) => {
                 self.placement.step(now, JobPlacementInput::Adopt(response.placements.clone()));
                 if let Some(coordinator) = response.coordinator {

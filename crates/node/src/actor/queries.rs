@@ -64,14 +64,14 @@ impl Handler<PlaceJobs> for NodeActor {
 
     fn handle(&mut self, PlaceJobs(batch, hints): PlaceJobs, _context: &mut Self::Context) -> Self::Result {
         let requests = &batch.requests;
-        let load = self.jobs.sample_load().pressure;
+        let instantaneous_load = self.jobs.sample_load().pressure;
         // The sizes and hints are untrusted input, so a panic here must not stop the node. A placement is only advice,
         // so the node can respond without one.
         let outcomes = isolate(|| {
             panic_if_requested("placement");
-            self.core.place_jobs(time::now(), requests, hints, load)
+            self.core.place_jobs(time::now(), requests, hints, instantaneous_load)
         });
-        let outcomes = outcomes.unwrap_or_else(|| self.core.unplaced_outcomes(requests, load));
+        let outcomes = outcomes.unwrap_or_else(|| self.core.unplaced_outcomes(requests, instantaneous_load));
         for (request, outcome) in requests.iter().zip(&outcomes) {
             if let Some(node) = outcome.response.placement {
                 self.report_placement(request, node, outcome.reason);
@@ -102,6 +102,7 @@ impl Handler<GetStatus> for NodeActor {
         let coordinator = if without_quorum.is_some() { None } else { self.core.election.coordinator() };
         let usage = process_stats::latest();
 
+        // Some fields have older names: `level` is the cluster version, and `stands_by` means standby mode.
         let status = NodeStatus {
             node: self.node_id(),
             incarnation: shared.member.incarnation,
@@ -164,10 +165,11 @@ impl NodeActor {
     /// Counts and logs a placement. `reason` is `None` if the client chose the node.
     fn report_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
         let EncryptionRequest { request_id, operation, size_bytes } = request;
-        if reason.is_some() {
+        let is_coordinator_choice = reason.is_some();
+        if is_coordinator_choice {
             self.placements += 1;
         }
-        let decider = if reason.is_some() { "" } else { "the client " };
+        let decider = if is_coordinator_choice { "" } else { "the client " };
         let explanation = reason.map_or("its own choice", PlacementReason::description);
         console::show_job(Some(node), || {
             format!("{decider}placed a job of {} on node {node}: {explanation}", format_size(*size_bytes))

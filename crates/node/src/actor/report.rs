@@ -27,7 +27,8 @@ impl NodeActor {
         let node_id = self.node_id();
         match effect {
             // A leader without a quorum pauses its heartbeats, and resumes them every few seconds to try again. These
-            // retries are not logged. One that succeeds is recorded as a `CoordinatorKnown` event.
+            // retries are not logged. They are recognized by the lack of a coordinator both before and after the input.
+            // A retry that succeeds is recorded as a `CoordinatorKnown` event.
             NodeCoreEffect::Election(ElectionEffect::FallSilent | ElectionEffect::SpeakAgain)
                 if previous_coordinator.is_none() && shared.view().coordinator.is_none() => {}
             NodeCoreEffect::Election(effect) => self.report_election(effect),
@@ -56,7 +57,8 @@ impl NodeActor {
         match effect {
             // The candidacy is logged separately when Raft starts it, i.e. only if the pre-vote succeeds.
             ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term, .. } => {
-                detail!(Info, "node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
+                let next_term = term.0 + 1;
+                detail!(Info, "node {}: requesting pre-votes for term {}", self.node_id(), next_term);
             }
             ElectionEffect::HandOver { to, cause, .. } => {
                 detail!(Info, "node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);

@@ -61,11 +61,13 @@ impl BackupFile {
         let is_archive = input.is_some();
         let (metadata, encoded_state) = match backup::read(&bytes) {
             Ok(parts) => parts,
+            // The archive's magic bytes prove that the file is a backup, so any error means damage.
             Err(_) if is_archive => return Err(invalid(BackupError::Damaged)),
             Err(why) => return Err(invalid(why)),
         };
 
         let members = metadata.members.iter().map(|member| (member.member, member.place.clone())).collect();
+        // The bytes have been verified, so a state that cannot be decoded was written by another release.
         let state = ExportedState::read(metadata.position, members, encoded_state)
             .map_err(|_| invalid(BackupError::OtherRelease))?;
         let referenced = state.ledger().referenced_blobs();
@@ -116,6 +118,7 @@ impl BackupBlobReader {
 
     /// Returns the next blob, whose content the caller must then read with [`copy_content`](Self::copy_content).
     pub fn next_blob(&mut self) -> io::Result<Option<BlobRef>> {
+        // The input is put back only if a blob follows. After the end or an error, further calls return `None`.
         let Some(mut input) = self.input.take() else { return Ok(None) };
         match ArchiveRecord::read(&mut input)? {
             ArchiveRecord::Blob(blob) => {

@@ -30,11 +30,13 @@ pub enum NodeError {
          --secrets; otherwise change {key} in the configuration or the {flag} flag"
     )]
     NotLoopback { address: HostAndPort, key: &'static str, flag: &'static str },
+    /// The advertised address is a wildcard.
     #[error(
         "{address} is a wildcard address, which other nodes cannot connect to; hint: put this node's reachable \
          address in the configuration and start it with --listen {address}"
     )]
     FoundNowhere { address: HostAndPort },
+    /// `--home`, which serves the home network, was passed for a node with a non-loopback address.
     #[error(
         "--home requires all nodes to listen on loopback, but {address} is already reachable from other machines; \
          hint: omit --home"
@@ -65,6 +67,7 @@ pub enum NodeError {
         .data.display(), format_size(*.bytes), pluralize(*.nodes as u64, "node", "nodes")
     )]
     NotConfirmedAll { data: PathBuf, nodes: usize, bytes: u64 },
+    /// Binding failed, whether because the port is in use or for another reason.
     #[error("cannot listen on {address}: {source}; hint: {}", listen_hint(.source, .flag))]
     PortInUse { address: HostAndPort, flag: &'static str, source: io::Error },
     #[error("cannot listen on {address}: {source}; hint: correct the host name, or choose another address with {flag}")]
@@ -91,6 +94,7 @@ pub enum NodeError {
         "{0} (for a node added to a running cluster, pass --listen with its address, plus --join on its first start)"
     )]
     NotConfigured(ConfigError),
+    /// The cover, which an encrypted image shows in place of its content, cannot be loaded.
     #[error("cannot use {path} as the cover: {reason}")]
     Cover { path: std::path::PathBuf, reason: String },
     #[error(

@@ -44,7 +44,7 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
         "Created cluster key {key_id}, which will be used to encrypt new images. Existing images can still be opened.\n"
     );
     text += &publish_keys(location)?;
-    // `run_key_sync_loop` fetches the keys when there is a new current key. A retirement alone does not trigger it.
+    // `run_key_sync_loop` spreads new keys to the other members, but not retirements.
     text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
              rejects images encrypted with that key. If the cluster version is still 0.1.0, members do not fetch keys, \
              so run `cloud-node key import` on each of them.\n";
@@ -87,7 +87,7 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
     // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
     match location {
         ClusterKeyLocation::Directory(path) => {
-            text += &apply_locally(path);
+            text += &wait_for_key_caches(path);
             text += &format!(
                 "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
             );
@@ -113,6 +113,7 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
         ClusterKeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
             let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
+            // Check whether `cloud-node create` or `join` set up these secrets. Each server then has its own copy.
             let config = ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() };
             if JoinedNode::exists(&config) {
                 text += "The other servers accept the old token and join code until you copy admin.token to them. Then \
@@ -154,14 +155,14 @@ fn is_retired(key: &key_ring::ClusterKeyMetadata) -> bool {
 /// Makes changed keys available to the nodes, and returns the operator's next steps.
 fn publish_keys(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     match location {
-        ClusterKeyLocation::Directory(path) => Ok(apply_locally(path)),
+        ClusterKeyLocation::Directory(path) => Ok(wait_for_key_caches(path)),
         ClusterKeyLocation::Bundles(out) => update_bundles(out),
     }
 }
 
 /// Waits until the nodes that use the keys in `path` have dropped their cached copy. Returns a message for the
 /// operator.
-fn apply_locally(path: &Path) -> String {
+fn wait_for_key_caches(path: &Path) -> String {
     std::thread::sleep(KEY_CACHE_TTL);
     format!("Nodes that use the secrets in {} will pick up the change on their next image job.\n", path.display())
 }

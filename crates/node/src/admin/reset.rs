@@ -1,4 +1,7 @@
 //! `cloud-node reset`: deletes the data of one node or all nodes, after safety checks.
+//!
+//! An *incarnation* identifies one data directory of a node. A directory is renamed before it is deleted, so an
+//! interrupted reset can leave it behind under that temporary name, as *trash*.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,7 +29,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     let path = config.node_directory(id);
     let _lock = DataLock::shared(&config.data)?;
     let trash = path.with_extension(TRASH_EXTENSION);
-    let links = describe_links(&path) + &describe_links(&trash);
+    let link_notes = describe_links(&path) + &describe_links(&trash);
 
     let Some(directory) = DataDir::open_existing(&path, id)? else {
         // An interrupted start or reset may have left files behind.
@@ -41,7 +44,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
             return Err(NodeError::NotConfirmed { id, path, bytes: 0 });
         }
         delete_directory(&path)?;
-        return Ok(format!("deleted {}\n{links}", path.display()));
+        return Ok(format!("deleted {}\n{link_notes}", path.display()));
     };
 
     let member = directory.member();
@@ -53,11 +56,12 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
 
     let address = match configured_address {
         Ok(address) => address.to_string(),
+        // A placeholder for the operator to fill in.
         Err(_) => "ADDRESS".to_owned(),
     };
     let next_steps = describe_how_to_rejoin(config, id, &address);
     Ok(format!(
-        "deleted {} ({}, incarnation {})\n{links}The cluster no longer recognizes this node. {next_steps}\n",
+        "deleted {} ({}, incarnation {})\n{link_notes}The cluster no longer recognizes this node. {next_steps}\n",
         path.display(),
         format_size(bytes),
         member.incarnation
@@ -76,7 +80,8 @@ fn describe_how_to_rejoin(config: &ClusterConfig, id: NodeId, address: &str) -> 
     }
 }
 
-/// Deletes all of the cluster's local data: the node directories, locally generated secrets and the runner's state.
+/// Deletes all of the cluster's local data: the node directories, locally generated secrets and the state of
+/// `cloud-node up`.
 ///
 /// # Errors
 /// Returns [`NodeError::NotConfirmedAll`] unless `confirmed` is set, or [`NodeError::DataDirectory`] if a node is
@@ -143,9 +148,11 @@ fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
             plan.link_notes += &describe_links(&data.join(entry));
             plan.to_delete.push(data.join(name));
         } else if name.starts_with("node-") || name.starts_with("old-") {
-            plan.preserved.insert(0, data.join(entry).display().to_string());
+            // `rescue` leaves `node-N.old-INCARNATION`, and `create` and `join` leave `old-N`.
+            plan.preserved.push(data.join(entry).display().to_string());
         }
     }
+    plan.preserved.reverse();
     Ok(plan)
 }
 

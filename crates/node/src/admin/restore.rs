@@ -5,6 +5,9 @@
 //! notified of its removal and cannot rejoin. The new data directory is built in a staging location and renamed into
 //! place when complete. The cluster keeps its ID, because its images are encrypted under that ID. The caller must first
 //! ensure that the cluster is not running anywhere else.
+//!
+//! An *incarnation* identifies one data directory of a node. A *replica* is one copy of the replicated state (the
+//! ledger). A node's data is *stale* if it lacks log entries that the node once acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -230,7 +233,8 @@ impl DisasterRecoveryPlan {
             }
             let directory = match DataDir::open_existing(&path, id) {
                 Ok(Some(directory)) => directory,
-                // This member is running. It did not respond to the earlier check, but could at any moment.
+                // This member is running. The caller's check for a running cluster missed it, but it could start
+                // responding at any moment.
                 Err(DataDirError::AlreadyRunning { pid, .. }) if self.belongs_to_former_member(&path, id) => {
                     let nodes = format!("node {id} is running on this machine as {}", describe_process(&pid));
                     return Err(DisasterRecoveryError::Lives { nodes }.into());
@@ -256,16 +260,21 @@ impl DisasterRecoveryPlan {
 
     /// Rejects the backup if a local node's data is at least as recent.
     fn check_backup_is_newest(&self, mut peers: Vec<LocalPeer>) -> Result<(), DisasterRecoveryError> {
-        // Log positions are comparable only for members known to the backup. Any other member's log may have diverged,
-        // so treat it as newer.
-        peers.retain(|peer| {
-            let is_known = self.former_members().contains_key(&peer.member) || has_removed(&self.replica, peer.member);
-            !is_known || peer.replica.position >= self.replica.position
-        });
+        peers.retain(|peer| self.may_supersede_backup(peer));
         if !peers.is_empty() {
             return Err(DisasterRecoveryError::NewerThanBackup { nodes: format_node_ids(&peers) });
         }
         Ok(())
+    }
+
+    fn may_supersede_backup(&self, peer: &LocalPeer) -> bool {
+        let is_known_to_backup =
+            self.former_members().contains_key(&peer.member) || has_removed(&self.replica, peer.member);
+        if !is_known_to_backup {
+            // This member's log may have diverged, so the positions are not comparable. Treat its data as newer.
+            return true;
+        }
+        peer.replica.position >= self.replica.position
     }
 
     /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_current` is false
@@ -278,9 +287,11 @@ impl DisasterRecoveryPlan {
     ) -> Result<(), DisasterRecoveryError> {
         let id = self.node;
         let voters = &self.replica.voters;
+        // A peer that has removed this member already continues the cluster without it.
         if let Some(successor) = peers.iter().find(|peer| has_removed(&peer.replica, local_member)) {
             return Err(DisasterRecoveryError::WentOn { heir: successor.member.node, id });
         }
+        // The only voter can simply be started.
         if *voters == BTreeSet::from([local_member]) {
             return Err(DisasterRecoveryError::IsAlone { id });
         }
@@ -362,7 +373,7 @@ impl DisasterRecoveryPlan {
 
         let extension = match &self.source {
             DisasterRecoverySource::Backup { .. } => "new".to_owned(),
-            // After the swap below, the old directory has this name.
+            // The new directory is built under the name that will preserve the old one. The two then swap names.
             DisasterRecoverySource::Disk(old) => format!("old-{}", old.member().incarnation),
         };
         let directory = DataDir::create_beside(&self.path, &extension, self.node)?;
@@ -377,6 +388,7 @@ impl DisasterRecoveryPlan {
             }
             DisasterRecoverySource::Disk(old) => {
                 directory.swap_names(old)?;
+                // The staging path now holds the old data.
                 Ok(Some(directory.path().to_owned()))
             }
         }

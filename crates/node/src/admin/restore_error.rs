@@ -30,6 +30,7 @@ pub enum DisasterRecoveryError {
          anyway, first delete that data with `cloud-node reset NODE`)"
     )]
     NewerThanBackup { nodes: String },
+    /// The cluster has continued on node `heir`, which removed node `id`.
     #[error(
         "this cluster has already been recovered on node {heir} without node {id}; hint: start node {heir}, run \
          `cloud-node reset {id} --yes`, start node {id}, and run `client members add {id} ADDRESS`"
@@ -64,6 +65,7 @@ pub enum DisasterRecoveryError {
          `cloud-node restore`"
     )]
     Damaged { path: PathBuf, what: String },
+    /// The cluster is still running. Each copy of it would count the limited views of a shared image separately.
     #[error(
         "the cluster is still running ({nodes}), and a second copy would allow every view to be spent twice; hint: \
          if a majority of its nodes can run, start them and replace the rest with `client members replace`. Otherwise \

@@ -93,6 +93,7 @@ impl fmt::Display for BackupImageReport {
 #[derive(Debug)]
 pub(super) struct BackupImages {
     pub reader: BackupBlobReader,
+    /// The blob directory. Unused if there is a bucket.
     pub root: PathBuf,
     pub bucket: Option<BucketUrl>,
     pub cluster: ClusterId,
@@ -108,10 +109,12 @@ impl BackupImages {
     /// Durably writes the blobs to the directory or bucket. After an error, the intact blobs written so far remain.
     pub fn restore(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, NodeError> {
         if !self.reader.has_blobs() {
+            // There is nothing to write, so only report which referenced blobs are already stored.
             return self.verify(options);
         }
         if let Some(url) = &self.bucket {
             let bucket = Bucket::connect(url)?;
+            // Claiming makes sure that the bucket belongs to this cluster. Blobs that it references serve as evidence.
             let referenced = self.reader.referenced.clone();
             let claim = bucket.claim(self.cluster, move || referenced);
             bucket.block_on(claim).map_err(|error| bucket_error(url, &error))?;
@@ -174,7 +177,10 @@ impl BackupImages {
             Some(url) => count_in_bucket(url, &absent)?,
             None => count_on_disk(&root, cluster, &absent),
         };
-        let directory = bucket.map_or(root, |url| url.to_string().into());
+        let directory = match bucket {
+            Some(url) => PathBuf::from(url.to_string()),
+            None => root,
+        };
         let missing = absent.len() as u64 - in_directory;
         Ok(BackupImageReport { in_backup: counts.intact, in_directory, missing, directory, damage })
     }

@@ -53,6 +53,7 @@ impl<'a> StoppedCluster<'a> {
     /// true if the data directory alone cannot rule that out.
     pub fn may_be_needed(&self) -> bool {
         let config = self.config;
+        // A cluster from `cloud-node create` or `join` may have members on other computers.
         if JoinedNode::exists(config) {
             return true;
         }
@@ -63,6 +64,7 @@ impl<'a> StoppedCluster<'a> {
         }
         match config.blob_bucket() {
             Ok(None) => measure_blobs(&config.blob_directory()).count > 0,
+            // Images may be stored in a bucket, which is not inspected here.
             Ok(Some(_)) | Err(_) => true,
         }
     }

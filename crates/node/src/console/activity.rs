@@ -20,7 +20,7 @@ pub struct Activity {
     window_end: MonotonicTime,
     events: u64,
     /// Whether the previous window had too many events to show.
-    is_busy: bool,
+    follows_busy_window: bool,
     /// The number of finished jobs that have not been shown.
     finished: u64,
     /// The number of placed jobs that have not been shown, by node.
@@ -32,7 +32,7 @@ impl Activity {
     /// gets its own line.
     pub fn record(&mut self, placed_on: Option<NodeId>) -> bool {
         self.events += 1;
-        let is_shown = !self.is_busy && self.events <= MAX_LINES;
+        let is_shown = !self.follows_busy_window && self.events <= MAX_LINES;
         if !is_shown {
             match placed_on {
                 Some(node) => *self.placed.entry(node).or_default() += 1,
@@ -45,14 +45,15 @@ impl Activity {
     /// Returns the summary of a window that has ended, unless all of its events had their own lines.
     pub fn summarize(&mut self, now: MonotonicTime, load: NodeLoad) -> Option<String> {
         // An idle window is postponed, so that it starts with its first event.
-        if self.events == 0 && !self.is_busy {
+        if self.events == 0 && !self.follows_busy_window {
             self.window_end = now + WINDOW;
         }
         if now < self.window_end {
             return None;
         }
 
-        let next = Activity { window_end: now + WINDOW, is_busy: self.events > MAX_LINES, ..Activity::default() };
+        let next =
+            Activity { window_end: now + WINDOW, follows_busy_window: self.events > MAX_LINES, ..Activity::default() };
         let Activity { finished, placed, .. } = std::mem::replace(self, next);
         if finished == 0 && placed.is_empty() {
             return None;

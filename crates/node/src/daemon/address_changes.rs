@@ -10,6 +10,7 @@ use futures::future::join_all;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::net;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::timer::Ticker;
 
@@ -33,27 +34,34 @@ pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAd
     loop {
         let recorded = memberships.borrow().places.get(&shared.member).map(|recorded| recorded.peer.clone());
         let moved_from = recorded.filter(|recorded| *recorded != shared.place.peer);
-        if moved_from.is_none() && is_coordinator_reachable(shared) {
+        let is_back_in_cluster = moved_from.is_none() && is_coordinator_reachable(shared);
+        if is_back_in_cluster {
             via.clear();
         }
-        let mut search_hosts = via.clone();
-        if let Some(previous) = &moved_from {
-            // If two computers have swapped addresses, a peer is now at this node's previous host.
-            search_hosts.extend(network_host(previous));
-            // A peer on this computer has moved to the same host as this node.
-            search_hosts.extend(network_host(&shared.place.peer));
-        }
-        members.links.set_search_hosts(search_hosts);
+        members.links.set_search_hosts(search_hosts(&via, moved_from.as_ref(), &shared.place.peer));
         ticker.tick().await;
 
         let moved = find_moved_members(&members);
         let reports = moved.into_iter().map(|(member, advertised)| report_move(&members, member, advertised));
         let results = join_all(reports).await;
-        let were_all_declined = !results.is_empty() && results.iter().all(|result| *result == Ok(false));
+        let declined = Ok(false);
+        let were_all_declined = !results.is_empty() && results.iter().all(|result| *result == declined);
         if were_all_declined {
             tokio::time::sleep(DECLINED_DELAY).await;
         }
     }
+}
+
+/// Returns the hosts at which to look for unreachable peers. `moved_from` is set if this node has moved to `current`.
+fn search_hosts(via: &[IpAddr], moved_from: Option<&HostAndPort>, current: &HostAndPort) -> Vec<IpAddr> {
+    let mut hosts = via.to_vec();
+    if let Some(previous) = moved_from {
+        // If two computers have swapped addresses, a peer is now at this node's previous host.
+        hosts.extend(network_host(previous));
+        // A peer on this computer has moved to the same host as this node.
+        hosts.extend(network_host(current));
+    }
+    hosts
 }
 
 /// Knowing the coordinator does not prove contact with it, because a restarted node learns it from its own log.

@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Stops Raft once the local data is known to be stale, so that the node neither votes nor appends entries.
 ///
 /// Staleness is reported by the leader or was recorded by an earlier run. It is persisted, because a later leader could
-/// not detect it.
+/// not detect it. This function never returns, because the node keeps running without Raft.
 pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Infallible {
     let mut local_status = node.membership.links.membership_status();
     let result = local_status.wait_for(|status| status.stale_data().is_some()).await;
@@ -41,6 +41,7 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
             );
         }
 
+        // The log ends at `has`, although the node once acknowledged `had`.
         let StaleData { has, had } = stale_data;
         let reason = HandshakeRejection::OldCopy { caller: member, has, had }.to_string();
         // A closed mailbox means that the node is already stopping.

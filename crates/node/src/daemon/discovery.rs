@@ -3,14 +3,14 @@
 //! The node's own address is a guess until another computer has used it. The node therefore also listens on the
 //! computer's other plausible addresses:
 //!
-//! - For clients, while a join code is valid or the node has lost contact with its peers.
+//! - For clients, while a join code for another computer is valid or the node has lost contact with its peers.
 //! - For peers, only while it has lost contact with them.
 //!
 //! Clients and peers try these listeners only if the node's recorded address does not respond. So when one of the
 //! listeners is reached, the node moves to that address.
 //!
 //! The additional peer listeners close once contact is restored, because the leader does not record a move while the
-//! member still responds at its old address (invariant 38 in ARCHITECTURE.md).
+//! member still responds at its old address.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -65,15 +65,15 @@ impl Discovery {
         let shared = self.node.shared.clone();
         let started_at = now();
         let mut ticker = Ticker::new(CHECK_INTERVAL);
-        let mut reached_at = shared.reachability.reached_at.subscribe();
+        let mut reached_hosts = shared.reachability.reached_at.subscribe();
         loop {
             tokio::select! {
                 () = ticker.tick() => {}
                 () = shared.reachability.has_new_code.notified() => {}
-                _ = reached_at.changed() => {}
+                _ = reached_hosts.changed() => {}
             }
             let is_serving = matches!(shared.view().state, NodeState::Active | NodeState::Recovering);
-            let reached_host = *reached_at.borrow();
+            let reached_host = *reached_hosts.borrow();
             if is_serving && let Some(host) = reached_host {
                 return host;
             }
@@ -104,7 +104,9 @@ impl Discovery {
 
     /// Closes all listeners.
     pub async fn close(mut self) {
-        self.listen_on(&[], false).await;
+        let no_hosts = [];
+        let is_for_peers = false;
+        self.listen_on(&no_hosts, is_for_peers).await;
     }
 
     /// Listens on `hosts` for clients, and also for peers if `is_for_peers` is set. Closes all other listeners.

@@ -10,15 +10,16 @@ const RESERVED_FDS: u64 = 768;
 const FDS_PER_CONNECTION: u64 = 2;
 
 /// Fewer connections than this deserve a warning even with the default settings.
-const MIN_CONNECTIONS: u32 = 1024;
+const DEFAULT_WARNING_THRESHOLD: u32 = 1024;
 
 /// Raises the open file limit to the hard limit. Returns the maximum number of connections, at most `requested`.
 pub fn connection_limit(requested: u32) -> u32 {
     let available = raise_open_file_limit();
     let allowed = clamp_connections(requested, available);
     // The default exceeds what common file limits allow and most clusters need, so falling short of it is normal.
-    let needed = if requested == HttpConfig::default().connections { MIN_CONNECTIONS } else { requested };
-    if allowed < needed {
+    let warning_threshold =
+        if requested == HttpConfig::default().connections { DEFAULT_WARNING_THRESHOLD } else { requested };
+    if allowed < warning_threshold {
         log::warn!(
             "the open file limit of {available} allows only {allowed} of {requested} connections; raise it with \
              `{OPEN_FILE_LIMIT_SETTING}` or lower http.connections"

@@ -13,7 +13,8 @@ use crate::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_
 use crate::panic_injection::{panic_if_requested, take_failure_request};
 use crate::services::Node;
 
-/// Sends a heartbeat once per `period` to the peers that need one, until Raft stops.
+/// Sends a heartbeat once per `period` to the peers that need one, until Raft stops. `suspicion` is how long peers
+/// wait for a heartbeat before they suspect a failure.
 pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Duration, workers: u32) {
     let raft = &node.ledger.raft;
     let views = raft.views();
@@ -22,6 +23,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
     let mut version = ClusterVersion::OLDEST;
     for sequence in 1.. {
         interval.tick().await;
+        // Tests can make this task panic or exit here.
         panic_if_requested("heartbeats");
         if take_failure_request("heartbeats-exit") {
             return;
@@ -31,7 +33,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
             return;
         }
         // Reading the cluster version locks the replicated state. The version never decreases, so stop reading it once
-        // it allows sparse heartbeats.
+        // it reaches `SPARSE_HEARTBEATS`, the last version that affects heartbeats.
         if version < ClusterVersion::SPARSE_HEARTBEATS {
             version = raft.cluster_version();
         }
@@ -39,6 +41,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
         let sample = node.desk.sample_load();
         let view = node.shared.view();
         let last_log = views.borrow().last_log;
+        // The actor prepared the acknowledgments of the peers' heartbeats earlier, so adjust their times to now.
         let acks = node.shared.heartbeat_acks.lock().delayed_until(time::now());
         let agreeing_peers = node.shared.agreeing_peers.lock().clone();
         let inputs = HeartbeatInputs {
@@ -58,6 +61,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
             continue;
         };
 
+        // Send the richest format that the cluster version allows. Older versions lack `acks`, or also `report`.
         let disk_headroom_bytes = Some(raft.disk_headroom());
         let links = &node.membership.links;
         let Some(report) = report else {

@@ -37,7 +37,9 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub struct CertificateReloader {
     /// This machine's LAN addresses.
     pub lan_addresses: Vec<IpAddr>,
+    /// The certificate of the HTTP listeners.
     pub certificate: Arc<ServerCertificate>,
+    /// The TLS configuration of the peer connections.
     pub tls: NodeTlsConfig,
     /// The credentials currently in use.
     pub credentials: NodeTlsCredentials,
@@ -54,6 +56,7 @@ pub async fn run_housekeeping(
     let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
     let mut last_reload = now();
     let secrets = options.config.secrets_directory();
+    // A node that holds the CA key renews its own certificate.
     // All file access runs on the blocking pool, because this task shares its thread with Raft.
     let auto_renews = spawn_blocking(move || has_ca_key(&secrets)).await.unwrap_or_default();
     loop {
@@ -114,7 +117,7 @@ pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<N
     secrets::load_or_create_with_addresses(&directory, options.id, &addresses)
 }
 
-/// Warns if the node's bundle was issued for another address.
+/// Warns if the node's certificate was issued for another address.
 pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCredentials) {
     let NodeOptions { id, place, config, .. } = options;
     if config.http.is_tls(&place.http)
@@ -202,6 +205,7 @@ fn expiry_floor_warning(floor: UnixMillis, cluster_time: UnixMillis) -> Option<(
 /// Stores the current warnings for the node status, and records an event for each new one.
 fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let now = unix_millis();
+    // `signs` holds the resource usage and the warnings of the last check.
     let previous = {
         let (_, warnings) = &*node.shared.signs.lock();
         warnings.clone()
@@ -213,12 +217,12 @@ fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let warnings = health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(early_expiry);
 
     let mut current = Vec::new();
-    for (about, text) in warnings {
-        let since = previous.iter().find(|old| is_same_problem(old, about, &text)).map(|old| old.since_unix_ms);
+    for (kind, text) in warnings {
+        let since = previous.iter().find(|old| is_same_problem(old, kind, &text)).map(|old| old.since_unix_ms);
         if since.is_none() {
             node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
         }
-        current.push(NodeHealthWarning { about, text, since_unix_ms: since.unwrap_or(now) });
+        current.push(NodeHealthWarning { about: kind, text, since_unix_ms: since.unwrap_or(now) });
     }
     *node.shared.signs.lock() = (usage, current);
 }

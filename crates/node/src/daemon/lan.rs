@@ -69,6 +69,7 @@ pub(super) fn bind_listeners(
         let listener = bind(node.id, &address.into(), "--home")?.remove(0);
         // Do not expose local paths to remote clients.
         let token_file = format!("data/cluster/{ADMIN_TOKEN_FILE}");
+        // On the LAN, every call to a non-public route needs credentials.
         let access = HttpAccessPolicy { every_call: true, token_file, ..base_settings.access.clone() };
         let settings = HttpServerSettings {
             access,

@@ -23,6 +23,7 @@ pub async fn report_presence(node: Arc<Node>) {
         let membership = node.ledger.raft.memberships().borrow().clone();
         let observation = MemberPresenceView {
             members: membership.places.keys().copied().collect(),
+            // These are the current voters, or the new ones while a membership change is in progress.
             voters: membership.next_voters,
             present: shared.reachable_members(PRESENCE_WINDOW),
         };

@@ -122,7 +122,8 @@ fn set_initial_level(level: Option<LevelFilter>) {
     }
 }
 
-/// Whether an environment variable sets the log level, overriding the configuration.
+/// Whether `RUST_LOG` or the `level` passed at initialization overrides the configured log level. It starts as `true`,
+/// so that [`set_log_level`] also leaves module filters, and loggers that were set up elsewhere, unchanged.
 static IS_LEVEL_OVERRIDDEN: AtomicBool = AtomicBool::new(true);
 
 /// Applies the configured log level, unless an environment variable overrides it.

@@ -1,4 +1,7 @@
 //! Sets up Raft and the peer connections that it uses.
+//!
+//! Peers are dialed at their configured addresses until the Raft log provides a membership. A member's `place` is the
+//! pair of addresses, for HTTP and for peers, that it advertises.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +35,9 @@ const NETWORK_FAULT_SEED_OFFSET: u64 = 3;
 pub struct NodeNetworkStack {
     /// The nodes listed in the configuration. Empty for a joining node.
     pub configured: Vec<ConfiguredNode>,
+    /// Blocks peer traffic during a simulated failure.
     pub gate: FailureGate,
+    /// The injected faults of network links.
     pub faults: NetworkFaults,
     pub peers: PeerPool,
     pub weak_raft: Arc<WeakRaftHandle>,
@@ -82,6 +87,7 @@ impl NodeNetworkStack {
         }
         peers.update_membership(&membership);
         if membership.is_empty() {
+            // A new member will be recorded at this address, and other machines cannot connect to a wildcard.
             let http = &place.http;
             let is_remote = |node: &ConfiguredNode| !node.http.is_loopback() && !node.http.is_unspecified();
             if http.is_unspecified() && configured.iter().any(is_remote) {
@@ -118,8 +124,8 @@ fn log_how_to_join(options: &NodeOptions) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// If this node's addresses differ from the membership, checks that it has moved and is not a copy. Two processes with
-/// one incarnation could vote twice in a term.
+/// If this node's addresses differ from the membership, checks that it has moved and does not run on a copy of a
+/// running node's data directory. Two processes with the same identity could vote twice in a term.
 async fn check_move(
     membership: &Membership,
     member: MemberId,

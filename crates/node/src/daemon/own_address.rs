@@ -61,7 +61,8 @@ impl AddressChooser {
 
         let nodes = joined.map_or(&options.config.nodes, |joined| &joined.nodes);
         let peers = roaming.via.iter().copied().chain(nodes.iter().filter_map(|node| network_host(&node.http)));
-        // Records from before release 0.5.0 lack this setting. Such a node is neither discoverable nor restricted.
+        // `joined` is the record that `cloud-node create` or `join` saved, and this setting says whether `--address`
+        // was passed. Without the setting, as before release 0.5.0, the node is neither discoverable nor restricted.
         let has_one_address = joined.and_then(|joined| joined.has_one_address);
         Some(AddressChooser {
             node: options.id,
@@ -72,8 +73,13 @@ impl AddressChooser {
         })
     }
 
-    /// Returns the best address at the moment, or `None` if the computer is offline. The `current` one is kept as long as
-    /// it leads to one of `members`, even if a VPN or a second network has come up.
+    /// Returns the best address at the moment, or `None` if there is no usable one. In order of preference:
+    ///
+    /// 1. An address that the node has moved to (`current`), while it leads to a peer, even if another network is up.
+    /// 2. The configured address, while the computer has it.
+    /// 3. The address that leads toward the peers, unless the node is restricted.
+    ///
+    /// `members` lists the members' current hosts. It is empty if they are unknown.
     pub fn choose(&self, current: Option<IpAddr>, members: &[IpAddr]) -> Option<IpAddr> {
         let peers = if members.is_empty() { &self.peers } else { members };
         if let Some(current) = current
@@ -125,9 +131,12 @@ impl AddressChooser {
     /// Waits until the computer is online. Returns `None` if the process must exit instead.
     pub async fn wait_for_network(self, parent: Option<ParentProcess>) -> Result<Option<IpAddr>, NodeError> {
         let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
+        let current_host = None;
+        let unknown_member_hosts = Vec::new;
+        let ignore_recover_command = async || ();
         Ok(tokio::select! {
-            host = self.wait_for_change(None, Vec::new) => Some(host),
-            _ = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => None,
+            host = self.wait_for_change(current_host, unknown_member_hosts) => Some(host),
+            _ = wait_for_exit_request(&mut signals, parent.as_ref(), ignore_recover_command) => None,
         })
     }
 }

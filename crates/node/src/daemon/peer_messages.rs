@@ -32,13 +32,13 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
-    /// Returns the task that accepts connections. `other_host` is `None` for a socket on the node's own address. For an
-    /// additional socket that `discovery.rs` opens, it is that socket's IP address.
-    pub fn serve(&self, socket: TcpListener, other_host: Option<IpAddr>) -> io::Result<BoxFuture<'static, ()>> {
+    /// Returns the task that accepts connections. `discovery_host` is `None` for a socket on the node's own address.
+    /// For an additional socket that `discovery.rs` opens, it is that socket's IP address.
+    pub fn serve(&self, socket: TcpListener, discovery_host: Option<IpAddr>) -> io::Result<BoxFuture<'static, ()>> {
         socket.set_nonblocking(true)?;
         let PeerServer { node, config, gate } = self.clone();
         let faults = node.faults.clone();
-        let handler = Arc::new(InboundPeerHandler { node, other_host });
+        let handler = Arc::new(InboundPeerHandler { node, discovery_host });
         let socket = tokio::net::TcpListener::from_std(socket)?;
         Ok(Box::pin(listener::serve(socket, config, gate, faults, handler)))
     }
@@ -46,7 +46,7 @@ impl PeerServer {
 
 struct InboundPeerHandler {
     node: Arc<Node>,
-    other_host: Option<IpAddr>,
+    discovery_host: Option<IpAddr>,
 }
 
 impl InboundPeerHandler {
@@ -63,23 +63,16 @@ impl InboundPeerHandler {
         );
     }
 
-    fn receive_heartbeat(
-        &self,
-        heartbeat: Heartbeat,
-        report: Option<LoadReport>,
-        acks: Option<HeartbeatAcks>,
-        sparse_interval: Option<Duration>,
-    ) {
+    fn receive_heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails) {
         // If another computer reaches this node at an additional address, tell discovery to move the node there.
-        if self.other_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
-            self.node.shared.reachability.reached_at.send_replace(self.other_host);
+        if self.discovery_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
+            self.node.shared.reachability.reached_at.send_replace(self.discovery_host);
         }
         self.node.membership.links.record_heartbeat(heartbeat.member);
-        if let Some(bytes) = report.and_then(|report| report.disk_headroom_bytes) {
+        if let Some(bytes) = details.report.and_then(|report| report.disk_headroom_bytes) {
             self.node.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
         }
         let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
-        let details = HeartbeatDetails { report, acks, sparse_interval };
         if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, details }).is_err() {
             self.log_dropped("a heartbeat");
         }
@@ -88,19 +81,23 @@ impl InboundPeerHandler {
 
 impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
-        self.receive_heartbeat(heartbeat, None, None, None);
+        self.receive_heartbeat(heartbeat, HeartbeatDetails::default());
     }
 
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
-        self.receive_heartbeat(heartbeat, Some(report), None, None);
+        let details = HeartbeatDetails { report: Some(report), acks: None, sparse_interval: None };
+        self.receive_heartbeat(heartbeat, details);
     }
 
     fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks) {
-        self.receive_heartbeat(heartbeat, Some(report), Some(acks), None);
+        let details = HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval: None };
+        self.receive_heartbeat(heartbeat, details);
     }
 
+    /// Handles a heartbeat from a peer that sends them at a reduced rate. The next one follows after `interval`.
     fn sparse_heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, interval: Duration) {
-        self.receive_heartbeat(heartbeat, Some(report), Some(acks), Some(interval));
+        let details = HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval: Some(interval) };
+        self.receive_heartbeat(heartbeat, details);
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {

@@ -43,10 +43,12 @@ impl WeakRaftHandle {
 }
 
 impl LogPositionSource for WeakRaftHandle {
+    /// Returns the log positions that members have acknowledged.
     fn confirmed(&self) -> BoxFuture<'_, AckedLogPositions> {
         async { self.raft().await.replication_progress() }.boxed()
     }
 
+    /// Returns this node's term and the end of its log.
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)> {
         async {
             match self.raft().await.last_log_position().await {
@@ -58,6 +60,7 @@ impl LogPositionSource for WeakRaftHandle {
         .boxed()
     }
 
+    /// Returns the cluster version.
     fn level(&self) -> ClusterVersion {
         let current = self.raft.get().and_then(Weak::upgrade).map(|raft| raft.cluster_version());
         current.unwrap_or_default().max(self.last_version)

@@ -25,6 +25,7 @@ pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
     let mut interval = Ticker::new(POLL_INTERVAL);
     let mut last_line = String::new();
     let mut last_logged: Option<LoggedStatus> = None;
+    // `has_changed` fails once Raft has stopped.
     while views.has_changed().is_ok() {
         interval.tick().await;
         let Status { line, leadership } = {
@@ -39,11 +40,9 @@ pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
             continue;
         }
 
-        let next_backoff = match &last_logged {
-            Some(last) if last.leadership == leadership => last.next_backoff_if_due(),
-            _ => Some(MIN_LOG_INTERVAL),
-        };
-        if let Some(backoff) = next_backoff {
+        let last_with_same_leader = last_logged.as_ref().filter(|last| last.leadership == leadership);
+        if last_with_same_leader.is_none_or(LoggedStatus::is_next_line_due) {
+            let backoff = last_with_same_leader.map_or(MIN_LOG_INTERVAL, LoggedStatus::doubled_backoff);
             detail!(Info, "{line}");
             last_logged = Some(LoggedStatus { leadership, logged_at: now(), backoff });
         } else {
@@ -74,12 +73,12 @@ struct LoggedStatus {
 }
 
 impl LoggedStatus {
-    /// Returns the backoff that follows the next line, or `None` if that line is not due yet.
-    fn next_backoff_if_due(&self) -> Option<Duration> {
-        if now().since(self.logged_at) < self.backoff {
-            return None;
-        }
-        Some((self.backoff * 2).min(MAX_LOG_INTERVAL))
+    fn is_next_line_due(&self) -> bool {
+        now().since(self.logged_at) >= self.backoff
+    }
+
+    fn doubled_backoff(&self) -> Duration {
+        (self.backoff * 2).min(MAX_LOG_INTERVAL)
     }
 }
 

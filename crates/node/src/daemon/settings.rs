@@ -49,7 +49,9 @@ pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::E
         nominee_timeout: Duration::from_millis(election_config.nominee_timeout_ms),
         lease: lease(election_config),
         back_off: Duration::from_millis(election_config.back_off_ms),
+        // After this long without a leader, the node falls back to Raft's own elections.
         dead_man: Duration::from_millis(election_config.dead_man_ms),
+        // A hand-over is a leadership transfer. This field is its timeout.
         hand_over: Duration::from_millis(election_config.raft_election_min_ms) / 2,
         prefer: election_config.prefer.clone(),
         hand_over_margin: NodeLoad::from(election_config.hand_over_margin),
@@ -61,7 +63,7 @@ pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::E
     }
 }
 
-/// Computes the lease as [`RaftConfig::lease`] does.
+/// Returns how long after its last contact with a leader a voter rejects other candidates, like [`RaftConfig::lease`].
 fn lease(election_config: &ElectionConfig) -> Duration {
     Duration::from_millis(election_config.raft_election_max_ms) / 2
 }
@@ -111,6 +113,7 @@ pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataD
         keep_bytes: log.keep_mib * MIB,
         ledger_bytes: config.limits.ledger_mib * MIB,
         waiting_writes: match config.limits.waiting_writes {
+            // Zero selects the default.
             0 => (LimitsConfig::WAITING_WRITES_PER_CORE * cpu_cores()) as usize,
             writes => writes as usize,
         },

@@ -38,6 +38,8 @@ const PENDING_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
 const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+const MAX_QUEUED_STDIN_LINES: usize = 8;
+
 const TERMINATION_REASON: &str = "termination requested";
 
 /// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal
@@ -81,6 +83,7 @@ async fn drain_load_balancer(node: &Node, drain_delay: Duration) {
 /// Waits up to one second for the leadership transfer, one more for pending writes, and `finish_timeout` for running
 /// jobs.
 async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Duration) {
+    // During a simulated failure, the node ignores the network, so it has nothing to wait for.
     if node.shared.view().state == NodeState::Failed {
         return;
     }
@@ -88,9 +91,9 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
     let raft = &node.ledger.raft;
     let mut views = raft.views();
     let transfer = async {
-        // If the mailbox is closed or Raft has stopped, this node is not the leader.
-        let is_leader = node.actor.send(StopNode(reason)).await.unwrap_or(false);
-        if is_leader {
+        // Errors mean that the actor or Raft has already stopped, so there is no transfer to wait for.
+        let should_wait_for_transfer = node.actor.send(StopNode(reason)).await.unwrap_or(false);
+        if should_wait_for_transfer {
             let _ = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id)).await;
         }
     };
@@ -108,7 +111,8 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
             PENDING_WRITES_TIMEOUT.as_millis()
         );
     }
-    if tokio::time::timeout(finish_timeout, node.desk.idle()).await.is_err() {
+    let job_queue = &node.desk;
+    if tokio::time::timeout(finish_timeout, job_queue.idle()).await.is_err() {
         log::warn!("node {node_id}: dropping unfinished jobs after {} s (jobs.finish_s)", finish_timeout.as_secs_f64());
     }
 }
@@ -133,7 +137,7 @@ impl ParentProcess {
     /// Starts reading stdin on a detached thread. Tokio's stdin would block runtime shutdown until the next line
     /// arrives.
     pub fn listen() -> ParentProcess {
-        let (sender, receiver) = mpsc::channel(8);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_STDIN_LINES);
         std::thread::spawn(move || {
             for line in std::io::stdin().lines() {
                 let Ok(line) = line else { return };
@@ -186,7 +190,7 @@ mod tests {
 
     #[tokio::test]
     async fn stop_line_and_eof_are_different_exit_requests() {
-        let (sender, receiver) = mpsc::channel(8);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_STDIN_LINES);
         let parent = ParentProcess(Arc::new(Mutex::new(receiver)));
         for line in ["unknown", STOP_COMMAND] {
             sender.send(line.to_owned()).await.unwrap();

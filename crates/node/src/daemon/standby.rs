@@ -95,7 +95,8 @@ pub(super) async fn wait_for_restart(
     let address_change = async {
         let Some(chooser) = chooser else { return std::future::pending().await };
         // Raft is stopped, so the members' current hosts are unknown.
-        chooser.wait_for_change(Some(current_host), Vec::new).await
+        let member_hosts = Vec::new;
+        chooser.wait_for_change(Some(current_host), member_hosts).await
     };
     let mut servers = Vec::new();
     for socket in super::options::duplicate(&sockets)? {
@@ -105,10 +106,12 @@ pub(super) async fn wait_for_restart(
 
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
+    // The parent process can ask to end a simulated failure, but there is none in standby.
+    let ignore_recover_command = async || ();
     let outcome = tokio::select! {
         error = wait_until_data_is_gone(directory) => Err(error.into()),
         host = address_change => Ok(NodeRunOutcome::Moved { host, standby: Some(standby.clone()) }),
-        reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {
+        reason = wait_for_exit_request(&mut signals, parent.as_ref(), ignore_recover_command) => {
             log::info!("node {node}: {reason}, stopping");
             Ok(NodeRunOutcome::Stopped)
         }

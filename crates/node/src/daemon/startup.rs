@@ -58,6 +58,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     pause::report_as(options.id);
     start_clock_thread();
     let _lock = DataLock::shared(&options.config.data)?;
+    // Only a node that was set up with `cloud-node create` or `join` has this record.
     let joined = JoinedNode::load(&options.config)?;
     check_config(&options, joined.as_ref())?;
     set_log_level(options.config.log_level.map(log::LevelFilter::from));
@@ -72,10 +73,12 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     let data_path = options.config.node_directory(options.id);
     let existing = if data_path.exists() { Some(DataDir::open(&data_path, options.id)?) } else { None };
     let parent = options.exit_with_parent.then(ParentProcess::listen);
-    // On the first start, a configured address that this computer lacks is a mistake, so binding it should fail.
+    // Later starts follow the computer to a new address. On the first start, a configured address that this computer
+    // lacks is a mistake, so binding it should fail.
     let is_first_start = joined.is_none() && existing.is_none();
     if !is_first_start && let Some(chooser) = &chooser {
-        let Some(host) = choose_host(chooser, None, parent.as_ref())? else { return Ok(()) };
+        let preferred_host = None;
+        let Some(host) = choose_host(chooser, preferred_host, parent.as_ref())? else { return Ok(()) };
         move_to(&mut options, host);
     }
     let mut http_sockets = bind_http_sockets(&options)?;
@@ -170,6 +173,7 @@ fn wait_for_next_period(
                 );
                 outcome = run_in_system(wait)?;
             }
+            // Another computer reached this node only at `host`. Save it as the preferred address, then move there.
             NodeRunOutcome::Reached(host) => {
                 if let Some(chooser) = chooser {
                     chooser.configured = host;
@@ -205,7 +209,10 @@ fn choose_host(
     {
         return Ok(Some(host));
     }
-    if let Some(host) = chooser.choose(None, &[]) {
+    // The node is not running, so it has no current address and does not know the membership.
+    let current_host = None;
+    let member_hosts = [];
+    if let Some(host) = chooser.choose(current_host, &member_hosts) {
         return Ok(Some(host));
     }
     run_in_system(chooser.clone().wait_for_network(parent.cloned()))
@@ -268,6 +275,7 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
         // Dropping the runtime would wait for its blocking tasks, which a stalled disk holds indefinitely.
         runtime.shutdown_timeout(FAILURE_STOP_TIMEOUT);
     }
+    // There is no result if the thread or the task panicked, or if the task was abandoned.
     if let Some(task_result) = result.flatten() {
         return task_result;
     }
@@ -285,17 +293,19 @@ fn http_settings(
     let is_tls = config.http.is_tls(&node.http);
     let tls = if is_tls { Some(http::server_config(certificate.clone())?) } else { None };
 
-    // Error responses name the token file. Local clients get the full path. Remote clients keep the file elsewhere and
-    // should not see local paths.
     let auth_required = config.http.needs_token(&node.http);
     let path = config.secrets_directory().join(ADMIN_TOKEN_FILE);
+    // Error responses name the token file, so choose the path that helps the client.
     let token_file = match config.secrets {
+        // Clients may be remote, so do not expand the path, which would reveal local directories.
         None if auth_required => path.display().to_string(),
+        // All clients are local.
         None => std::path::absolute(&path).unwrap_or(path).display().to_string(),
+        // The secrets come from `cloud-node init`, which gave the operator a copy.
         Some(_) => format!("secrets/operator/{ADMIN_TOKEN_FILE}"),
     };
     let hosts = config.http.hosts.clone();
-    // The configured connection limit is split evenly across all listeners.
+    // The configured connection limit is split evenly across the main listener and the LAN listeners.
     let listener_count = 1 + lan_addresses.len() as u32;
     let connections = fd_limit::connection_limit(config.http.connections) / listener_count;
     let access = http::HttpAccessPolicy {

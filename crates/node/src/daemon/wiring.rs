@@ -1,4 +1,7 @@
 //! The composition root: builds, runs and stops the components of an active cluster member.
+//!
+//! Some fields of the components have older names: `desk` is the job queue, `links` the peer connections, `tools` the
+//! worker context, `place` the advertised addresses, and `kept` the blobs (stored image files).
 
 use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
@@ -54,6 +57,10 @@ const MAX_PEER_CONNECTIONS: usize = 256;
 
 /// Added to the node's seed, so that the services get their own random sequence.
 const SERVICE_SEED_OFFSET: u64 = 2;
+
+/// How much larger a blob may be than the encrypted ("sealed") image in it. A blob adds a second layer of encryption
+/// and an optional preview.
+const BLOB_OVERHEAD_BYTES: u64 = MIB;
 
 /// The time constant of the smoothed load.
 const LOAD_SMOOTHING: Duration = Duration::from_millis(500);
@@ -111,6 +118,7 @@ pub async fn run_member(
     // be lost.
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     let NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader } = sockets;
+    // These duplicates keep the ports open for standby after the HTTP servers have stopped.
     let standby_sockets = super::options::duplicate(&http_sockets)?;
     log_start(&process, &http_sockets[0], &http, &lan)?;
 
@@ -221,6 +229,7 @@ fn start_node(
         raft: raft.as_ref().clone(),
         shared: shared.clone(),
         rules: Arc::new(config.http.clone()),
+        // Unrelated to blobs: this limits the requests that are held during a leader change.
         kept: Arc::new(Semaphore::new(HELD_REQUEST_PERMITS)),
         first_nodes: configured.iter().map(|node| node.id).collect(),
         lost_after: NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms)),
@@ -272,6 +281,7 @@ fn start_actor(
         failures: failure_settings(config),
         configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
     };
+    let heartbeat_phase = Duration::ZERO;
     let dependencies = NodeActorComponents {
         shared: shared.clone(),
         tools: worker_context.clone(),
@@ -282,7 +292,7 @@ fn start_actor(
         workers,
         tick: Duration::from_millis(config.election.tick_ms),
         cores: NodeCore::new(time::now(), *seed, core_settings)
-            .with_heartbeat_timer(Duration::from_millis(config.election.heartbeat_ms), Duration::ZERO),
+            .with_heartbeat_timer(Duration::from_millis(config.election.heartbeat_ms), heartbeat_phase),
     };
     NodeActor::new(dependencies).start()
 }
@@ -295,7 +305,7 @@ fn build_blob_service(
     worker_context: &WorkerContext,
 ) -> Result<Arc<BlobService>, NodeError> {
     let config = &process.options.config;
-    let max_blob_bytes = config.limits.sealed_mib * MIB + MIB;
+    let max_blob_bytes = config.limits.sealed_mib * MIB + BLOB_OVERHEAD_BYTES;
     let max_user_bytes = config.limits.kept_user_mib * MIB;
     let blobs = BlobService::new(
         BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
@@ -305,6 +315,7 @@ fn build_blob_service(
         max_blob_bytes,
         max_user_bytes,
     );
+    // The guard detects an unmounted blob disk, with a marker file that records that the blob directory was in use.
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
     let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
     check_blob_directory(guard.clone(), config)?;
@@ -313,9 +324,10 @@ fn build_blob_service(
 
 /// Returns one task that accepts peer connections on all `sockets`. It ends as soon as any of the listeners does.
 fn serve_peers(server: &PeerServer, sockets: Vec<TcpListener>) -> Result<BoxFuture<'static, ()>, NodeError> {
+    let discovery_host = None;
     let mut listeners = Vec::new();
     for socket in sockets {
-        listeners.push(server.serve(socket, None).map_err(NodeError::system)?);
+        listeners.push(server.serve(socket, discovery_host).map_err(NodeError::system)?);
     }
     Ok(futures::future::select_all(listeners).map(drop).boxed())
 }
@@ -406,6 +418,7 @@ async fn run_until_stopped(
     };
 
     let reason = tokio::select! {
+        // This process turned out to run on a copy of a running node's data directory.
         error = address_changes::wait_for_original(&node.membership) => return Err(error),
         // The old address leads to no peer, so a graceful shutdown would only delay the move.
         host = address_change => {
@@ -416,6 +429,7 @@ async fn run_until_stopped(
             log::info!("node {id}: another computer reaches this one only at {host}, restarting there");
             return Ok(NodeRunOutcome::Reached(host));
         }
+        // These two monitors run alongside the others, but never finish.
         never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
         never = data_loss::monitor_quorum_loss(node) => match never {},
         () = wait_for_removal(node) => StopReason::Removed,

@@ -23,6 +23,8 @@ pub async fn announcements(
     request: HttpRequest,
     body: SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
+    // Authorization is up to the middleware, which does not read the body. If the request is signed, check here that
+    // the body matches the signed hash.
     if let Some(claim) = signature_auth::parse_claim(&request)? {
         signature_auth::check_body(&claim, &body.0)?;
     }

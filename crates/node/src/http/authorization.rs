@@ -35,7 +35,7 @@ pub enum RequiredAuth {
     ReadTokenIfRemote,
     /// No credentials on loopback, otherwise a user's signature or the admin token.
     SignatureIfRemote,
-    /// A user's signature, verified by the handler.
+    /// A user's signature, on any listener. The handler enforces this, even where the middleware does not run.
     Signature,
     /// The admin token.
     Token,
@@ -53,7 +53,8 @@ impl RequiredAuth {
 pub enum SignatureCheckStage {
     /// The middleware verifies the signer and the timestamp.
     Middleware,
-    /// The middleware verifies the signer. The ledger checks the timestamp against that of the log entry.
+    /// The middleware verifies the signer. The ledger (the replicated state) checks the timestamp against that of the
+    /// log entry.
     Ledger,
     /// The handler verifies everything, because the signer is not registered yet.
     Handler,
@@ -183,21 +184,24 @@ async fn require_admin(
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
     let node = request.app_data::<web::Data<Node>>().cloned();
-    let action = describe_action(&request);
+    let default_description = describe_action(&request);
     let client_ip = peer_ip(request.request());
     if let Err(error) = access.check(request.request(), RequiredAuth::Token) {
-        // Return a response instead of `Err`: `pre_routing` propagates errors with `?` and would not add its headers.
+        // Return a response instead of `Err`: the outer middleware, `pre_routing`, adds its headers only to responses.
         return Ok(request.error_response(error).map_into_right_body());
     }
 
     let response = next.call(request).await?;
-    let is_logged = !response.response().extensions().contains::<UnloggedAdminRequest>();
-    if is_logged
+    let should_log = !response.response().extensions().contains::<UnloggedAdminRequest>();
+    if should_log
         && response.status().is_success()
         && let Some(node) = node
     {
         let reported = response.response().extensions().get::<AdminAction>().cloned();
-        let what = reported.map_or(action, |AdminAction(text)| text);
+        let what = match reported {
+            Some(AdminAction(description)) => description,
+            None => default_description,
+        };
         node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });
     }
     Ok(response.map_into_left_body())
@@ -246,6 +250,7 @@ async fn authorize(
     let Some(access) = request.app_data::<web::Data<HttpAccessPolicy>>() else {
         return Err(ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"));
     };
+    // A claim is a signature that has not been verified yet.
     let claim = signature_auth::parse_claim(request.request())?;
     if required.accepts_signature()
         && let Some(claim) = claim

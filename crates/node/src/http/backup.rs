@@ -1,4 +1,6 @@
 //! The backup endpoints, which stream the replicated state as a single file, and each blob that it references.
+//!
+//! A blob is a stored image file. `node.kept` is the blob service.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

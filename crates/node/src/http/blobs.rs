@@ -1,6 +1,7 @@
 //! Endpoints for blobs: the encrypted images that the cluster stores for their recipients.
 //!
-//! The handlers call the blob service, `node.kept`.
+//! The handlers call the blob service, `node.kept`. An *offer*, which the API calls a "letter", shares an image with a
+//! recipient. A *claim* is a request signature that has not been verified yet.
 
 use std::io;
 use std::sync::Arc;
@@ -48,11 +49,12 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
         return Err(ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"));
     };
     let blob = BlobRef { hash, bytes };
-    let reservation = node.kept.reserve_upload(signer, blob).await?;
+    let quota_reservation = node.kept.reserve_upload(signer, blob).await?;
     let (mut writer, _permit) = node.kept.start_upload(blob).await?;
+    // Count the received bytes, so that the client can query the progress of its upload.
     let counter = UploadCounter::new(&request);
     receive_body(&mut writer, counter.count(body)).await?;
-    node.kept.finish_upload(reservation, writer).await?;
+    node.kept.finish_upload(quota_reservation, writer).await?;
     Ok(HttpResponse::Ok().json(blob))
 }
 

@@ -103,7 +103,9 @@ impl<T: DeserializeOwned + 'static> FromRequest for SmallJsonBody<T> {
         let read_timeout = small_body_timeout(request);
         // Ignore the content type, because `curl -d` always sends a form type.
         let is_content_type_required = false;
-        let body = JsonBody::new(request, payload, None, is_content_type_required).limit(MAX_SMALL_BODY_BYTES);
+        let content_type_filter = None;
+        let body =
+            JsonBody::new(request, payload, content_type_filter, is_content_type_required).limit(MAX_SMALL_BODY_BYTES);
         let request = request.clone();
         async move {
             match timeout(read_timeout, body).await {
@@ -158,7 +160,7 @@ impl FromRequest for LargeRawBody {
         let read = read_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
         async move {
             let body = read?.await?;
-            // Copy the body, or it would pin its receive buffer of at least 8 KiB for its whole lifetime.
+            // The body is a slice of a receive buffer of at least 8 KiB. Copying the body lets that buffer be freed.
             Ok(LargeRawBody(bytes::Bytes::copy_from_slice(&body)))
         }
         .boxed_local()

@@ -107,7 +107,8 @@ impl MessageBody for ChunkedBody {
 
     /// Lets actix-web send a small response in one write, together with its headers.
     fn try_into_bytes(self) -> Result<Bytes, Self> {
-        if self.guard.is_none() { Ok(self.remaining) } else { Err(self) }
+        let is_small = self.guard.is_none();
+        if is_small { Ok(self.remaining) } else { Err(self) }
     }
 }
 

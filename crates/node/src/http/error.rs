@@ -105,6 +105,7 @@ pub fn payload_error(error: &PayloadError, limit: usize) -> ApiError {
         PayloadError::Overflow => {
             let detail = format!("the request body exceeds this route's limit of {limit} bytes");
             let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
+            // In a size error, `have` is the limit.
             problem.have = Some(limit as u64);
             ApiError(problem)
         }

@@ -101,7 +101,7 @@ pub async fn seal(
     query: web::Query<SealImageUrlQuery>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let SealImageUrlQuery { encoding: form, name, to, expires, leases_returnable } = query.into_inner();
+    let SealImageUrlQuery { encoding, name, to, expires, leases_returnable } = query.into_inner();
     if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
         let detail =
             format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
@@ -109,7 +109,7 @@ pub async fn seal(
     }
     let claim = signature_auth::parse_claim(&request)?;
     let grants_permissions = to.is_some() || expires.is_some() || leases_returnable;
-    let terms = match &claim {
+    let access_terms = match &claim {
         None if grants_permissions => {
             let detail =
                 "only an owner can grant permissions; hint: sign the request, e.g. with `client encrypt --owner NAME`";
@@ -121,7 +121,8 @@ pub async fn seal(
             ImageAccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
         }
     };
-    run_job(&node, &request, ImageTask::Seal { form, name, terms }, claim.as_ref(), body).await
+    let task = ImageTask::Seal { form: encoding, name, terms: access_terms };
+    run_job(&node, &request, task, claim.as_ref(), body).await
 }
 
 /// Authenticates the owner and resolves the recipients' view quotas.
@@ -169,7 +170,7 @@ pub async fn label(
     query: web::Query<EmbedLabelUrlQuery>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let EmbedLabelUrlQuery { to, quota, encoding: form } = query.into_inner();
+    let EmbedLabelUrlQuery { to, quota, encoding } = query.into_inner();
     let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
     let is_invalid = |name: &String| name.is_empty() || name.chars().any(char::is_control);
     if usernames.len() > MAX_LABEL_USERS || usernames.iter().any(is_invalid) {
@@ -177,14 +178,15 @@ pub async fn label(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let claim = signature_auth::parse_claim(&request)?;
-    let task = ImageTask::Label { label: ImageLabel { usernames, quota }, form };
+    // A labeled image has no owner, so unlike `seal`, this handler does not need to authenticate the signer.
+    let task = ImageTask::Label { label: ImageLabel { usernames, quota }, form: encoding };
     run_job(&node, &request, task, claim.as_ref(), body).await
 }
 
 /// Runs a job. With the `x-cancel-on-close` header, closing the connection cancels the job.
 ///
-/// A cancelled job that has not started is skipped. If a request with the same ID is waiting for it, that request is
-/// admitted instead. A job that has already started completes, and its result is cached.
+/// A cancelled job that has not started is skipped. If a retry with the same request ID is waiting for that job, the
+/// retry is admitted in its place. A job that has already started completes, and its result is cached.
 async fn run_job(
     node: &web::Data<Node>,
     request: &HttpRequest,
@@ -215,8 +217,8 @@ async fn admit_and_run(
 ) -> Result<HttpResponse, ApiError> {
     let id = request_id(node, request)?;
     let length = content_length(node, request)?;
-    let terms = job_clients::job_terms(request, claim)?;
-    let admission = match node.admit(JobAdmissionRequest { id, work: task, bytes: length }, terms).await {
+    let sender_and_deadline = job_clients::job_terms(request, claim)?;
+    let admission = match node.admit(JobAdmissionRequest { id, work: task, bytes: length }, sender_and_deadline).await {
         Ok(admission) => admission,
         Err(problem) => {
             // Drain only small bodies. A large upload is rejected immediately.
@@ -227,6 +229,7 @@ async fn admit_and_run(
         }
     };
 
+    // Count the received bytes, so that the client can query the progress of its upload.
     let counter = UploadCounter::new(request);
     let body = counter.count(body);
     let (output, times) = match admission {
@@ -268,8 +271,9 @@ fn job_response(
     job_clients::add_node_report(&mut response, node, request);
 
     // The image counts against the job queue's memory limit until it has been sent.
-    let transfer_guard = node.desk.track_response(output.image.len() as u64);
-    response.body(ChunkedBody::from_image(output.image, Box::new(transfer_guard)))
+    let job_queue = &node.desk;
+    let memory_guard = job_queue.track_response(output.image.len() as u64);
+    response.body(ChunkedBody::from_image(output.image, Box::new(memory_guard)))
 }
 
 /// Returns the declared size of the image, after checking it against the limit.
@@ -291,6 +295,7 @@ fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, 
             format_size(limit)
         );
         let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
+        // In a size error, `need` is the size that was requested, and `have` is the limit.
         problem.need = Some(declared);
         problem.have = Some(limit);
         return Err(problem.into());

@@ -1,4 +1,7 @@
 //! Inbox endpoints: view requests, image offers and user presence.
+//!
+//! The API calls inbox items "letters". A user's *presence* says where other users can connect to them, and is
+//! published with an `Appear` request.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::RequestId;

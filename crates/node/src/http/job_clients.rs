@@ -14,12 +14,15 @@ use image_cloud_core::job_scheduler::JobTerms;
 use super::error::ApiError;
 use crate::services::{Node, UnverifiedSignature};
 
+/// Longer timeouts are shortened to this, about 50 days.
+const MAX_TIMEOUT_MS: u64 = u32::MAX as u64;
+
 /// Returns the sender and the deadline of a job.
 ///
-/// The sending process is identified by its client ID header, or else by its IP address. The client is the user who
-/// signed the request, or else that process.
+/// The sender has two IDs. `process` identifies the sending program, by the `x-client-id` header or else by its IP
+/// address. `client` identifies who gets a fair share: the user who signed the request, or else that process.
 pub fn job_terms(request: &HttpRequest, signature: Option<&UnverifiedSignature>) -> Result<JobTerms, ApiError> {
-    let process = process_id(request).unwrap_or_else(|| address_id(request));
+    let process = id_from_header(request).unwrap_or_else(|| id_from_address(request));
     let client = match signature {
         Some(signature) => digest("user", signature.authorization.user.0),
         None => process,
@@ -36,19 +39,20 @@ pub fn job_terms(request: &HttpRequest, signature: Option<&UnverifiedSignature>)
 
 /// Adds the node's report to the response, if the client has identified itself.
 pub fn add_node_report(response: &mut HttpResponseBuilder, node: &Node, request: &HttpRequest) {
-    let Some(process) = process_id(request) else { return };
+    let Some(process) = id_from_header(request) else { return };
     let is_active = node.shared.view().state == NodeState::Active;
-    let report = node.desk.report_to(process, is_active);
+    let job_queue = &node.desk;
+    let report = job_queue.report_to(process, is_active);
     if let Ok(json) = serde_json::to_string(&report) {
         response.insert_header((route::NODE_REPORT, json));
     }
 }
 
-fn process_id(request: &HttpRequest) -> Option<u64> {
+fn id_from_header(request: &HttpRequest) -> Option<u64> {
     request.headers().get(route::CLIENT_ID).map(|id| digest("process", id))
 }
 
-fn address_id(request: &HttpRequest) -> u64 {
+fn id_from_address(request: &HttpRequest) -> u64 {
     let ip = request.peer_addr().map(|peer| peer.ip().to_string()).unwrap_or_default();
     digest("address", ip)
 }
@@ -59,7 +63,7 @@ fn parse_timeout(value: &HeaderValue) -> Result<Duration, ApiError> {
         let detail = format!("{} must be a whole number of milliseconds, e.g. 30000", route::TIMEOUT_MS);
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     };
-    Ok(Duration::from_millis(milliseconds.min(u32::MAX.into())))
+    Ok(Duration::from_millis(milliseconds.min(MAX_TIMEOUT_MS)))
 }
 
 /// Hashes a name to a 64-bit ID. `kind` keeps equal names of different kinds apart.

@@ -3,6 +3,9 @@
 //! An administrator creates a join code, which holds a secret and the addresses of some nodes. Another computer redeems
 //! the code for the cluster's secret files, including the admin token. A code is therefore valid only as long as the
 //! admin token under which it was issued.
+//!
+//! Codes are recorded in the ledger (the replicated state). A *read barrier* waits until this node's copy of the ledger
+//! is up to date, which requires a quorum.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -63,7 +66,8 @@ pub async fn create_code(
     http_request: HttpRequest,
     request: SmallJsonBody<JoinCodeRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    if !(1..=MAX_CODE_TTL_MS).contains(&request.0.for_ms) {
+    let lifetime_ms = request.0.for_ms;
+    if !(1..=MAX_CODE_TTL_MS).contains(&lifetime_ms) {
         return Err(ApiError::new(ProblemCode::BadRequest, "the lifetime of a join code must be between 1ms and 7d"));
     }
     node.ledger.read_barrier().await?;
@@ -83,7 +87,7 @@ pub async fn create_code(
     // a token that was just replaced could create a code and redeem it for the new token.
     let token = access.token.reload();
     access.check(&http_request, RequiredAuth::Token)?;
-    let (secret, until) = node.create_join_code(&token, request.0.for_ms).await?;
+    let (secret, until) = node.create_join_code(&token, lifetime_ms).await?;
     let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(AdminAction("join code created".to_owned()));
@@ -94,6 +98,7 @@ pub async fn create_code(
 fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAndPort>, ApiError> {
     let mut nodes = lan_addresses::external_addresses(node, access);
     if nodes.is_empty() {
+        // No member has a TLS address for other machines, so fall back to the TLS addresses on loopback.
         nodes.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.rules.is_tls(address)));
     }
     if nodes.is_empty() {
@@ -141,6 +146,7 @@ pub async fn join(
     body: SmallJsonBody<JoinRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let JoinRequest { secret, until, node: joining } = body.0;
+    // An unknown secret is only rate-limited here. The code may be so new that this node learns it in the read barrier.
     if !node.is_join_secret(&secret) {
         guesses.admit()?;
     }
@@ -150,8 +156,11 @@ pub async fn join(
         problem.detail += "; hint: start the stopped nodes with `cloud-node N` on their computers, and try again";
         problem
     })?;
+
+    // The ledger is now up to date, so a secret that is still unknown is invalid.
     if !node.is_join_secret(&secret) {
-        let cause = if until <= node.rights.date() { "has expired" } else { "was revoked or replaced by a newer one" };
+        let cluster_time = node.rights.date();
+        let cause = if until <= cluster_time { "has expired" } else { "was revoked or replaced by a newer one" };
         let detail = format!("the join code {cause}; hint: run `cloud-node code` on a server for a new one");
         return Err(ApiError::new(ProblemCode::Denied, detail));
     }
@@ -176,6 +185,7 @@ pub async fn join(
     };
     node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: peer_ip(&request) });
     if let Some(source) = request.peer_addr() {
+        // The request shows at which of its IP addresses this node is reachable from other computers.
         node.record_join_address(source.ip(), request.app_config().local_addr().ip());
     }
     Ok(HttpResponse::Ok().json(JoinResponse { node: id, secrets, members }))

@@ -1,4 +1,7 @@
 //! HTTP endpoints of the key-value store.
+//!
+//! The store is part of the *ledger*, the state that Raft replicates. Responses report two positions: `commit` counts
+//! the applied log entries, and `revision` is the version of the ledger.
 
 use actix_web::http::StatusCode;
 use actix_web::http::header::{IF_MATCH, IF_NONE_MATCH};
@@ -186,8 +189,8 @@ pub async fn put(
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
     let KvPutUrlQuery { expires_in_ms, if_present, if_mod_revision } = query.into_inner();
-    let mut operations = parse_preconditions(&request, &key)?;
-    let precondition_count = operations.len();
+    let mut operations = parse_header_preconditions(&request, &key)?;
+    let header_precondition_count = operations.len();
     if let Some(must_exist) = if_present {
         let expect = if must_exist { KvPrecondition::Present } else { KvPrecondition::Absent };
         operations.push(KvOperation::Require { key: key.clone(), expect });
@@ -196,7 +199,7 @@ pub async fn put(
         operations.push(KvOperation::Require { key: key.clone(), expect: KvPrecondition::ModRevision(revision) });
     }
     operations.push(KvOperation::Put { key, value: value.0, expires_in_ms });
-    write(&node, &request, operations, precondition_count).await
+    write(&node, &request, operations, header_precondition_count).await
 }
 
 /// Delete a key
@@ -213,10 +216,10 @@ pub async fn put(
     ))]
 pub async fn delete(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
-    let mut operations = parse_preconditions(&request, &key)?;
-    let precondition_count = operations.len();
+    let mut operations = parse_header_preconditions(&request, &key)?;
+    let header_precondition_count = operations.len();
     operations.push(KvOperation::Delete { key });
-    write(&node, &request, operations, precondition_count).await
+    write(&node, &request, operations, header_precondition_count).await
 }
 
 /// Increment a numeric value
@@ -241,10 +244,10 @@ pub async fn add(
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
     let KvIncrementUrlQuery { add, floor } = query.into_inner();
-    let mut operations = parse_preconditions(&request, &key)?;
-    let precondition_count = operations.len();
+    let mut operations = parse_header_preconditions(&request, &key)?;
+    let header_precondition_count = operations.len();
     operations.push(KvOperation::Add { key, by: add, floor });
-    write(&node, &request, operations, precondition_count).await
+    write(&node, &request, operations, header_precondition_count).await
 }
 
 /// Apply several operations atomically
@@ -258,8 +261,8 @@ pub async fn batch(
     batch: LargeJsonBody<KvAtomicBatch>,
 ) -> Result<HttpResponse, ApiError> {
     let operations = parse_operations(batch.0.operations)?;
-    let precondition_count = 0;
-    write(&node, &request, operations, precondition_count).await
+    let header_precondition_count = 0;
+    write(&node, &request, operations, header_precondition_count).await
 }
 
 /// Converts the operations of a batch to their log representation.
@@ -285,7 +288,7 @@ pub async fn hash(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 
 /// Parses RFC 9110 preconditions: `If-None-Match: *` requires the key to be absent, and `If-Match: *` requires it to
 /// exist. Other values are rejected, because keys have no entity tags.
-fn parse_preconditions(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOperation>, ApiError> {
+fn parse_header_preconditions(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOperation>, ApiError> {
     let mut operations = Vec::new();
     for (name, expect) in [(IF_NONE_MATCH, KvPrecondition::Absent), (IF_MATCH, KvPrecondition::Present)] {
         match request.headers().get(&name).map(|value| value.as_bytes().trim_ascii()) {
@@ -303,13 +306,13 @@ fn parse_preconditions(request: &HttpRequest, key: &Bytes) -> Result<Vec<KvOpera
     Ok(operations)
 }
 
-/// Commits the operations. The first `precondition_count` of them are header preconditions, whose failure yields status
-/// 412.
+/// Commits the operations. The first `header_precondition_count` of them come from `If-Match` and `If-None-Match`. If
+/// one of those fails, HTTP requires status 412. Any other failed condition is an ordinary conflict.
 async fn write(
     node: &web::Data<Node>,
     request: &HttpRequest,
     operations: Vec<KvOperation>,
-    precondition_count: usize,
+    header_precondition_count: usize,
 ) -> Result<HttpResponse, ApiError> {
     check_operations(&operations, &node.limits)?;
     let id = request_id(node, request)?;
@@ -317,7 +320,8 @@ async fn write(
     match to_write_response(&result, id) {
         Ok(response) => Ok(HttpResponse::Ok().json(response)),
         Err(mut problem) => {
-            let precondition_failed = result.kv().is_err_and(|error| (error.operation as usize) < precondition_count);
+            let failed_index = result.kv().err().map(|error| error.operation as usize);
+            let precondition_failed = failed_index.is_some_and(|index| index < header_precondition_count);
             if problem.code == ProblemCode::Conflict && precondition_failed {
                 problem.status = StatusCode::PRECONDITION_FAILED.as_u16();
             }
@@ -342,9 +346,9 @@ pub(super) fn to_write_response(
 pub(super) fn check_operations(operations: &[KvOperation], limits: &RequestLimits) -> Result<(), ApiError> {
     for operation in operations {
         check_key(operation.key(), limits)?;
-        let size = operation.size_bytes() - operation.key().len();
-        if size > limits.value_bytes {
-            return Err(too_large("the value", size, limits.value_bytes, " (limits.value_kib)"));
+        let value_bytes = operation.size_bytes() - operation.key().len();
+        if value_bytes > limits.value_bytes {
+            return Err(too_large("the value", value_bytes, limits.value_bytes, " (limits.value_kib)"));
         }
         if let KvOperation::Put { expires_in_ms: Some(0), .. } = operation {
             let detail = "expires_in_ms must be at least 1; hint: omit it for a key that never expires";
@@ -373,9 +377,11 @@ pub(super) fn check_key(key: &[u8], limits: &RequestLimits) -> Result<(), ApiErr
     Ok(())
 }
 
-fn too_large(subject: &str, size: usize, limit: usize, config_key: &str) -> ApiError {
-    let detail = format!("{subject} is {size} bytes, which exceeds the limit of {limit}{config_key}");
+/// Builds a size error. `limit_source` is appended to the message to name the setting behind the limit, or is empty.
+fn too_large(subject: &str, size: usize, limit: usize, limit_source: &str) -> ApiError {
+    let detail = format!("{subject} is {size} bytes, which exceeds the limit of {limit}{limit_source}");
     let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
+    // In a size error, `need` is the size that was requested, and `have` is the limit.
     problem.need = Some(size as u64);
     problem.have = Some(limit as u64);
     ApiError(problem)

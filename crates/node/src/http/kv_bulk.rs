@@ -53,11 +53,13 @@ pub async fn bulk(
     kv::check_size(writes.iter().map(LedgerWriteCommand::size_bytes).sum(), &node.limits)?;
     let has_writes = !writes.is_empty();
 
-    // All linearizable reads share one read barrier, which runs concurrently with the writes.
+    // A read that must not be stale first waits until this node is up to date. All such reads share one wait, the read
+    // barrier, which runs concurrently with the writes.
     let needs_barrier = items.iter().any(|item| matches!(item, ValidatedBulkItem::Read { stale: false, .. }));
     let barrier = async { if needs_barrier { node.ledger.read_barrier().await } else { Ok(()) } };
     let (write_results, barrier_result) = join(node.ledger.write_each(writes), barrier).await;
 
+    // The results are in request order, so each `Write` item takes the next one.
     let mut write_results = write_results.into_iter();
     let mut remaining_bytes = MAX_RESPONSE_VALUE_BYTES;
     let mut responses = Vec::with_capacity(items.len());
@@ -135,7 +137,8 @@ fn find_retryable_error(responses: &[KvBulkItemResult]) -> Option<&ProblemDetail
     let mut retryable = None;
     for response in responses {
         let KvBulkItemResult::Refused(problem) = response else { return None };
-        // An unknown write outcome takes precedence over other errors.
+        // Report the first retryable error, but prefer `OutcomeUnknown`, which warns that a write may have been
+        // applied.
         if problem.code.is_retryable() && (retryable.is_none() || problem.code == ProblemCode::OutcomeUnknown) {
             retryable = Some(problem);
         }

@@ -1,4 +1,7 @@
 //! The watch endpoint: one server-sent event per key change, in revision order.
+//!
+//! A *revision* is a version of the replicated state (the ledger), and can change several keys. A node retains only
+//! recent changes; older ones are *compacted*. In the stream, a line that starts with a colon is a comment.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -70,9 +73,9 @@ struct KvWatcher {
     prefix: Bytes,
     /// The revision up to which all changes have been sent.
     cursor: u64,
-    /// The node's failure count when the stream started. A new failure ends the stream, because changes are lost while
-    /// the node is Failed and the client must resubscribe.
-    failures: u64,
+    /// The node's number of simulated failures when the stream started. A new failure ends the stream, because changes
+    /// are lost while the node is Failed and the client must resubscribe.
+    failures_at_start: u64,
     /// Whether the last chunk has been sent.
     has_ended: bool,
     _permit: OwnedSemaphorePermit,
@@ -107,7 +110,8 @@ pub async fn watch(
         }
     };
     // If the changes after the cursor have been compacted, fail now, while an error response is still possible.
-    node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
+    let max_changes = 1;
+    node.ledger.changes_after(cursor, prefix.as_bytes(), max_changes)?;
 
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {
         let detail = format!(
@@ -115,12 +119,12 @@ pub async fn watch(
         );
         return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
-    let failures = node.shared.failures();
+    let failures_at_start = node.shared.failures();
     let watcher = KvWatcher {
         node: node.into_inner(),
         prefix: prefix.into(),
         cursor,
-        failures,
+        failures_at_start,
         has_ended: false,
         _permit: permit,
     };
@@ -151,28 +155,31 @@ impl KvWatcher {
     /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
     async fn next_chunk(&mut self) -> Option<Bytes> {
         loop {
-            if self.has_ended || self.node.shared.failures() != self.failures {
+            if self.has_ended || self.node.shared.failures() != self.failures_at_start {
                 return None;
             }
             // Fails if the watcher lags so far that its revision was compacted. The stream then ends, and the client
             // gets the error when it reconnects.
-            let (changes, cursor) =
+            let (changes, scanned_up_to) =
                 self.node.ledger.changes_after(self.cursor, &self.prefix, MAX_CHUNK_CHANGES).ok()?;
             if !changes.is_empty() {
                 let (chunk, resume_after) = encode_chunk(changes)?;
-                self.cursor = resume_after.unwrap_or(cursor);
+                // `resume_after` is set if only some of the changes fit in the chunk.
+                self.cursor = resume_after.unwrap_or(scanned_up_to);
                 return Some(Bytes::from(chunk));
             }
-            self.cursor = cursor;
+
+            // No watched key has changed. Skip the revisions of other keys, and wait.
+            self.cursor = scanned_up_to;
             tokio::select! {
-                () = self.node.ledger.wait_for_revision_after(cursor) => {}
+                () = self.node.ledger.wait_for_revision_after(scanned_up_to) => {}
                 () = self.node.shared.until_stopping() => return None,
                 result = wait_until_keep_alive_is_due(&self.node) => {
                     if result.is_err() {
                         self.has_ended = true;
-                        return Some(Bytes::from(format!("id: {cursor}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM)));
+                        return Some(Bytes::from(format!("id: {scanned_up_to}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM)));
                     }
-                    return Some(Bytes::from(format!("id: {cursor}\n: still here\n\n")));
+                    return Some(Bytes::from(format!("id: {scanned_up_to}\n: still here\n\n")));
                 }
             }
         }

@@ -1,7 +1,8 @@
 //! Translates node addresses for clients.
 //!
-//! With `--home`, members reach each other over loopback addresses, which are useless on another machine. LAN clients
-//! get the IP address that they connected to, combined with the target node's port.
+//! With `--home`, all nodes run on one machine and also listen on its LAN addresses (`access.home`). The members still
+//! reach each other over loopback addresses, which are useless on another machine. LAN clients therefore get the IP
+//! address that they connected to, combined with the target node's port.
 
 use std::net::SocketAddr;
 

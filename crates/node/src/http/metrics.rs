@@ -174,8 +174,10 @@ fn add_resource_metrics(registry: &Registry, status: &NodeStatus) -> prometheus:
     Ok(())
 }
 
+/// Adds the metrics of the stored images (blobs) and of share links. The *scrub* rereads blobs to find corrupt ones.
 fn add_blob_metrics(registry: &Registry, node: &Node) -> prometheus::Result<()> {
-    let BlobReport { status: blobs, disk_free_bytes, .. } = node.kept.report();
+    let blob_service = &node.kept;
+    let BlobReport { status: blobs, disk_free_bytes, .. } = blob_service.report();
     let blob_counts = add_labeled_gauge(registry, "image_cloud_blobs", "Referenced blobs on this node.", "state")?;
     for (state, count) in [("stored", blobs.stored), ("missing", blobs.missing), ("lost", blobs.lost)] {
         blob_counts.with_label_values(&[state]).set(count as f64);
@@ -197,7 +199,7 @@ fn add_blob_metrics(registry: &Registry, node: &Node) -> prometheus::Result<()> 
         add_gauge(registry, "image_cloud_blob_disk_free_bytes", "Free space on the blob disk in bytes.", bytes as f64)?;
     }
 
-    let BlobCounters { repaired, corrupt, scrubbed_bytes, scrub_passes } = node.kept.counters();
+    let BlobCounters { repaired, corrupt, scrubbed_bytes, scrub_passes } = blob_service.counters();
     add_counter(
         registry,
         "image_cloud_blobs_repaired_total",

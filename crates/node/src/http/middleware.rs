@@ -28,13 +28,13 @@ use crate::services::Node;
 pub async fn pre_routing(
     node: web::Data<Node>,
     access: web::Data<HttpAccessPolicy>,
-    scheduler: web::Data<ConnectionYieldBudget>,
+    yield_budget: web::Data<ConnectionYieldBudget>,
     metrics: web::Data<RequestMetrics>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
     let measurement = RequestMetricLabel::classify(&request).map(|kind| (kind, now()));
-    scheduler.maybe_yield(request.peer_addr()).await;
+    yield_budget.maybe_yield(request.peer_addr()).await;
     let mut response = serve_unless_failed(&node, &access, request, next).await?;
 
     add_leader_header(&node, &mut response);
@@ -68,9 +68,11 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     }
 
     let failures_before = node.shared.failures();
-    // Only the request that triggers the failure still gets its response.
+    // The command that starts a simulated failure is in flight when the failure starts, but must still get its
+    // response.
     let is_fail_command = request.match_info().as_str() == route::FAIL;
     let local_addr = request.app_config().local_addr();
+    // The arrival lets the handler reject a write that waited through a pause of this process (`pause.rs`).
     let arrival = server::request_arrival(request.request());
     let host_check = check_host_and_origin(local_addr, |name| node.has_host_name(name), access, request.request());
     let response = match host_check {
@@ -78,7 +80,8 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
         Err(error) => request.error_response(error).map_into_right_body(),
     };
 
-    if !is_fail_command && node.shared.failures() != failures_before {
+    let is_interrupted_by_failure = !is_fail_command && node.shared.failures() != failures_before;
+    if is_interrupted_by_failure {
         if let Some(recovery) = node.shared.until_failure_ends() {
             recovery.await;
         }

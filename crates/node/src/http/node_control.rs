@@ -1,4 +1,7 @@
 //! Node endpoints: status, events, fault injection, shutdown, restart and health checks.
+//!
+//! A node that is shut down enters *standby*, where `standby.rs` serves its requests instead. The handlers here
+//! therefore always report `stood_by: false`, meaning that the node was not in standby when the command arrived.
 
 use std::time::Duration;
 
@@ -83,9 +86,9 @@ pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &
     HttpResponse::Ok().json(events)
 }
 
-/// Whether the request has the headers of client 0.1.0, which discards the entire list if one event has an unknown
-/// kind. Client 0.2.0 sends the cluster header whenever it has the CA certificate, and later clients and other HTTP
-/// tools send a `User-Agent`.
+/// Whether the request comes from client 0.1.0, which discards the entire list if one event has an unknown kind. That
+/// client sends `Accept: */*`, and lacks the headers by which others are recognized: client 0.2.0 sends the cluster
+/// header whenever it has the CA certificate, and later clients and other HTTP tools send a `User-Agent`.
 fn is_legacy_client(request: &HttpRequest) -> bool {
     let headers = request.headers();
     !headers.contains_key(USER_AGENT)
@@ -161,7 +164,8 @@ pub async fn add_load(node: web::Data<Node>, command: SmallJsonBody<AddLoadReque
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
 
-    node.desk.set_added_load(load, duration);
+    let job_queue = &node.desk;
+    job_queue.set_added_load(load, duration);
     let action = if is_clearing {
         "added load cleared".to_owned()
     } else {
@@ -232,6 +236,7 @@ fn faults_set_response(active: &[NetworkLinkFault]) -> HttpResponse {
     responses((status = 200, description = "The process is running", body = String, content_type = "text/plain; charset=utf-8"), CommonErrors))]
 pub async fn livez(request: HttpRequest) -> HttpResponse {
     let mut response = HttpResponse::Ok();
+    // Clients also use this route to ask how much of their uploads has arrived.
     if let Some(report) = upload_progress::report(&request) {
         response.insert_header((UPLOAD_REPORT, report));
     }

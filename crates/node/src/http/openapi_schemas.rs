@@ -100,6 +100,7 @@ fn distribute_common_fields(schemas: &mut Schemas, name: &str) {
 /// Returns the JSON name of an object variant: the value of its tag field, or else the name of its only field.
 fn variant_tag(variant: &Value) -> Option<&str> {
     if let Some(parts) = variant["allOf"].as_array() {
+        // The variant wraps another type. utoipa puts the part with the tag field last, so search from the end.
         return parts.iter().rev().find_map(variant_tag);
     }
     let fields = variant["properties"].as_object()?;

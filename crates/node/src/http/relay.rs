@@ -3,6 +3,9 @@
 //! The users run end-to-end TLS over the relay, so the node cannot read the traffic, and it buffers only a few chunks.
 //! An image owner opens a connection and waits. A recipient connects with the number of the offer and is paired with
 //! the owner's connection.
+//!
+//! An *offer* is an inbox item (in the API, a "letter") in which the owner offers an image to the recipient. The entry
+//! point is [`joint`], which is the API's name for a relayed connection.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -47,6 +50,8 @@ const OWNER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rate limit for the owner's side of a relay.
 const MAX_BYTES_PER_SECOND: u64 = 256 << 20;
+/// Tokio cannot sleep for less than this, so the rate limiter lets shorter delays accumulate.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// Chunks buffered in each direction. A chunk from actix-web is at most 32 KiB.
 const CHANNEL_CAPACITY: usize = 8;
 /// `Retry-After` value when a connection limit is reached, in milliseconds.
@@ -88,6 +93,7 @@ impl RelayState {
     /// Registers a waiting owner connection, replacing any earlier one of the same user.
     fn register_owner(&self, user: UserId, connection: WaitingRelayConnection) -> Result<(), ApiError> {
         let waiting = &mut self.table().waiting;
+        // A waiting owner reconnects after `RELAY_WAIT_TIMEOUT_MS`, so a connection of twice that age is abandoned.
         let max_age = 2 * Duration::from_millis(RELAY_WAIT_TIMEOUT_MS);
         waiting.retain(|_, connection| connection.is_open() && now().since(connection.since) < max_age);
         if waiting.len() >= MAX_WAITING_OWNERS && !waiting.contains_key(&user) {
@@ -209,13 +215,16 @@ async fn open_relay(
         return Ok(response.streaming(from_recipient));
     };
 
-    // Look up the offer by listing the one inbox item that follows the previous number.
-    let page = node.rights.list_inbox(signer, number.saturating_sub(1), 1).await?;
+    // The caller is a recipient. Look up the offer by listing a page of one inbox item.
+    let after_number = number.saturating_sub(1);
+    let page_size = 1;
+    let page = node.rights.list_inbox(signer, after_number, page_size).await?;
     let offer = page.letters.into_iter().find(|item| item.number == number && is_active_offer_to(item, signer.user));
     let not_found = |detail: String| ApiError::new(ProblemCode::NotFound, detail);
     let offer = offer.ok_or_else(|| not_found(format!("offer {number} not found among your offers")))?;
     let owner = offer.from;
     let owner_not_connected = || not_found(format!("{} is not connected to this node", owner.name));
+    // The owner's presence record names the node at which the owner waits.
     let owner_node = offer.presence.and_then(|presence| presence.node);
     if owner_node != Some(node.shared.node()) {
         return Err(owner_not_connected());
@@ -308,7 +317,7 @@ impl ThrottledTransfer {
     async fn next_chunk(&mut self) -> Option<Bytes> {
         let time_at_max_rate = Duration::from_micros(self.sent_bytes * 1_000_000 / MAX_BYTES_PER_SECOND);
         let delay = time_at_max_rate.saturating_sub(now().since(self.started_at));
-        if delay > Duration::from_millis(1) {
+        if delay > TIMER_RESOLUTION {
             sleep(delay).await;
         }
 

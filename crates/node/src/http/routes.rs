@@ -112,27 +112,34 @@ where
     }
 }
 
+/// Requires no credentials.
 fn public(route: ApiRoute) -> ApiRoute {
     ApiRoute { auth: RequiredAuth::Public, ..route }
 }
 
+/// Also accepts the read-only token. Loopback needs no credentials.
 fn read_only(route: ApiRoute) -> ApiRoute {
     ApiRoute { auth: RequiredAuth::ReadTokenIfRemote, ..route }
 }
 
+/// Requires a user's signature or the admin token, except on loopback.
 fn user_or_admin(route: ApiRoute) -> ApiRoute {
     ApiRoute { auth: RequiredAuth::SignatureIfRemote, ..route }
 }
 
+/// Requires the admin token, even on loopback.
 fn admin_only(route: ApiRoute) -> ApiRoute {
     ApiRoute { auth: RequiredAuth::Token, ..route }
 }
 
+/// Requires a user's signature, even on loopback.
 fn signed(route: ApiRoute) -> ApiRoute {
     ApiRoute { auth: RequiredAuth::Signature, ..route }
 }
 
 impl ApiRoute {
+    /// Moves signature checks out of the middleware. With `Handler`, the handler checks everything, because the signer
+    /// is not registered yet. With `Ledger`, the timestamp is checked only when the request's log entry is applied.
     fn verified_by(self, verifier: SignatureCheckStage) -> ApiRoute {
         ApiRoute { verifier, ..self }
     }

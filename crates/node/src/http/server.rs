@@ -60,8 +60,8 @@ pub struct RunningHttpServer {
     handle: ServerHandle,
     /// Cloned by each connection, so the reference count tracks the open connections.
     tracker: Arc<()>,
-    /// A second handle to the listener, for emptying its queue after a pause.
-    accept_queue: Arc<TcpListener>,
+    /// A second handle to the listener, for emptying its accept queue after a pause.
+    listener_clone: Arc<TcpListener>,
 }
 
 /// Resource limits of a server. See [`HttpServerSettings`](super::HttpServerSettings).
@@ -101,9 +101,9 @@ impl RunningHttpServer {
         limits: &HttpServerLimits,
         app: Arc<dyn Fn() -> BoxedApp + Send + Sync>,
     ) -> io::Result<RunningHttpServer> {
-        let accept_queue = Arc::new(listener.try_clone()?);
-        accept_queue.set_nonblocking(true)?;
-        pause::register_listener(&accept_queue);
+        let listener_clone = Arc::new(listener.try_clone()?);
+        listener_clone.set_nonblocking(true)?;
+        pause::register_listener(&listener_clone);
 
         let tracker = Arc::new(());
         let connection_tracker = tracker.clone();
@@ -137,14 +137,15 @@ impl RunningHttpServer {
                 crate::supervisor::Supervisor::current().fail(format!("the HTTP server failed: {error}"));
             }
         });
-        Ok(RunningHttpServer { handle, tracker, accept_queue })
+        Ok(RunningHttpServer { handle, tracker, listener_clone })
     }
 
     /// Closes the listener and waits up to `SHUTDOWN_TIMEOUT` for in-flight responses.
     pub async fn stop(self) {
-        drop(self.accept_queue);
+        drop(self.listener_clone);
         let graceful = true;
-        // Not awaited, because actix-web checks for closed connections only once per second.
+        // The call itself starts the shutdown. Its future is not awaited, because actix-web checks for closed
+        // connections only once per second. The loop below checks more often.
         let _stop_future = self.handle.stop(graceful);
         let deadline = now() + SHUTDOWN_TIMEOUT;
         while Arc::strong_count(&self.tracker) > BASE_REF_COUNT && now() < deadline {
@@ -238,7 +239,7 @@ pub fn close_if_expired<B>(response: &mut ServiceResponse<B>) {
     }
 }
 
-/// Closes the connection after this response.
+/// Closes the connection after this response, unless the response upgrades the connection to another protocol.
 pub fn close_connection<B>(response: &mut ServiceResponse<B>) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.response_mut().head_mut().set_connection_type(ConnectionType::Close);

@@ -1,4 +1,6 @@
 //! Endpoints for managing share links. Recipients open links on a separate port (`share_page/`).
+//!
+//! A link's owner refers to it by its *number*. `node.link_place` holds the base URL under which links are opened.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::RequestId;
@@ -25,9 +27,10 @@ use crate::services::Node;
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     let links = node.rights.links(signer).await?;
-    let lists = node.rights.link_lists(signer.user);
+    let image_list_hashes = node.rights.link_lists(signer.user);
     let is_editable = node.rights.are_links_editable();
-    json(&ShareLinkListResponse { address: node.link_place.address.clone(), links, lists, is_editable }, &request)
+    let base_url = node.link_place.address.clone();
+    json(&ShareLinkListResponse { address: base_url, links, lists: image_list_hashes, is_editable }, &request)
 }
 
 /// Create a share link
@@ -62,6 +65,7 @@ pub async fn put(
     request: HttpRequest,
     body: body_limits::LargeRawBody,
 ) -> Result<HttpResponse, ApiError> {
+    // These are the steps of `parse_signed_command`, which accepts only small bodies.
     let claim = signature_auth::require_claim(&request)?;
     signature_auth::check_body(&claim, &body.0)?;
     let signer = signature_auth::authenticate(&node, &request, claim).await?;
@@ -90,6 +94,7 @@ pub async fn close(
     request: HttpRequest,
     query: web::Query<ShareLinkUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
+    // This write has no body, so it is authenticated like a read.
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     json(&node.rights.close_link(signer, query.number).await?, &request)
 }

@@ -1,8 +1,10 @@
 //! Request authentication: verifies the user signature in the headers and checks the body against the signed hash.
 //!
 //! A *claim* is a signature that has been parsed from the headers, but not yet verified.
+//!
+//! A *command* becomes a log entry, which the ledger (the replicated state) applies. A *query* only reads.
 
-use actix_web::http::header::AUTHORIZATION;
+use actix_web::http::header::{AUTHORIZATION, AsHeaderName};
 use actix_web::{HttpMessage, HttpRequest, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -31,7 +33,7 @@ pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<Reque
 /// Fails if the signature is malformed or the request has no ID.
 pub fn parse_claim(request: &HttpRequest) -> Result<Option<UnverifiedSignature>, ApiError> {
     let signature_error = |detail: String| ApiError::new(ProblemCode::SignatureRefused, detail);
-    let Some(header) = header_text(request, AUTHORIZATION.as_str()) else { return Ok(None) };
+    let Some(header) = header_text(request, AUTHORIZATION) else { return Ok(None) };
     let Some((scheme, parameters)) = header.split_once(' ') else { return Ok(None) };
     if !scheme.eq_ignore_ascii_case(AUTH_SCHEME) {
         return Ok(None);
@@ -46,7 +48,7 @@ pub fn parse_claim(request: &HttpRequest) -> Result<Option<UnverifiedSignature>,
     Ok(Some(UnverifiedSignature { authorization, id, method: request.method().to_string(), path }))
 }
 
-fn header_text<'a>(request: &'a HttpRequest, name: &str) -> Option<&'a str> {
+fn header_text(request: &HttpRequest, name: impl AsHeaderName) -> Option<&str> {
     request.headers().get(name)?.to_str().ok()
 }
 
@@ -134,11 +136,11 @@ pub async fn authenticate(
 /// that create a log entry, so only other requests need this check.
 pub fn check_timestamp(node: &web::Data<Node>, claim: &UnverifiedSignature) -> Result<(), ApiError> {
     let signed_at = claim.authorization.at.0;
-    let now = node.rights.date().0;
-    if signed_at.abs_diff(now) <= MAX_SIGNATURE_SKEW_MS {
+    let cluster_time = node.rights.date().0;
+    if signed_at.abs_diff(cluster_time) <= MAX_SIGNATURE_SKEW_MS {
         return Ok(());
     }
-    let error = LedgerError::NotOfThisTime { now_unix_ms: now };
+    let error = LedgerError::NotOfThisTime { now_unix_ms: cluster_time };
     Err(ApiError::new(ProblemCode::SignatureRefused, error.to_string()))
 }
 

@@ -1,5 +1,7 @@
 //! The HTTP server of a node in standby. It serves liveness, status and events, and accepts the restart command. Other
 //! requests are rejected, so that clients fail over to another node.
+//!
+//! A node enters standby after the shutdown command: its process keeps running, but takes no part in the cluster.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -96,6 +98,7 @@ async fn restart(standby: web::Data<StandbyState>) -> HttpResponse {
     accepted_response(&standby)
 }
 
+/// Acknowledges a command. `stood_by` reports that the node was in standby when the command arrived.
 fn accepted_response(standby: &StandbyState) -> HttpResponse {
     HttpResponse::Accepted().json(NodeControlResponse { node: standby.status.node, stood_by: true })
 }

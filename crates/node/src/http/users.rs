@@ -49,7 +49,7 @@ pub async fn identity(
 ) -> Result<HttpResponse, ApiError> {
     let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.rules.url(&address));
     let nodes = urls.map(|url| lan_addresses::url_for_client(&request, url)).collect();
-    Ok(HttpResponse::Ok().json(node.rights.identity(access.every_call, nodes)?))
+    Ok(HttpResponse::Ok().json(node.rights.identity(requires_invitation(&access), nodes)?))
 }
 
 /// List users in ID order
@@ -82,14 +82,18 @@ pub async fn register(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
+    // The signer is not registered yet, so the service verifies the signature (`claim`) with the keys in the body.
     let claim = signature_auth::require_claim(&request)?;
     signature_auth::check_body(&claim, &body.0)?;
     let registration: RegisterUserRequest = signature_auth::parse_json(&body.0)?;
     check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
-    // If the listener is reachable from other machines, directly or through a proxy, registration requires an
-    // invitation.
-    let requires_invitation = access.every_call;
-    json(&node.rights.register(claim, registration, requires_invitation).await?, &request)
+    json(&node.rights.register(claim, registration, requires_invitation(&access)).await?, &request)
+}
+
+/// Whether registration requires an invitation. That is so on the listeners that require credentials for every call:
+/// those that other machines can reach, directly or through a proxy.
+fn requires_invitation(access: &HttpAccessPolicy) -> bool {
+    access.every_call
 }
 
 /// Rotate the caller's keys
@@ -104,8 +108,9 @@ pub async fn rotate(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    let (signer, RotateUserKeysRequest { to }) = signature_auth::parse_signed_command(&node, &request, &body).await?;
-    json(&node.rights.rotate(signer, to).await?, &request)
+    let (signer, RotateUserKeysRequest { to: new_keys }) =
+        signature_auth::parse_signed_command(&node, &request, &body).await?;
+    json(&node.rights.rotate(signer, new_keys).await?, &request)
 }
 
 /// Create a single-use invitation
@@ -122,10 +127,10 @@ pub async fn invite(
     request: HttpRequest,
     invitation_request: body_limits::SmallJsonBody<InvitationRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let InvitationRequest { for_ms, name } = invitation_request.0;
-    if for_ms == 0 || for_ms > MAX_INVITATION_TTL_MS {
+    let InvitationRequest { for_ms: lifetime_ms, name } = invitation_request.0;
+    if lifetime_ms == 0 || lifetime_ms > MAX_INVITATION_TTL_MS {
         let max_ttl = format_duration(Duration::from_millis(MAX_INVITATION_TTL_MS));
-        let requested = format_duration(Duration::from_millis(for_ms));
+        let requested = format_duration(Duration::from_millis(lifetime_ms));
         let detail = format!("the invitation lifetime must be between 1ms and {max_ttl}, found {requested}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
@@ -142,8 +147,9 @@ pub async fn invite(
         }
     }
 
-    let (secret, until) = node.rights.invite(id, for_ms, name.as_deref()).await?;
+    let (secret, until) = node.rights.invite(id, lifetime_ms, name.as_deref()).await?;
     let authority = access.authority;
+    // Only a named invitation has a code for `client join`. The API calls that code `line`.
     let code = name.map(|name| InvitationCode { name, secret, until, authority, nodes }.to_string());
     json(&InvitationResponse { invitation: encode_secret(&secret), until, line: code }, &request)
 }

@@ -6,6 +6,8 @@
 //!
 //! The state is behind a mutex, because an actor would cost each upload two thread switches for a few map operations.
 //! A job enters the workers' mailbox only when its turn has come, because a mailbox is unbounded and cannot be reordered.
+//!
+//! A [`Ticket`] is the ID of an admitted job, and a [`JobPermit`] is the guard that holds its slot in the queue.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -69,8 +71,8 @@ impl JobQueue {
 
     /// Returns the smoothed load, the instantaneous load and the counters.
     pub fn load(&self) -> (NodeLoad, NodeLoad, JobCounters) {
-        let LoadSample { load, pressure, counters, .. } = self.sample_load();
-        (load, pressure, counters)
+        let LoadSample { load: smoothed, pressure: instantaneous, counters, .. } = self.sample_load();
+        (smoothed, instantaneous, counters)
     }
 
     /// Returns the load with all its details.
@@ -101,7 +103,7 @@ impl JobQueue {
     /// Admits a job, returns the cached response for a retry, or rejects the job.
     ///
     /// # Errors
-    /// Returns `Busy` with a retry delay if a limit is reached, or if the job would miss its deadline.
+    /// Returns `Busy` with a retry delay if a limit is reached, or if the job would miss the deadline in `terms`.
     pub(crate) async fn admit(
         &self,
         request: JobAdmissionRequest,
@@ -113,12 +115,12 @@ impl JobQueue {
             // Subscribe before checking, to avoid a lost wakeup.
             let finished = self.finished.notified();
             let admitted_at = time::now();
-            let (sender, turn) = oneshot::channel();
+            let (turn_sender, turn_receiver) = oneshot::channel();
             let outcome = {
                 let mut shared = self.shared.lock();
                 let outcome = shared.update(|state| state.admit(admitted_at, request.id, request.size(), terms));
                 if let AdmissionOutcome::Admitted(ticket) = outcome {
-                    shared.waiting.insert(ticket, sender);
+                    shared.waiting.insert(ticket, turn_sender);
                 }
                 outcome
             };
@@ -132,7 +134,7 @@ impl JobQueue {
                         started_at: Arc::default(),
                         cached: None,
                     };
-                    let job = AdmittedJob { permit, task: request.work, turn };
+                    let job = AdmittedJob { permit, task: request.work, turn_receiver };
                     return Ok(Admission::Admitted(Box::new(job)));
                 }
                 AdmissionOutcome::Repeated(cached) => {
@@ -164,6 +166,7 @@ impl JobQueue {
 
     /// Accounts for a response's memory until the returned guard is dropped.
     pub fn track_response(&self, bytes: u64) -> ResponseMemoryGuard {
+        // A pooled buffer can be larger than its content, so count the most that it may occupy.
         let bytes = max_capacity(bytes);
         self.state().admission.begin_sending(bytes);
         ResponseMemoryGuard { queue: self.clone(), bytes }
@@ -184,6 +187,7 @@ impl JobQueue {
         Ok(reserved_bytes.div_ceil(BYTES_PER_PERMIT) as u32)
     }
 
+    /// Locks the state. Changes that can start or reject a job must use [`SharedQueue::update`] instead.
     fn state(&self) -> MappedMutexGuard<'_, JobQueueState<CachedJobResponse>> {
         MutexGuard::map(self.shared.lock(), |shared| &mut shared.state)
     }
@@ -231,7 +235,7 @@ pub(crate) struct JobStageTimes {
 #[derive(Message)]
 #[rtype(result = "Result<CompletedJob, ProblemDetails>")]
 pub struct QueuedImageJob {
-    /// The job's queue slot, released on drop.
+    /// The guard of the job's queue slot, which wraps the job's [`Ticket`].
     pub ticket: JobPermit,
     pub work: ImageTask,
     pub image: Bytes,
@@ -259,9 +263,9 @@ impl SharedQueue {
     fn update<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
         let result = change(&mut self.state);
         for (ticket, turn) in self.state.take_turns() {
-            if let Some(request) = self.waiting.remove(&ticket) {
+            if let Some(turn_sender) = self.waiting.remove(&ticket) {
                 // Sending fails if the request was cancelled. Dropping its `JobPermit` then ends the job.
-                let _ = request.send(turn);
+                let _ = turn_sender.send(turn);
             }
         }
         result
@@ -272,7 +276,7 @@ impl SharedQueue {
 pub(crate) struct AdmittedJob {
     permit: JobPermit,
     task: ImageTask,
-    turn: oneshot::Receiver<Turn>,
+    turn_receiver: oneshot::Receiver<Turn>,
 }
 
 impl AdmittedJob {
@@ -281,12 +285,13 @@ impl AdmittedJob {
         self,
         upload: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<(CompletedJob, JobStageTimes), E> {
-        let AdmittedJob { permit: job_permit, task, mut turn } = self;
+        let AdmittedJob { permit: job_permit, task, mut turn_receiver } = self;
         let queue = job_permit.queue.clone();
 
         let image = tokio::select! {
             biased;
-            Ok(Err(eviction)) = &mut turn => return Err(eviction.into()),
+            // A job cannot start before its upload is complete, so a decision at this point is always a rejection.
+            Ok(Err(eviction)) = &mut turn_receiver => return Err(eviction.into()),
             image = upload => image?,
         };
         let decode_permits = queue.decode_permits(&task, &image)?;
@@ -295,7 +300,7 @@ impl AdmittedJob {
         let admitted_at = job_permit.admitted_at;
         let queued_at = time::now();
         queue.shared.lock().update(|state| state.enqueue(queued_at, job_permit.ticket));
-        let decision = turn.await.map_err(|_| stopping_error())?;
+        let decision = turn_receiver.await.map_err(|_| stopping_error())?;
         if let Err(rejection) = decision {
             return Err(rejection.into());
         }
@@ -303,12 +308,12 @@ impl AdmittedJob {
         let memory_permit = decode_memory.acquire_many_owned(decode_permits).await.map_err(|_| stopping_error())?;
 
         // Run the job. The worker fills in the start time.
-        let start_time = job_permit.started_at.clone();
+        let started_at_cell = job_permit.started_at.clone();
         let job = QueuedImageJob { ticket: job_permit, work: task, image, permit: memory_permit };
         let result = queue.workers.send(job).await.map_err(|_| stopping_error())?;
         let output = result?;
 
-        let started_at = start_time.get().copied().unwrap_or(queued_at);
+        let started_at = started_at_cell.get().copied().unwrap_or(queued_at);
         let finished_at = admitted_at + output.took;
         let times = JobStageTimes { queue: started_at.since(queued_at), work: finished_at.since(started_at) };
         Ok((output, times))
@@ -346,11 +351,11 @@ impl JobPermit {
         state.start(started_at, self.ticket);
     }
 
-    /// Marks the job as complete and caches the output for retries with the same input.
-    pub fn finish(mut self, image: Bytes, task: ImageTask, original: &[u8]) -> CompletedJob {
-        let output = CompletedJob { image, took: time::now().since(self.admitted_at) };
-        let bytes = original.len() as u64;
-        let checksum = crc32fast::hash(original);
+    /// Completes the job. The permit is dropped on return, which caches the output for retries with the same input.
+    pub fn finish(mut self, output_image: Bytes, task: ImageTask, input_image: &[u8]) -> CompletedJob {
+        let output = CompletedJob { image: output_image, took: time::now().since(self.admitted_at) };
+        let bytes = input_image.len() as u64;
+        let checksum = crc32fast::hash(input_image);
         self.cached = Some(CachedJobResponse { output: output.clone(), task, bytes, checksum });
         output
     }

@@ -33,6 +33,7 @@ pub struct LoadSample {
     pub pressure: NodeLoad,
     pub counters: JobCounters,
     pub report: LoadReport,
+    /// The temporary load that an administrator has added.
     pub added: Option<AddedLoad>,
 }
 
@@ -56,11 +57,13 @@ struct OpenJob {
 /// The state of the queue. `R` is the type of the responses that are cached for retries.
 pub struct JobQueueState<R> {
     pub admission: AdmissionController<R>,
+    /// Tracks the load that does not come from jobs: CPU starvation and added load.
     pub external_load: ExternalLoad,
     scheduler: JobScheduler,
     service_time: ServiceTimeEstimator,
     jobs: BTreeMap<Ticket, OpenJob>,
     workers: u32,
+    /// A constant artificial load from the settings.
     simulated_load: NodeLoad,
     /// The workers' time on the jobs that have ended.
     ended_jobs_time: Duration,
@@ -100,6 +103,8 @@ impl<R: Clone> JobQueueState<R> {
     }
 
     /// Decides on a job whose image has not been read yet. An admitted job must end with [`JobQueueState::end`].
+    ///
+    /// `bytes` is the memory to reserve, `work` is the amount of work, and `terms` has the sender and deadline.
     pub fn admit(
         &mut self,
         now: MonotonicTime,
@@ -109,7 +114,8 @@ impl<R: Clone> JobQueueState<R> {
     ) -> AdmissionOutcome<R> {
         let is_too_late = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
 
-        // While the queue is full, evict jobs of the client that has the most.
+        // While the queue is full, evict jobs of the client that has the most jobs. The busy error goes either to the
+        // evicted job or to the new one.
         loop {
             let busy = match self.admission.try_admit(now, id, bytes) {
                 JobAdmissionDecision::Admitted => break,
@@ -118,11 +124,12 @@ impl<R: Clone> JobQueueState<R> {
                 JobAdmissionDecision::Busy(busy) => busy,
             };
             let error = busy_error(&format!("limit on {} reached", busy.bound), busy.retry_after);
+            // Evict nothing for a job that would miss its deadline anyway.
             if is_too_late {
                 return AdmissionOutcome::Rejected(error);
             }
             match self.job_to_evict(terms.client, bytes) {
-                Some(ticket) => self.reject(now, ticket, error),
+                Some(evicted) => self.reject(now, evicted, error),
                 None => return AdmissionOutcome::Rejected(error),
             }
         }
@@ -130,7 +137,8 @@ impl<R: Clone> JobQueueState<R> {
         // The deadline is enforced only now, so that a late retry still gets its cached response above.
         if is_too_late {
             // Release the slot that the job has just taken.
-            self.admission.finish(now, id, bytes, JobPhase::Queued, None);
+            let response = None;
+            self.admission.finish(now, id, bytes, JobPhase::Queued, response);
             let retry_after = self.admission.record_rejection();
             return AdmissionOutcome::Rejected(busy_error(TOO_LATE, retry_after));
         }
@@ -155,7 +163,8 @@ impl<R: Clone> JobQueueState<R> {
         }
     }
 
-    /// Ends a job, unless it has been rejected. `response` is the response to cache, with its size in bytes.
+    /// Ends a job and gives free workers to waiting jobs. A rejected job has already been removed, so ending it is
+    /// harmless. `response` is the response to cache, with its size in bytes.
     pub fn end(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<(R, u64)>) {
         self.release(now, ticket, response);
         self.dispatch(now);
@@ -163,20 +172,22 @@ impl<R: Clone> JobQueueState<R> {
 
     pub fn sample_load(&mut self, now: MonotonicTime) -> LoadSample {
         let non_job_load = self.non_job_load(now);
-        let work = self.backlog(now, None);
+        let excluded_process = None;
+        let backlog = self.backlog(now, excluded_process);
 
-        // The admission controller's smoothed load includes the simulated load. The remainder is the load of the jobs.
+        // The admission controller's smoothed load is the sum of the simulated load and the jobs' load. `with_total`
+        // subtracts the former, which would otherwise count twice, because `non_job_load` also includes it.
         let simulated = LoadParts { simulated: self.simulated_load, ..LoadParts::default() };
-        let admission_load = simulated.with_total(self.admission.load(now));
-        let smoothed = LoadParts { jobs: admission_load.jobs, ..non_job_load };
+        let smoothed_job_load = simulated.with_total(self.admission.load(now)).jobs;
+        let smoothed = LoadParts { jobs: smoothed_job_load, ..non_job_load };
 
-        let jobs_per_worker = NodeLoad::from(f64::from(work.jobs) / f64::from(self.workers));
+        let jobs_per_worker = NodeLoad::from(f64::from(backlog.jobs) / f64::from(self.workers));
         let instantaneous = LoadParts { jobs: jobs_per_worker, ..non_job_load };
         LoadSample {
             load: smoothed.total(),
             pressure: instantaneous.total(),
             counters: self.admission.counters(),
-            report: LoadReport { parts: smoothed, work, ..LoadReport::default() },
+            report: LoadReport { parts: smoothed, work: backlog, ..LoadReport::default() },
             added: self.external_load.added(now),
         }
     }
@@ -190,14 +201,15 @@ impl<R: Clone> JobQueueState<R> {
 
     /// Returns the load report for a client process. Its backlog omits that process's own jobs.
     pub fn report_to(&self, now: MonotonicTime, process: u64, is_active: bool) -> NodeReport {
-        let jobs_in_backlog = u64::from(self.scheduler.backlog(now, None).jobs);
+        let excluded_process = None;
+        let jobs_of_all_processes = u64::from(self.scheduler.backlog(now, excluded_process).jobs);
         NodeReport {
             is_active,
             workers: self.workers,
             others: self.backlog(now, Some(process)),
             jobs_ahead: self.scheduler.jobs_ahead_of(process),
             extra_load: self.non_job_load(now).total(),
-            jobs_ended: self.admission.counters().accepted - jobs_in_backlog,
+            jobs_ended: self.admission.counters().accepted - jobs_of_all_processes,
         }
     }
 
@@ -238,7 +250,8 @@ impl<R: Clone> JobQueueState<R> {
 
     /// Rejects a job that has been admitted.
     fn reject(&mut self, now: MonotonicTime, ticket: Ticket, error: ProblemDetails) {
-        self.release(now, ticket, None);
+        let response = None;
+        self.release(now, ticket, response);
         self.turns.push((ticket, Err(error)));
     }
 

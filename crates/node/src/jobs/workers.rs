@@ -9,7 +9,7 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::units::format::format_size;
 use image_cloud_base::{buffers, thread_scheduling, time};
 use image_cloud_core::job_admission::CompletedJob;
-use image_cloud_image::buffer_pool::process_pool;
+use image_cloud_image::buffer_pool::process_pool as shared_buffer_pool;
 use image_cloud_image::{
     BufferPool, ClusterId, CoverImage, DataKey, ImageError, ImageNonce, ImageSizeLimits, ImageTask, SealKeys,
     SealOptions,
@@ -75,8 +75,8 @@ impl ImageWorker {
         job_permit.start();
         let started = time::now();
 
-        // If a decoder panics on a malicious file, only that request fails.
-        let result = isolate(|| self.process(&task, &image, &mut process_pool()).map(buffers::freeze));
+        // `isolate` turns a panic into `None`, so a decoder that panics on a malicious file fails only this request.
+        let result = isolate(|| self.process(&task, &image, &mut shared_buffer_pool()).map(buffers::freeze));
         drop(memory_permit);
         let Some(result) = result else {
             return Err(ProblemDetails::new(
@@ -92,7 +92,9 @@ impl ImageWorker {
             std::thread::sleep(remaining_delay);
         }
 
-        console::show_job(None, || {
+        // The job ran here, and was not placed on another node.
+        let placed_on = None;
+        console::show_job(placed_on, || {
             let verb = if matches!(task, ImageTask::Seal { .. }) { "encrypted" } else { "labeled" };
             let size = format_size(image.len() as u64);
             let took_ms = time::now().since(started).as_secs_f64() * 1000.0;

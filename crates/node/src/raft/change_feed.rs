@@ -2,6 +2,9 @@
 //!
 //! It is not part of the replicated state, and starts empty after a restart or snapshot installation. Requests for
 //! older changes fail with [`RevisionCompacted`].
+//!
+//! The ledger is the replicated state, and a *revision* is one version of it. Applying a log entry can change many
+//! keys. The buffer evicts all changes of an entry together.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,16 +14,19 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// Number of changes after which older log entries are evicted. The buffer holds slightly more, because only
-/// whole entries are evicted. With typical entries, it still fits in an allocation of 8,192 changes.
+/// Number of changes after which older log entries are evicted. The buffer holds slightly more, because only whole
+/// entries are evicted. The value leaves a margin below 8,192, beyond which the buffer would double its allocation.
 const RETAINED_CHANGES: usize = 7_000;
 
 /// Total size of the keys and values after which older log entries are evicted: 16 MiB.
 const RETAINED_BYTES: usize = 16 << 20;
 
-/// Minimum number of retained log entries. One entry can exceed both limits, and must evict neither itself nor the
-/// entries just before it, which an up-to-date watcher may not have read yet.
+/// Minimum number of retained log entries. A single large entry can exceed both limits above. Without this minimum, it
+/// would evict the entries just before it, which even an up-to-date watcher may not have read yet.
 const MIN_RETAINED_ENTRIES: usize = 4;
+
+/// The buffer shrinks once its capacity exceeds this multiple of what it needs.
+const MAX_OVERALLOCATION_FACTOR: usize = 4;
 
 /// Some of the requested changes have been evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -152,7 +158,7 @@ impl RecentChanges {
 
         // A large entry leaves the buffer mostly unused once it is evicted. Release that memory.
         let needed_capacity = self.changes.len().max(RETAINED_CHANGES);
-        if self.changes.capacity() > 4 * needed_capacity {
+        if self.changes.capacity() > MAX_OVERALLOCATION_FACTOR * needed_capacity {
             self.changes.shrink_to_fit();
         }
     }

@@ -40,6 +40,7 @@ impl ClusterClock {
         let now = time::now();
         let membership = self.memberships.borrow();
         let mut clocks = self.clocks();
+        // This node's own clock also counts toward the majority, so record a current reading of it first.
         clocks.observe(self.local_member, UnixMillis(time::unix_millis()), now);
         clocks.cluster_time(now, &membership.voters, last_applied)
     }

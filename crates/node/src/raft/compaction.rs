@@ -38,11 +38,11 @@ impl From<&RaftConfig> for SnapshotThresholds {
 /// entries are retained for lagging followers.
 pub(crate) async fn run_compaction(
     group: RaftGroup<Tokio>,
-    disk: WeakLogStore,
+    log_store: WeakLogStore,
     limits: SnapshotThresholds,
     keep_bytes: u64,
 ) {
-    let Some(initial) = measure(&group, &disk) else { return };
+    let Some(initial) = measure(&group, &log_store) else { return };
     let mut scheduler = SnapshotScheduler::new(limits, time::now(), initial.stats);
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     let mut metrics = group.raft().data_metrics();
@@ -50,14 +50,15 @@ pub(crate) async fn run_compaction(
         // Wait until the log changes or the idle interval ends. The ticker limits the rate of checks on a busy log.
         let _ = tokio::time::timeout(IDLE_CHECK_INTERVAL, metrics.changed()).await;
         ticker.tick().await;
+        // This periodic loop also frees an incoming snapshot that the leader has stopped sending.
         group.expire_partial_snapshot();
-        let Some(log) = measure(&group, &disk) else { return };
+        let Some(log) = measure(&group, &log_store) else { return };
 
         let is_snapshot_due = scheduler.step(time::now(), log.stats);
         if is_snapshot_due {
             let Ok(()) = group.raft().trigger().snapshot().await else { return };
         }
-        if let Some(index) = last_index_to_purge(&disk, &log, keep_bytes) {
+        if let Some(index) = last_index_to_purge(&log_store, &log, keep_bytes) {
             let Ok(()) = group.raft().trigger().purge_log(index).await else { return };
         }
     }
@@ -69,8 +70,8 @@ struct LogMeasurement {
 }
 
 /// Measures the log. Returns `None` if the log is closed.
-fn measure(group: &RaftGroup<Tokio>, disk: &WeakLogStore) -> Option<LogMeasurement> {
-    let LogDiskUsage { on_disk, total_written } = disk.size()?;
+fn measure(group: &RaftGroup<Tokio>, log_store: &WeakLogStore) -> Option<LogMeasurement> {
+    let LogDiskUsage { on_disk, total_written } = log_store.size()?;
     let metrics = group.raft().data_metrics().borrow_watched().clone();
     let ledger_bytes = group.machine().applied().state.ledger().footprint_bytes();
     let stats = LogCompactionStats {
@@ -84,13 +85,14 @@ fn measure(group: &RaftGroup<Tokio>, disk: &WeakLogStore) -> Option<LogMeasureme
 }
 
 /// Returns the index up to which the log should be purged, if any. Only entries in the snapshot can be purged.
-fn last_index_to_purge(disk: &WeakLogStore, log: &LogMeasurement, keep_bytes: u64) -> Option<u64> {
+fn last_index_to_purge(log_store: &WeakLogStore, log: &LogMeasurement, keep_bytes: u64) -> Option<u64> {
     let log_bytes = log.stats.held;
     let snapshot_entries = log.stats.snapshot;
     if snapshot_entries == 0 || log_bytes <= keep_bytes {
         return None;
     }
-    let index = disk.last_purgeable_index(keep_bytes, snapshot_entries - 1)?;
+    let last_snapshot_index = snapshot_entries - 1;
+    let index = log_store.last_purgeable_index(keep_bytes, last_snapshot_index)?;
     let is_already_purged = index < log.purged_entries;
     if is_already_purged { None } else { Some(index) }
 }

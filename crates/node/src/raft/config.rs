@@ -1,4 +1,7 @@
 //! Raft's settings, and their conversion to those of openraft.
+//!
+//! The *ledger* is the state that Raft replicates. A *native* election is one that Raft's own timer starts, as opposed
+//! to the cluster's load-based election.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -84,8 +87,9 @@ impl RaftConfig {
 
 /// Converts the settings to an openraft configuration.
 ///
-/// An openraft voter waits for the leader lease and then for a random timeout. Each gets half of our election timeout,
-/// so that a new leader is elected within the maximum timeout.
+/// Before it campaigns, an openraft voter waits twice: for the leader lease, which equals openraft's
+/// `election_timeout_max`, and then for a random election timeout. openraft's timeouts are therefore half of ours, so
+/// that the two waits together stay within `election_max`.
 pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolicy) -> Result<Config, RaftError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     // openraft requires heartbeat < minimum timeout < maximum timeout, in whole milliseconds. The bounds below preserve

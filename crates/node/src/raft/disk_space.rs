@@ -1,5 +1,8 @@
-//! Reserves disk space for operations that must succeed on a nearly full disk: elections, views, deletions and the next
-//! snapshot. `core::disk_headroom` extends the reserve to the followers' disks.
+//! Reserves disk space for operations that must succeed on a nearly full disk: elections, image views, deletions and
+//! the next snapshot. `core::disk_headroom` extends the reserve to the followers' disks.
+//!
+//! *Spare* space is the free space above the reserve. *Headroom* is the spare space minus the size of the next
+//! snapshot.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -75,8 +78,8 @@ impl DiskSpace {
         self.peers.lock().observe(now(), member, bytes);
     }
 
-    /// Whether this node, and with it a majority of `voters`, can write `bytes` without using reserved space. If this
-    /// node can, `bytes` is deducted from its spare space.
+    /// Tries to claim `bytes` for a write, and returns whether both this node and a majority of `voters` have that much
+    /// headroom. If only the other voters lack it, the bytes stay deducted here until the next measurement.
     pub fn admit(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
         self.refresh();
         let deducted = self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spare| {

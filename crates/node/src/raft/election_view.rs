@@ -1,4 +1,7 @@
 //! Converts openraft's metrics into the view that the election core uses.
+//!
+//! The election core is the state machine in `core::election`. It identifies the leader by node ID, whereas Raft uses
+//! member IDs. A member ID adds an *incarnation*, which distinguishes a node from a replacement with the same node ID.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Human-readable descriptions of log entries. Users and images are redacted, because readers of the log are not
 //! necessarily authorized to see them.
+//!
+//! The *ledger* is the replicated state. A *tick* is a ledger entry without writes, which only advances the ledger's
+//! clock.
 
 use image_cloud_base::protocol::inbox::InboxAction;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest, LedgerWriteCommand};

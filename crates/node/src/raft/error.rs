@@ -38,6 +38,7 @@ pub enum ElectionCampaignError {
     #[error(transparent)]
     Stopped(#[from] RaftError),
     #[error("a campaign after a confirmed failure must specify the failed leader")]
+    /// The campaign lacks its *vacancy*: the leader and term whose failure a quorum has confirmed.
     NoVacancy,
     /// The confirmed failure is outdated: there is already a later term or a different leader.
     #[error("the confirmed failure of node {} in term {} is outdated (this node has seen term {latest})", .vacancy.node, .vacancy.term)]
@@ -127,7 +128,7 @@ fn full_message(limit: u64) -> String {
             .to_owned(),
         limit => format!(
             "the ledger has reached its limit of {} MiB (limits.ledger_mib); hint: delete keys or remove images",
-            limit >> 20
+            limit / (1024 * 1024)
         ),
     }
 }

@@ -25,9 +25,9 @@ pub enum ForwardError {
     NoQuorum,
     /// The write queue is full.
     Overloaded,
-    /// The ledger has reached its size limit.
+    /// The ledger (the replicated state) or the disk is full.
     Full {
-        /// The size limit, in bytes.
+        /// The ledger's size limit in bytes, or 0 if the disk is full.
         limit: u64,
     },
     /// The write may or may not be committed later.

@@ -55,7 +55,8 @@ impl ForwardingHost for RaftNode {
     }
 
     fn wait_for_other_leader(&self, leader: NodeId) -> BoxFuture<'_, bool> {
-        // Raft's own metrics would wake every forwarded request on each append.
+        // Watch the views (the published copies of Raft's state) instead of openraft's metrics, which would wake every
+        // forwarded request on each append.
         let mut views = self.views();
         Box::pin(async move { views.wait_for(|view| has_other_leader(view, leader)).await.is_ok() })
     }
@@ -75,10 +76,12 @@ pub async fn write(node: &impl ForwardingHost, write: LedgerWriteCommand) -> Res
     let group = node.raft();
     let leader = match group.ensure_leader() {
         Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
+        // This node is the leader, or knows of none. In the latter case, the local attempt produces the error.
         _ => return write_locally(node, write).await,
     };
     match call_leader(node, leader, RaftRpcRequest::Write(Box::new(write))).await? {
         Ok(RaftRpcResponse::Written(result)) => Ok(result?),
+        // The peer refused the request without executing it, so the caller can safely retry on another leader.
         Err(RaftRpcError::Rejected { .. }) => Err(ProposeError::NotLeader { leader: None }),
         Err(RaftRpcError::Transport(_)) => Err(ProposeError::LeaderLost),
         Ok(_) => Err(ProposeError::Unknown(RaftRpcError::UnexpectedResponse { to: leader }.to_string())),
@@ -91,6 +94,7 @@ pub async fn read_barrier(node: &impl ForwardingHost) -> Result<(), ProposeError
     let group = node.raft();
     let leader = match group.ensure_leader() {
         Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
+        // As in `write`, there is no other node to forward to.
         _ => return group.read_barrier().await,
     };
     match call_leader(node, leader, RaftRpcRequest::ReadIndex).await {
@@ -141,6 +145,8 @@ pub fn handle_forwarded_write(
     async move { write_locally(&node, write).await.map_err(ForwardError::from) }.boxed()
 }
 
+/// Commits a write on this node. The result includes the calling user's public keys, for which the response's secrets
+/// are encrypted.
 async fn write_locally(node: &impl ForwardingHost, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
     let caller = write.caller;
     let result = node.commit(write).await?;

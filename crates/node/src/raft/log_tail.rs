@@ -83,12 +83,13 @@ fn build_tail(
     let is_full = entries.len() >= limit;
     entries.truncate(limit);
     entries.reverse();
-    let from = match entries.first() {
+    let first_covered_number = match entries.first() {
         // The limit may have cut off scanned entries, so the tail covers nothing before its oldest entry.
         Some(oldest) if is_full => oldest.entry,
+        // Convert the 0-based index to a 1-based entry number.
         _ => first_scanned_index + 1,
     };
-    LogTail { node, commit, from, length, entries }
+    LogTail { node, commit, from: first_covered_number, length, entries }
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 //!
 //! A membership is a log entry. It is *effective* as soon as it is in the log, and is committed and applied later. A
 //! change of voters may take two entries. The first is a *joint configuration* of the old and the new voters.
+//!
+//! The leader accepts a change only while it has a *lease*, which means that a quorum has recently acknowledged it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -65,6 +67,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let effective = &server_metrics.membership_config;
         let committed = &server_metrics.committed_membership_config;
         let configs = effective.get_joint_config();
+        // Include the committed members, so that a member keeps its address until its removal is committed.
         let addresses =
             committed.nodes().chain(effective.nodes()).map(|(member, address)| (*member, address.clone())).collect();
         Membership {
@@ -125,7 +128,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 if let Some(progress) = self.progress(member) {
                     (matched, log_length) = progress;
                 }
-                if matched > 0 && matched + MAX_CATCH_UP_LAG >= log_length {
+                // In a short log, even a member that has never responded would be within the permitted lag.
+                let has_replicated_any = matched > 0;
+                if has_replicated_any && matched + MAX_CATCH_UP_LAG >= log_length {
                     return Ok(());
                 }
                 TypeConfig::<R>::sleep(CATCH_UP_POLL_INTERVAL).await;
@@ -146,15 +151,15 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         promote: Option<MemberId>,
         remove: &BTreeSet<MemberId>,
     ) -> Result<(), MembershipError> {
-        let (voters, learners): (BTreeSet<MemberId>, BTreeSet<MemberId>) =
+        let (removed_voters, removed_learners): (BTreeSet<MemberId>, BTreeSet<MemberId>) =
             remove.iter().partition(|member| membership.voters.contains(member));
         let mut changes = Vec::new();
-        if !learners.is_empty() {
-            changes.push(ChangeMembers::RemoveNodes(learners));
+        if !removed_learners.is_empty() {
+            changes.push(ChangeMembers::RemoveNodes(removed_learners));
         }
-        if promote.is_some() || !voters.is_empty() {
+        if promote.is_some() || !removed_voters.is_empty() {
             changes.push(ChangeMembers::AddVoterIds(promote.into_iter().collect()));
-            changes.push(ChangeMembers::RemoveVoters(voters));
+            changes.push(ChangeMembers::RemoveVoters(removed_voters));
         }
         self.propose_membership_change(membership, ChangeMembers::Batch(changes)).await
     }
@@ -215,21 +220,22 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 let precondition = Precondition::LastMembershipLogId { last_membership_log_id };
                 let attempt =
                     self.raft().change_membership_if(changes.clone(), keep_removed_as_learners, [precondition]);
-                let forward = match attempt.await {
+                let rejection = match attempt.await {
                     Ok(_) => return Ok(()),
                     Err(ApiError::Fatal(fatal)) => return Err(self.to_raft_error(&fatal).into()),
-                    Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
+                    Err(ApiError::APIError(ClientWriteError::ForwardToLeader(rejection))) => rejection,
                     Err(ApiError::APIError(error)) => return Err(Self::to_membership_error(error)),
                 };
-                // If the membership has changed, the rejection may concern only the second entry of a joint change.
-                // `finish_abandoned_changes` completes such a change later.
+                // openraft rejected an entry because this node is not the leader or its lease has expired. If the
+                // membership has changed nevertheless, the first entry of a joint change may already be in the log.
+                // `finish_abandoned_changes` completes such a change later, so the outcome is unknown.
                 let effective = self.raft().with_raft_state(|state| *state.membership_state.effective().log_id()).await;
                 if effective != Ok(last_membership_log_id) {
                     return Err(MembershipError::Unknown("the change was interrupted".to_owned()));
                 }
-                let can_retry = self.lacks_only_lease(&forward) && TypeConfig::<R>::now() < lease_deadline;
+                let can_retry = self.lacks_only_lease(&rejection) && TypeConfig::<R>::now() < lease_deadline;
                 if !can_retry {
-                    return Err(MembershipError::NotLeader { leader: self.leader_hint(&forward) });
+                    return Err(MembershipError::NotLeader { leader: self.leader_hint(&rejection) });
                 }
                 self.renew_lease().await;
             }

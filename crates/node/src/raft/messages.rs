@@ -1,5 +1,7 @@
 //! Wire format of the messages between Raft members. openraft has types for most of them, but those may change between
 //! its versions, and nodes on different releases must interoperate.
+//!
+//! The `serde(rename)` attributes keep the names under which the types were released.
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::ledger::LedgerWriteCommand;
@@ -47,6 +49,7 @@ pub enum RaftRpcResponse {
     Transfer(Result<(), LeaderTransferRejection>),
     /// The chunk was stored and more are expected.
     Chunk,
+    /// The response to the last chunk of a snapshot, with the receiver's current vote.
     Installed {
         vote: Vote,
     },
@@ -75,7 +78,9 @@ pub struct AppendRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Appended")]
 pub enum AppendResponse {
+    /// The follower accepted every entry.
     All,
+    /// The follower accepted the entries only up to and including this one.
     UpTo(Option<LogId>),
     /// The follower's log does not contain [`AppendRequest::previous`].
     Conflict,

@@ -7,6 +7,8 @@
 //!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
+//! The *ledger* is the replicated state: users, permissions and key-value data.
+//!
 //! - `writes` describes the path of a write.
 //! - `election_view` converts openraft's metrics into a *view*: the Raft state that the election uses.
 //! - `vote_tracker` records the votes granted to this node.

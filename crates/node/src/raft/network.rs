@@ -74,6 +74,9 @@ const MAX_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// time, because the next entry would otherwise queue behind the separate message.
 const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(5);
 
+/// The `timeout` argument of `to_rpc_error` for an error that cannot be a timeout.
+const UNUSED_TIMEOUT: Duration = Duration::ZERO;
+
 /// Transport for requests to other members. Nodes implement it with network connections, and the simulator with a
 /// queue.
 pub trait RaftTransport: Send + Sync + 'static {
@@ -128,13 +131,18 @@ pub(crate) struct ReplicationLinkHealth {
 }
 
 impl RaftClientFactory {
-    fn client(&self, to: MemberId, append_lane: RaftConnectionKind, latency_micros: Arc<AtomicU64>) -> RaftPeerClient {
+    fn client(&self, to: MemberId, append_lane: RaftConnectionKind) -> RaftPeerClient {
+        // Only heartbeats measure the round-trip time for the whole node. Other clients keep their latency private.
+        let latency_micros = match append_lane {
+            RaftConnectionKind::Lease => self.round_trip_micros.clone(),
+            _ => Arc::default(),
+        };
         RaftPeerClient {
             local_id: self.local_id,
             target: to,
             append_lane,
             transport: self.transport.clone(),
-            ballot: self.ballot.clone(),
+            vote_tracker: self.ballot.clone(),
             is_muted: self.is_muted.clone(),
             replication_health: self.replication_health.clone(),
             latency_micros,
@@ -147,15 +155,15 @@ impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for RaftClientFactory {
     type Network = RaftPeerClient;
 
     async fn new_client(&mut self, to: MemberId, _: &MemberAddresses) -> RaftPeerClient {
-        self.client(to, RaftConnectionKind::Append, Arc::default())
+        self.client(to, RaftConnectionKind::Append)
     }
 
     async fn new_heartbeat_client(&mut self, to: MemberId, _: &MemberAddresses) -> RaftPeerClient {
-        self.client(to, RaftConnectionKind::Lease, self.round_trip_micros.clone())
+        self.client(to, RaftConnectionKind::Lease)
     }
 
     async fn new_snapshot_client(&mut self, to: MemberId, _: &MemberAddresses) -> RaftPeerClient {
-        self.client(to, RaftConnectionKind::Snapshot, Arc::default())
+        self.client(to, RaftConnectionKind::Snapshot)
     }
 }
 
@@ -166,7 +174,7 @@ pub(crate) struct RaftPeerClient {
     /// The lane for this client's appends, which also identifies its job: replication, heartbeats or snapshots.
     append_lane: RaftConnectionKind,
     transport: Arc<dyn RaftTransport>,
-    ballot: Arc<VoteTracker>,
+    vote_tracker: Arc<VoteTracker>,
     is_muted: Arc<AtomicBool>,
     replication_health: ReplicationHealth,
     /// Response time of the last append.
@@ -256,6 +264,7 @@ impl RaftPeerClient {
         Err(TransportError::Timeout.into())
     }
 
+    /// Sends an encoded append, and returns the response with its round-trip time.
     async fn send_timed<R: AsyncRuntime>(
         &self,
         envelope: Vec<u8>,
@@ -314,7 +323,8 @@ impl RaftPeerClient {
             return Ok(());
         }
         // Probe the connection with a small request.
-        match self.call(self.append_lane, RaftRpcRequest::Position, self.response_timeout(0)).await {
+        let payload_bytes = 0;
+        match self.call(self.append_lane, RaftRpcRequest::Position, self.response_timeout(payload_bytes)).await {
             Err(error) if error.is_unreachable() => Err(error),
             _ => Ok(()),
         }
@@ -344,6 +354,7 @@ impl RaftPeerClient {
         RaftRpcError::UnexpectedResponse { to: self.target }
     }
 
+    /// Converts an error to openraft's type. `action` and `timeout` are used only to describe a timeout.
     fn to_rpc_error<R: AsyncRuntime>(
         &self,
         error: RaftRpcError,
@@ -421,14 +432,14 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         let action = RPCTypes::AppendEntries;
         let has_entries = !request.entries.is_empty();
         if self.is_muted.load(Ordering::Relaxed) {
-            return Err(self.to_rpc_error(RaftRpcError::Muted, action, Duration::ZERO));
+            return Err(self.to_rpc_error(RaftRpcError::Muted, action, UNUSED_TIMEOUT));
         }
         let request = AppendRequest::from(request);
         let range = AppendRange::of(&request);
         let envelope =
             RaftRequestEnvelope { from: self.local_id, to: self.target, request: RaftRpcRequest::Append(request) };
         let bytes =
-            codec::encode(&envelope).map_err(|error| self.to_rpc_error(error.into(), action, Duration::ZERO))?;
+            codec::encode(&envelope).map_err(|error| self.to_rpc_error(error.into(), action, UNUSED_TIMEOUT))?;
 
         let timeout = self.response_timeout(bytes.len());
         let sent_at = time::now();
@@ -464,7 +475,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         let latency_micros = self.latency_micros.clone();
         Box::pin(async move {
             if let Err(error) = self.check_can_append().await {
-                return Err(self.to_rpc_error(error, RPCTypes::AppendEntries, RESPONSE_TIMEOUT));
+                return Err(self.to_rpc_error(error, RPCTypes::AppendEntries, UNUSED_TIMEOUT));
             }
             let coalesced = coalesce_commit_notifications::<R, S>(requests, latency_micros);
             stream_append_sequential(self, coalesced, option).await
@@ -477,11 +488,11 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let vote = request.vote;
-        self.ballot.count_sent("vote_request");
+        self.vote_tracker.count_sent("vote_request");
         match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Vote(request.into()), VOTE_TIMEOUT).await {
             Ok(RaftRpcResponse::Vote(response)) => {
                 if response.is_granted && response.vote == vote {
-                    self.ballot.record_vote(Term(vote.leader_id().term), self.target);
+                    self.vote_tracker.record_vote(Term(vote.leader_id().term), self.target);
                 }
                 Ok(response.into())
             }
@@ -497,7 +508,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
-        self.ballot.count_sent("vote_request");
+        self.vote_tracker.count_sent("vote_request");
         match self.call(RaftConnectionKind::Vote, RaftRpcRequest::PreVote(request.into()), timeout).await {
             Ok(RaftRpcResponse::Vote(response)) => Ok(response.into()),
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::Vote, timeout)),
@@ -513,7 +524,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {
         if self.is_muted.load(Ordering::Relaxed) {
-            return Err(self.to_rpc_error(RaftRpcError::Muted, RPCTypes::InstallSnapshot, Duration::ZERO).into());
+            return Err(self.to_rpc_error(RaftRpcError::Muted, RPCTypes::InstallSnapshot, UNUSED_TIMEOUT).into());
         }
         let send = std::pin::pin!(self.send_snapshot::<R>(vote, &snapshot));
         let cancel = std::pin::pin!(cancel);
@@ -529,7 +540,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
-        self.ballot.count_sent("transfer");
+        self.vote_tracker.count_sent("transfer");
         match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Transfer(request.into()), timeout).await {
             Ok(RaftRpcResponse::Transfer(response)) => Ok(response.map_err(TransferLeaderError::from)),
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::TransferLeader, timeout)),
@@ -543,7 +554,8 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         } else {
             UNREACHABLE_RETRY_DELAY
         };
-        // The delay doubles after each attempt, up to `max_delay`.
+        // The delay between snapshot attempts doubles up to its maximum. For other requests, the first delay is already
+        // the maximum, so it stays constant.
         let delays =
             std::iter::successors(Some(UNREACHABLE_RETRY_DELAY), move |delay| Some((*delay * 2).min(max_delay)));
         Some(Backoff::new(delays))

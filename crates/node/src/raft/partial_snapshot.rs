@@ -13,7 +13,8 @@ use crate::raft::types::{Snapshot, SnapshotMeta, Vote};
 /// Maximum size of a snapshot accepted from a leader.
 const MAX_SNAPSHOT_BYTES: u64 = codec::MAX_SNAPSHOT_BYTES as u64;
 
-/// How long to wait for the next chunk. After this time, the leader's request for that chunk has timed out.
+/// How long to wait for the next chunk. The leader allows a little more than the transfer time of one chunk, so its
+/// request has timed out after the transfer time of two.
 const CHUNK_TIMEOUT: Duration = max_transfer_time(2 * SNAPSHOT_CHUNK_BYTES);
 
 /// Receives one snapshot at a time.

@@ -121,15 +121,15 @@ impl Drop for ProposalByteReservation {
 
 impl ProposalQueue {
     /// Spawns the batcher, which exits when the last clone is dropped. At most `capacity` proposals can be queued. New
-    /// writes are rejected while the deduplication table exceeds `max_dedup_bytes`.
+    /// key-value writes are rejected while their deduplication table exceeds `max_kv_dedup_bytes`.
     pub fn start<R: AsyncRuntime>(
         group: RaftGroup<R>,
         clocks: impl ProposalClocks,
         capacity: usize,
-        max_dedup_bytes: u64,
+        max_kv_dedup_bytes: u64,
     ) -> ProposalQueue {
         let (queue, receiver) = mpsc::channel(capacity);
-        let batcher = ProposalBatcher::new(group, Box::new(clocks), receiver, max_dedup_bytes);
+        let batcher = ProposalBatcher::new(group, Box::new(clocks), receiver, max_kv_dedup_bytes);
         let _detached = R::spawn(batcher.run());
         ProposalQueue { queue, slots: Arc::new(Semaphore::new(capacity)), in_flight_bytes: Arc::default() }
     }
@@ -157,7 +157,8 @@ impl ProposalQueue {
         let bytes = writes.iter().map(max_encoded_size).sum();
         let previous_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);
         let reservation = ProposalByteReservation { bytes, total: self.in_flight_bytes.clone() };
-        if previous_bytes > 0 && previous_bytes + bytes > MAX_IN_FLIGHT_BYTES {
+        let has_others_in_flight = previous_bytes > 0;
+        if has_others_in_flight && previous_bytes + bytes > MAX_IN_FLIGHT_BYTES {
             return Err(ProposeError::Overloaded);
         }
         let (reply_tx, reply_rx) = oneshot::channel();
@@ -178,6 +179,8 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
     const COMMAND_BYTES: u64 = 512;
     /// One right to an image.
     const RIGHT_BYTES: u64 = 64;
+    /// A margin for inbox (`Letter`) and share link commands, whose `size_bytes` is only an estimate.
+    const SAFETY_FACTOR: u64 = 2;
 
     let operation_bytes: u64 =
         write.operations().iter().map(|operation| operation.size_bytes() as u64 + OPERATION_OVERHEAD_BYTES).sum();
@@ -186,8 +189,8 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
         LedgerRequest::User { .. } => COMMAND_BYTES + MAX_NAME_BYTES as u64,
         LedgerRequest::ReserveUpload { .. } => COMMAND_BYTES,
         LedgerRequest::Image(command) => COMMAND_BYTES + RIGHT_BYTES * command.rights_count() as u64,
-        LedgerRequest::Letter(command) => COMMAND_BYTES + 2 * command.size_bytes() as u64,
-        LedgerRequest::Link(command) => COMMAND_BYTES + 2 * command.size_bytes() as u64,
+        LedgerRequest::Letter(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
+        LedgerRequest::Link(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
     };
     WRITE_OVERHEAD_BYTES + operation_bytes + command_bytes
 }
@@ -196,20 +199,21 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
 struct ProposalBatcher<R: AsyncRuntime> {
     group: RaftGroup<R>,
     queue: mpsc::Receiver<QueuedProposal>,
-    max_dedup_bytes: u64,
+    max_kv_dedup_bytes: u64,
     clocks: Box<dyn ProposalClocks>,
     leader_clock: LeaderClock,
     group_commit: GroupCommitPolicy,
     /// A proposal that did not fit in the previous entry and starts the next batch.
     carry_over: Option<WriteProposal>,
-    /// Set after an empty entry is applied, since more keys may be due to expire.
-    is_expiring: bool,
+    /// Set after an empty entry, whose purpose is to expire keys. More keys may be due, so the batcher checks again
+    /// without waiting.
+    may_have_more_to_expire: bool,
 }
 
 /// The two timestamps of an entry.
 #[derive(Clone, Copy)]
 struct EntryTimestamps {
-    /// Ledger time, used for durations.
+    /// Ledger time, which follows the leader's monotonic clock and is used for durations.
     stamp: LedgerTime,
     /// Cluster wall-clock time, used for signatures and absolute expiry times.
     date: UnixMillis,
@@ -220,34 +224,35 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         group: RaftGroup<R>,
         clocks: Box<dyn ProposalClocks>,
         queue: mpsc::Receiver<QueuedProposal>,
-        max_dedup_bytes: u64,
+        max_kv_dedup_bytes: u64,
     ) -> Self {
         ProposalBatcher {
             group,
             queue,
-            max_dedup_bytes,
+            max_kv_dedup_bytes,
             clocks,
             leader_clock: LeaderClock::default(),
             group_commit: GroupCommitPolicy::default(),
             carry_over: None,
-            is_expiring: false,
+            may_have_more_to_expire: false,
         }
     }
 
     /// Commits one batch at a time until all senders are dropped.
     async fn run(mut self) {
         loop {
-            let timeout = if self.is_expiring { Duration::ZERO } else { EXPIRY_CHECK_INTERVAL };
+            let timeout = if self.may_have_more_to_expire { Duration::ZERO } else { EXPIRY_CHECK_INTERVAL };
             match self.recv_timeout(timeout).await {
                 Some(first) => {
                     let mut batch = self.collect_batch(first).await;
                     let timestamps = self.admit_batch(&mut batch);
-                    // A pause after this check is harmless. The entry's timestamps were taken before it, so they do not
-                    // advance the ledger time far enough to evict the cached results of these writes.
+                    // The timestamps must be taken before this check. If the process pauses after the check, the entry
+                    // still has timestamps from before the pause, so it cannot evict the cached results that identify
+                    // these writes as duplicates.
                     reject_stale_writes(&mut batch, self.clocks.observe_pauses());
                     if batch.is_empty() {
-                        // Every write was rejected. If the deduplication table is full, only advancing time evicts its
-                        // results.
+                        // Every write was rejected, so no regular entry advances the ledger time. Advance it anyway,
+                        // or a full deduplication table would never evict its results.
                         self.advance_time().await;
                     } else {
                         self.commit(timestamps, batch).await;
@@ -309,16 +314,17 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// Rejects and removes the proposals whose results would not fit in the deduplication table, and returns the
     /// timestamps for the next entry.
     fn admit_batch(&mut self, batch: &mut Vec<WriteProposal>) -> EntryTimestamps {
-        let max_dedup_bytes = self.max_dedup_bytes;
+        let max_kv_dedup_bytes = self.max_kv_dedup_bytes;
         self.with_ledger(|ledger, timestamps, is_leader| {
-            let is_kv_table_full = ledger.dedup_bytes() > max_dedup_bytes;
+            let is_kv_table_full = ledger.dedup_bytes() > max_kv_dedup_bytes;
             let is_command_table_full = ledger.unrecorded_dedup_bytes() > MAX_COMMAND_DEDUP_BYTES;
             if is_leader && (is_kv_table_full || is_command_table_full) {
-                reject_new_writes(batch, |write| {
+                reject_inadmissible(batch, |write| {
                     let exceeds_limit = match &write.request {
                         LedgerRequest::Kv(_) => is_kv_table_full,
                         _ => is_command_table_full && !is_exempt_from_dedup_limit(write),
                     };
+                    // A duplicate needs no space, because its result is already in the table.
                     !exceeds_limit || ledger.is_duplicate(write)
                 });
             }
@@ -334,15 +340,17 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             (metrics.state == ServerState::Leader, Term(metrics.vote.leader_id().term))
         };
         if !is_leader {
-            // Reset the clock now, because the metrics may still show the old term when this node next becomes leader.
+            // `LeaderClock` restarts when it is given a new term. That is not enough, because the metrics may still
+            // show the old term when this node next becomes leader.
             self.leader_clock = LeaderClock::default();
         }
 
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
         let quorum_time = self.clocks.quorum_time(ledger.date());
-        // Until the quorum time is known, the local clock drives ledger time, where skew has little effect. It must not
-        // set the wall-clock timestamp, because expiry is permanent.
+        // While the quorum time is unknown, the two timestamps have different fallbacks. `stamp` uses the local clock,
+        // whose skew barely affects it. `date` stands still, because a wrong date would cause expiries that cannot be
+        // undone.
         let wall_time = quorum_time.unwrap_or_else(|| self.clocks.wall_time());
         let stamp =
             self.leader_clock.stamp(term, self.clocks.monotonic_time(), LedgerTime(wall_time.0), ledger.stamp());
@@ -368,6 +376,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let group = self.group.clone();
         let command = RaftCommand::Ledger { stamp, date, writes: writes.into() };
         let mut commit = pin!(group.propose_timed(command, bytes as usize));
+        // A proposed entry is never abandoned. The timeout only wakes this task to check for a stall.
         let applied = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
@@ -379,8 +388,9 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             }
         };
 
-        self.is_expiring = waiters.is_empty() && applied.is_ok();
-        if !waiters.is_empty() {
+        let is_empty_entry = waiters.is_empty();
+        self.may_have_more_to_expire = is_empty_entry && applied.is_ok();
+        if !is_empty_entry {
             let mut queued = self.queue.len();
             if self.carry_over.is_some() {
                 queued += 1;
@@ -435,14 +445,16 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     async fn advance_time(&mut self) {
         // The clients of the previous batch are no longer expected to write again soon.
         self.group_commit = GroupCommitPolicy::default();
-        self.is_expiring = false;
+        self.may_have_more_to_expire = false;
         if let Some(timestamps) = self.empty_entry_timestamps() {
-            self.commit(timestamps, Vec::new()).await;
+            let empty_batch = Vec::new();
+            self.commit(timestamps, empty_batch).await;
         }
     }
 
-    /// Returns the timestamps for an empty entry if the leader needs one: either something is due to expire, or
-    /// something depends on the ledger time and it is at least [`IDLE_TICK_INTERVAL_MS`] old.
+    /// Returns the timestamps for an empty entry if this node is the leader and needs one. It does if something is due
+    /// to expire now, or if something will expire later and the ledger time has not advanced for
+    /// [`IDLE_TICK_INTERVAL_MS`].
     fn empty_entry_timestamps(&mut self) -> Option<EntryTimestamps> {
         self.with_ledger(|ledger, timestamps, is_leader| {
             let EntryTimestamps { stamp, date } = timestamps;
@@ -464,7 +476,7 @@ fn is_exempt_from_dedup_limit(write: &LedgerWriteCommand) -> bool {
 }
 
 /// Rejects and removes the proposals that contain a write for which `is_admissible` returns `false`.
-fn reject_new_writes(batch: &mut Vec<WriteProposal>, is_admissible: impl Fn(&LedgerWriteCommand) -> bool) {
+fn reject_inadmissible(batch: &mut Vec<WriteProposal>, is_admissible: impl Fn(&LedgerWriteCommand) -> bool) {
     let (admitted, rejected): (Vec<_>, Vec<_>) =
         batch.drain(..).partition(|proposal| proposal.writes.iter().all(&is_admissible));
     *batch = admitted;
@@ -554,7 +566,7 @@ mod tests {
         };
         let ((duplicate, _reply_rx), (fresh, mut rejection)) = (new_proposal(1), new_proposal(2));
         let mut batch = vec![fresh, duplicate];
-        reject_new_writes(&mut batch, |write| write.id == RequestId([1; 16]));
+        reject_inadmissible(&mut batch, |write| write.id == RequestId([1; 16]));
         assert_eq!(batch.len(), 1);
         assert_eq!(rejection.try_recv().unwrap(), Err(ProposeError::Overloaded));
     }

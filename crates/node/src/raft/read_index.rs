@@ -53,6 +53,7 @@ impl ReadIndexBatcher {
             }
             next_round.get_or_insert_with(|| self.spawn_round::<R, F>(confirm)).clone()
         };
+        // If the round's task was dropped, it confirmed nothing, so fail with a retryable error.
         round.await.unwrap_or(Err(ProposeError::NotLeader { leader: None }))
     }
 
@@ -63,9 +64,10 @@ impl ReadIndexBatcher {
     {
         let (sender, receiver) = oneshot::channel();
         let batcher = self.clone();
-        // Spawn on this read's thread: waking the other reads locally is cheaper than having Raft wake each one.
-        // Threads that serve reads are never CPU-bound for long.
+        // The round runs on the thread of this read, so Raft wakes only one task across threads, and that task wakes
+        // the other reads cheaply. Threads that serve reads do no long computations that could delay it.
         let _detached = R::spawn(async move {
+            // After a timeout, the round proceeds without the lock.
             let _guard = R::timeout(MAX_ROUND_DELAY, batcher.in_flight.lock()).await;
             // Let reads that have arrived but have not been polled yet join the batch.
             yield_now().await;

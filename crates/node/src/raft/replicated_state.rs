@@ -39,7 +39,8 @@ pub struct ReplicatedState {
 /// The snapshot format that predates the inbox. Current snapshots start with the same fields.
 type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
-/// Snapshot formats by cluster version. From version 9, each appends tables to the previous format.
+/// Snapshot formats by cluster version. Each contains the previous one. The named versions in this file are
+/// `UNVERSIONED` (7), `WITHDRAWALS` and `IMAGE_TOMBSTONES` (both 9), and `WRITE_HISTORY` (13).
 type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
 type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobTable, ShareLinkTable, UserKeyResetTable);
 type TablesV9 = (WithdrawnBlobTable, UploadTable, ImageTombstoneTable);
@@ -99,8 +100,13 @@ impl ReplicatedState {
         Ok(ReplicatedState { cluster_id, elections, ledger, removed })
     }
 
-    /// Applies the command of log entry `commit` (1-based) and appends the resulting ledger changes to `changes`.
-    pub fn apply(&mut self, commit: u64, command: RaftCommand, changes: &mut Vec<KvChange>) -> RaftCommandOutcome {
+    /// Applies the command of log entry `entry_number` (1-based) and appends the ledger changes to `changes`.
+    pub fn apply(
+        &mut self,
+        entry_number: u64,
+        command: RaftCommand,
+        changes: &mut Vec<KvChange>,
+    ) -> RaftCommandOutcome {
         match command {
             RaftCommand::ProveLeadership => RaftCommandOutcome::Recorded,
             RaftCommand::RecordElection(result) => {
@@ -115,7 +121,7 @@ impl ReplicatedState {
                 let mut results = Vec::with_capacity(writes.len());
                 for write in writes.iter() {
                     let previous_revision = self.ledger.revision();
-                    let result = self.ledger.apply(commit, write);
+                    let result = self.ledger.apply(entry_number, write);
                     if self.ledger.revision() > previous_revision {
                         changes.extend(self.ledger.changes(write, &result));
                     }
@@ -141,8 +147,8 @@ impl ReplicatedState {
         self.removed.drain(..excess);
     }
 
-    /// Makes `member` the only member, for disaster recovery. Any later history is lost, so the ledger skips the
-    /// revisions that it may have used.
+    /// Makes `member` the only member, for disaster recovery. The old cluster may have made later writes that are now
+    /// lost, so the ledger skips their revisions, based on the time of the recovery, `unix_ms`.
     pub fn reset_to_sole_member(&mut self, old_members: &BTreeSet<MemberId>, member: MemberId, unix_ms: u64) {
         self.apply_membership(old_members, &[member].into());
         self.ledger.skip_lost_revisions(unix_ms);
@@ -226,8 +232,8 @@ fn decode_v9(bytes: &[u8]) -> Result<SnapshotV9, CodecError> {
         return Err(v9_error);
     };
 
-    // This ledger removed image records without leaving tombstones. The same is true of a ledger from before
-    // `IMAGE_TOMBSTONES`, so use the tombstone table that an upgrade to that version creates.
+    // This shorter format has no tombstones, which record the removed images. A version 8 ledger has none either, so
+    // obtain the initial table in the same way: by upgrading a copy of the ledger.
     let (_tag, _version, v7, ..) = &v8;
     let (pre_inbox, _inbox) = v7;
     let (_cluster_id, _elections, ledger, _removed) = pre_inbox;
@@ -239,9 +245,9 @@ fn decode_v9(bytes: &[u8]) -> Result<SnapshotV9, CodecError> {
 
 /// Computes the BLAKE3-256 hash of the sorted members, each encoded as a big-endian node ID (2 bytes) and incarnation
 /// (8 bytes).
-fn derive_cluster_id(voters: &BTreeSet<MemberId>) -> ClusterId {
+fn derive_cluster_id(members: &BTreeSet<MemberId>) -> ClusterId {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 cluster id");
-    for member in voters {
+    for member in members {
         hasher.update(&member.node.0.to_be_bytes());
         hasher.update(&member.incarnation.0.to_be_bytes());
     }

@@ -53,24 +53,31 @@ impl RoleTracker {
     }
 
     /// Returns a line for each change since the previous sample.
-    fn observe(&mut self, state: ServerState, vote: Vote, reason: impl FnOnce() -> &'static str) -> Vec<String> {
+    fn observe(
+        &mut self,
+        state: ServerState,
+        vote: Vote,
+        candidacy_reason: impl FnOnce() -> &'static str,
+    ) -> Vec<String> {
         let term = Term(vote.leader_id().term);
         let voted_for = vote.leader_id().voted_for;
         let mut lines = Vec::new();
         if voted_for == self.me && term > self.last_candidacy {
             self.last_candidacy = term;
             self.logged = Some(LoggedRole { role: RaftRole::Candidate, term, leader: None });
-            lines.push(format!("became candidate for term {term}: {}", reason()));
+            lines.push(format!("became candidate for term {term}: {}", candidacy_reason()));
         }
 
         // A vote is committed once a quorum has granted it, which makes `voted_for` the leader.
         let is_elected = vote.is_committed() && voted_for == self.me;
         let is_following = vote.is_committed() && voted_for != self.me;
         let leader = is_following.then_some(voted_for.node);
+        let is_vote_since_startup = term > self.initial_term;
         let role = match state {
-            ServerState::Leader if is_elected && term > self.initial_term => RaftRole::Leader,
+            ServerState::Leader if is_elected && is_vote_since_startup => RaftRole::Leader,
             ServerState::Follower => RaftRole::Follower,
             ServerState::Learner => RaftRole::Learner,
+            // A candidacy was logged above. Neither a shutdown nor leadership from before the restart is logged.
             _ => return lines,
         };
         let current = LoggedRole { role, term, leader };
@@ -78,11 +85,12 @@ impl RoleTracker {
             return lines;
         }
 
-        let has_stepped_down =
+        let was_leader_or_candidate =
             self.logged.is_some_and(|logged| matches!(logged.role, RaftRole::Leader | RaftRole::Candidate));
         let line = match leader {
             Some(leader) => format!("became {role} in term {term}; the leader is node {leader}"),
-            None if role == RaftRole::Leader || has_stepped_down => format!("became {role} in term {term}"),
+            // Winning an election and stepping down are logged immediately.
+            None if role == RaftRole::Leader || was_leader_or_candidate => format!("became {role} in term {term}"),
             // Otherwise, the change is logged once the leader is known.
             None => return lines,
         };

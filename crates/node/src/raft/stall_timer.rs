@@ -26,9 +26,9 @@ struct RecordedWaits {
 }
 
 impl StallTimer {
-    /// Starts or restarts the timer. `now` may be in the future, in which case timing starts then.
-    pub fn start(&self, now: MonotonicTime) {
-        *self.lock_started_at() = Some(now);
+    /// Starts or restarts the timer. `start_time` may be in the future, in which case timing starts then.
+    pub fn start(&self, start_time: MonotonicTime) {
+        *self.lock_started_at() = Some(start_time);
     }
 
     pub fn stop(&self) {

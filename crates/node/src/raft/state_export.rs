@@ -103,7 +103,8 @@ impl ExportedState {
 
         // Simulate one more entry, in a new term, that makes `member` the sole member.
         let term = self.position.term.0 + 1;
-        let last_log_id = LogId::new_term_index(term, self.position.length);
+        let next_index = self.position.length;
+        let last_log_id = LogId::new_term_index(term, next_index);
         let voters = BTreeSet::from([member]);
         let members = BTreeMap::from([(member, addresses)]);
         let membership =

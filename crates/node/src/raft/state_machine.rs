@@ -27,6 +27,7 @@ use crate::raft::types::{
 #[derive(Clone)]
 pub struct StateMachine {
     applied: Arc<Mutex<AppliedState>>,
+    /// The recent key-value changes, for clients that watch keys.
     feed: ChangeFeed,
     snapshots: Arc<dyn SnapshotStore>,
     /// The last entry covered by the stored snapshot. The lock is held while a snapshot is saved.
@@ -83,8 +84,8 @@ impl StateMachine {
         applied.last = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Ok(RaftCommandOutcome::Recorded),
-            // This binary is older than the cluster version and would apply later commands differently from the other
-            // nodes.
+            // `Level` raises the cluster version. A binary that does not support the new version must stop, because it
+            // would apply later commands differently from the other nodes.
             EntryPayload::Normal(RaftCommand::Level(version)) if version > max_supported_version() => {
                 let error = VersionMismatchError::TooOldHere { cluster: version };
                 Err(io::Error::new(io::ErrorKind::Unsupported, error))

@@ -46,6 +46,7 @@ pub(super) async fn watch_metrics(
             if let Some(leader) = leader
                 && leader != group.me()
             {
+                // Connect in advance, so that the first forwarded request does not wait for a handshake.
                 connect_to_leader(group.clone(), leader);
             }
         }
@@ -69,8 +70,8 @@ pub(super) async fn watch_metrics(
             is_alive = server_changes.next() => is_alive,
             is_alive = progress => is_alive,
         };
-        // If Raft stopped, its final metrics hold the cause and the next iteration reports it. After a panic, they
-        // still show it as running.
+        // Raft normally records why it stopped in its final metrics, which the next iteration handles. If Raft is gone
+        // but its metrics still show it as running, it has panicked.
         if !is_alive && metrics.borrow_watched().running_state.is_ok() {
             report_fault(&group, &fault, &Fatal::Panicked);
             return;

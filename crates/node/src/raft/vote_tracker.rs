@@ -21,7 +21,8 @@ struct TermVotes {
 }
 
 impl VoteTracker {
-    /// Counts a sent election message, whether or not it arrives. `message_type` is a name from `ELECTION_STEPS`.
+    /// Counts a sent election message, whether or not it arrives. `message_type` is a name from
+    /// `node_counters::ELECTION_STEPS`, such as `vote_request`.
     pub fn count_sent(&self, message_type: &str) {
         *self.sent.lock().entry(message_type.to_owned()).or_default() += 1;
     }

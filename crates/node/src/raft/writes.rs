@@ -106,7 +106,7 @@ impl RaftNode {
         self.group.ensure_leader()?;
         self.check_capacity(write)?;
         // Signatures are verified against the cluster time, which a new leader knows only after receiving clock samples
-        // from a quorum.
+        // from a quorum. Until then, `NotLeader` makes the client retry.
         let needs_cluster_time = !matches!(write.request, LedgerRequest::Kv(_));
         if needs_cluster_time && self.quorum_time().is_none() {
             return Err(ProposeError::NotLeader { leader: None });
@@ -115,8 +115,8 @@ impl RaftNode {
     }
 
     /// Rejects a write that would exceed the ledger's size limit or fill the disks. Delete-only and duplicate writes are
-    /// always admitted. Image views get extra headroom, so that a full store does not prevent users from viewing their
-    /// images.
+    /// always admitted. Viewing an image is also a write. It gets extra headroom and skips the disk check, so that a
+    /// full store does not prevent users from viewing their images.
     fn check_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();

@@ -35,13 +35,13 @@ pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
 pub(crate) async fn start_backup_with_references(
     node: &Node,
 ) -> Result<(BackupStream, BTreeSet<BlobRef>), ProblemDetails> {
-    let ledger = &node.ledger;
-    ledger.read_barrier().await?;
-    let replica = ledger.raft.replica();
-    let cluster = replica.cluster_id().ok_or_else(|| ledger.no_cluster_id())?;
+    node.ledger.read_barrier().await?;
+    // The replica is a point-in-time copy of the replicated state.
+    let replica = node.ledger.raft.replica();
+    let cluster = replica.cluster_id().ok_or_else(|| node.ledger.no_cluster_id())?;
     let members =
         replica.members.iter().map(|(member, addresses)| BackupMember { member: *member, place: addresses.clone() });
-    let description = BackupMetadata {
+    let metadata = BackupMetadata {
         cluster,
         position: replica.position,
         made_unix_ms: unix_millis(),
@@ -50,14 +50,14 @@ pub(crate) async fn start_backup_with_references(
         amount: replica.ledger().record_counts(),
     };
 
-    let snapshot = replica.ledger().clone();
-    let blobs = spawn_blocking(move || snapshot.referenced_blobs())
+    let ledger_copy = replica.ledger().clone();
+    let blobs = spawn_blocking(move || ledger_copy.referenced_blobs())
         .await
         .map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
 
     let (sender, receiver) = channel(MAX_QUEUED_CHUNKS);
     let _detached = spawn_blocking(move || {
-        if let Err(error) = backup::write(&description, replica.state(), ChannelWriter(&sender)) {
+        if let Err(error) = backup::write(&metadata, replica.state(), ChannelWriter(&sender)) {
             // Report the error, or the client would mistake a truncated backup for a complete one. Sending fails only
             // if the client has disconnected.
             let _ = sender.blocking_send(Err(error));

@@ -20,7 +20,7 @@ const MIN_STALLED_SYNC: Duration = Duration::from_secs(2);
 pub(crate) const SLOW_DISK_WARNING: &str = "the data disk is slow (fsync takes 250 ms or more), which delays writes \
     and elections; hint: find competing I/O with `iostat -x 1`, or move the data directory to a faster disk";
 
-/// Disk space is low below the disk size divided by this number, which is 5%.
+/// Disk space is low if less than 1/20 (5%) of the disk is free.
 const DISK_THRESHOLD_DIVISOR: u64 = 20;
 
 /// Bounds of the low disk space threshold.

@@ -6,6 +6,9 @@
 //!
 //! In the protocol's names, a `letter` is an inbox item, `matter` is its kind, and `kept` refers to the blob storage
 //! that holds an offered image.
+//!
+//! An image's *terms* are the owner, initial rights and expiry in its wrap. A *read barrier* waits until this node's
+//! ledger has caught up with the leader's.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -46,24 +49,26 @@ impl RightsService {
                 let owner = image_header.terms.owner;
                 InboxAction::Write(self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?)
             }
-            InboxRequest::Offer { header, to, bytes, hash, kept } => {
+            InboxRequest::Offer { header, to, bytes, hash, kept: offer_blob } => {
                 let image_header = self.open_base64_header(&header).await?;
                 if image_header.terms.owner != user {
                     return Err(ProblemDetails::new(ProblemCode::Denied, "only the owner of an image can offer it"));
                 }
                 let item = self.new_inbox_item(image_header, to, InboxItemKind::Offer { bytes, hash }).await?;
-                match kept {
+                match offer_blob {
+                    // The cluster does not store the image, so the recipient fetches it from the sender.
                     None => InboxAction::Write(item),
-                    Some(kept) => {
-                        check_key(&kept)?;
-                        self.kept.check_exists(kept.file).await?;
-                        InboxAction::OfferKept { letter: item, kept, most_bytes: self.kept.most_user_bytes }
+                    Some(blob) => {
+                        check_key(&blob)?;
+                        self.kept.check_exists(blob.file).await?;
+                        InboxAction::OfferKept { letter: item, kept: blob, most_bytes: self.kept.most_user_bytes }
                     }
                 }
             }
             InboxRequest::Approve { number, views } => InboxAction::Approve { number, views },
             InboxRequest::Close { number } => InboxAction::Close { number },
             InboxRequest::Fetched { number } => InboxAction::Fetched { number },
+            // Publishes the user's *presence*: the addresses at which the user is online.
             InboxRequest::Appear(presence) => InboxAction::Appear(presence),
         };
 
@@ -93,6 +98,7 @@ impl RightsService {
         kind: InboxItemKind,
     ) -> Result<NewInboxItem, ProblemDetails> {
         if self.user(to).is_none() {
+            // The recipient may have just registered.
             self.read_barrier().await?;
         }
         let recipient =
@@ -130,7 +136,7 @@ impl RightsService {
     /// Rejects the download of an offer that has ended. Its blob includes a preview, which the recipient could
     /// otherwise still see without spending a view.
     pub(crate) async fn check_offer_not_ended(&self, user: UserId, number: u64) -> Result<(), ProblemDetails> {
-        let now = self.date();
+        let now = self.ledger.raft.cluster_time();
         if self.offer_state(user, number, now) != OfferState::Open {
             // The local state may be missing the offer, or an extension of its image's expiry time.
             self.read_barrier().await?;
@@ -159,11 +165,11 @@ enum OfferState {
     Ended,
 }
 
-/// When the item ends. An offer ends early if its image expires, and continues if the owner extends the image.
+/// When the item ends. An offer ends no later than its image's current expiry time, which the owner can change.
 fn end_time(ledger: &Ledger, record: &InboxRecord) -> UnixMillis {
     let NewInboxItem { image, terms, matter, .. } = &record.letter;
     let image_expiry = match matter {
-        InboxItemKind::Offer { .. } => ledger.image(*image).map_or(terms.expires, |image| image.expires),
+        InboxItemKind::Offer { .. } => ledger.image(*image).map_or(terms.expires, |image_record| image_record.expires),
         InboxItemKind::Request { .. } => None,
     };
     match image_expiry {
@@ -195,8 +201,9 @@ fn to_inbox_item(
 ) -> Option<InboxItem> {
     let NewInboxItem { to, image, terms, name, matter } = &record.letter;
     let is_offer = matches!(matter, InboxItemKind::Offer { .. });
-    // Possessing an image must not reveal its owner, so a requester sees the owner only after approval.
-    let can_see_owner = is_offer || user == *to || matches!(record.state, InboxItemState::Approved { .. });
+    // Possessing an image must not reveal its owner, and the recipient of a request is the owner. So a requester sees
+    // the recipient only after approval.
+    let can_see_recipient = is_offer || user == *to || matches!(record.state, InboxItemState::Approved { .. });
     let until = end_time(ledger, record);
     let views_left = if until <= now {
         0
@@ -209,7 +216,7 @@ fn to_inbox_item(
     Some(InboxItem {
         number,
         from: ledger.user(record.from)?,
-        to: if can_see_owner { ledger.user(*to) } else { None },
+        to: if can_see_recipient { ledger.user(*to) } else { None },
         image: *image,
         at: record.at,
         until,

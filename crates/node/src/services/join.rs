@@ -5,6 +5,9 @@
 //!
 //! The state is kept in the ledger's invitation table, which maps a hash to an expiry time. Each fact is stored as one
 //! *entry*: the hash of a text that states the fact. The `*_entry` functions at the end of this file define the facts.
+//!
+//! A code is *current* if its entry has the same expiry time as `current_code_entry`. Expiry times are in cluster time,
+//! which `rights.date()` returns.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -36,26 +39,28 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const VERSION_RETRY_AFTER_MS: u64 = 100;
 
 impl Node {
-    /// Creates a join code, which replaces the previous one and is valid for `for_ms`, or until `token` is replaced.
-    /// Returns its secret and expiry time.
+    /// Creates a join code, which replaces the previous one and is valid for `lifetime_ms`, or until `token` is
+    /// replaced. Returns its secret and expiry time.
     pub(crate) async fn create_join_code(
         &self,
         token: &AdminToken,
-        for_ms: u64,
+        lifetime_ms: u64,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         if self.ledger.raft.cluster_version() < ClusterVersion::INVITATION_RECEIPTS {
             let detail = "the cluster does not support join codes yet; hint: run `client upgrade finish`";
+            // A new cluster reaches this version shortly after it starts, so respond as if it were still starting.
             return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
         }
         let secret = random_bytes().map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
-        let until = UnixMillis(self.rights.date().0.saturating_add(for_ms));
-        let text = encode_secret(&secret);
-        // In this order, a lagging replica that knows the code also knows its token.
+        let until = UnixMillis(self.rights.date().0.saturating_add(lifetime_ms));
+        let encoded_secret = encode_secret(&secret);
+        // The entries are committed one by one. Those about the token come first, so that a lagging replica never sees
+        // the code without knowing which token issued it.
         let entries = [
             issuer_entry(until, token),
-            token_entry(&text, token),
-            bound_entry(&text),
-            code_entry(&text),
+            token_entry(&encoded_secret, token),
+            bound_entry(&encoded_secret),
+            code_entry(&encoded_secret),
             current_code_entry(),
         ];
         for invitation in entries {
@@ -67,7 +72,8 @@ impl Node {
     }
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ProblemDetails> {
-        self.submit(UserAccountCommand::Invite { invitation: current_code_entry(), until: UnixMillis(0) }).await
+        let already_expired = UnixMillis(0);
+        self.submit(UserAccountCommand::Invite { invitation: current_code_entry(), until: already_expired }).await
     }
 
     /// Whether any join code is valid under `token`, according to the local state.
@@ -106,7 +112,9 @@ impl Node {
             return;
         }
         let is_confirmed = reachability.is_confirmed.load(Ordering::Relaxed);
-        if !is_confirmed && self.remote_members().is_empty() {
+        let is_address_in_use = is_confirmed || !self.remote_members().is_empty();
+        if !is_address_in_use {
+            // `daemon/discovery.rs` performs the move.
             reachability.reached_at.send_replace(Some(host));
         }
     }
@@ -114,7 +122,11 @@ impl Node {
     /// Whether this is the secret of the valid join code, according to the local state.
     pub(crate) fn is_join_secret(&self, secret: &str) -> bool {
         let Some(until) = self.expiry(code_entry(secret)) else { return false };
-        until > self.rights.date() && self.expiry(current_code_entry()) == Some(until)
+        if until <= self.rights.date() {
+            return false;
+        }
+        // A code that was replaced or revoked is no longer current.
+        self.expiry(current_code_entry()) == Some(until)
     }
 
     /// Whether the local state knows this code, and shows that it was not issued under `token`.
@@ -125,8 +137,13 @@ impl Node {
         if self.has_entry(token_entry(secret, token)) {
             return false;
         }
-        // A code from an earlier release is not bound to a token. It counts as issued under the cluster's first token.
-        self.has_entry(bound_entry(secret)) || token.is_replacement()
+        let is_bound_to_other_token = self.has_entry(bound_entry(secret));
+        if is_bound_to_other_token {
+            return true;
+        }
+        // A code from an earlier release is not bound to a token. It counts as issued under the cluster's first token,
+        // so it belongs to another token if `token` is a later one.
+        token.is_replacement()
     }
 
     /// Checks that a node can join, and returns its ID.
@@ -150,7 +167,7 @@ impl Node {
                 self.shared.place.http
             )));
         }
-        tokio::try_join!(self.check_ports(node), self.check_vacancy(node.replaces))?;
+        tokio::try_join!(self.check_ports(node), self.check_room_or_replacement(node.replaces))?;
         match node.replaces {
             Some(id) => Ok(id),
             None => self.reserve_id(&node.address).await,
@@ -176,7 +193,7 @@ impl Node {
     }
 
     /// Checks that there is room for another member, or that the member to replace exists and is down.
-    async fn check_vacancy(&self, replaces: Option<NodeId>) -> Result<(), ProblemDetails> {
+    async fn check_room_or_replacement(&self, replaces: Option<NodeId>) -> Result<(), ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
         let Some(node) = replaces else {
             if membership.places.len() < MAX_MEMBERS {
@@ -231,7 +248,8 @@ impl Node {
 
     async fn submit(&self, command: UserAccountCommand) -> Result<(), ProblemDetails> {
         let id = self.new_request_id();
-        self.rights.submit_user_command(CommandCaller::Administrator, id, None, command).await.map(drop)
+        let no_signature = None;
+        self.rights.submit_user_command(CommandCaller::Administrator, id, no_signature, command).await.map(drop)
     }
 }
 

@@ -3,6 +3,9 @@
 //! The ledger is the state that Raft replicates. During a leader change, this node *holds* a request: it retries the
 //! request for a short time instead of rejecting it. Raft errors become API problems that tell the client whether the
 //! request was applied, and when to retry.
+//!
+//! Two sources say who leads: Raft names a *leader*, and the election protocol names a *coordinator*. They are the same
+//! node, but during a change either source may learn of it first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,6 +52,9 @@ pub const HELD_REQUEST_PERMITS: usize = 1024;
 /// Bytes of write payload per permit.
 const BYTES_PER_PERMIT: usize = 16 << 10;
 
+/// A held read has no payload.
+const READ_PAYLOAD_BYTES: usize = 0;
+
 /// Concurrency limit when the writes of a bulk request are retried individually.
 const MAX_CONCURRENT_FALLBACK_WRITES: usize = 16;
 
@@ -67,7 +73,7 @@ pub struct LedgerService {
     pub shared: Arc<SharedNodeState>,
     /// HTTP configuration, which determines the addresses that use TLS.
     pub rules: Arc<HttpConfig>,
-    /// Limits the requests held during a leader change.
+    /// The permits for held requests (see [`HELD_REQUEST_PERMITS`]).
     pub kept: Arc<Semaphore>,
     /// The nodes that bootstrap the cluster.
     pub first_nodes: Arc<[NodeId]>,
@@ -110,7 +116,7 @@ impl LedgerService {
     /// parsing the write.
     pub fn overload_error(&self) -> Option<ProblemDetails> {
         let is_overloaded = self.raft.is_write_queue_full() && self.raft.is_leader();
-        is_overloaded.then(|| self.overloaded_error(OVERLOADED_DETAIL))
+        is_overloaded.then(|| self.no_quorum_or_overloaded(OVERLOADED_DETAIL))
     }
 
     /// Commits a write, forwarding it to the leader if necessary.
@@ -120,7 +126,7 @@ impl LedgerService {
     pub async fn write(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
         let maybe_applied = AtomicBool::new(false);
         let attempt = async || {
-            self.check_leader()?;
+            self.check_leader_is_current()?;
             let outcome = self.raft.write_or_forward(write.clone()).await;
             // The lost leader may have applied the write. Retrying is safe, because the request ID deduplicates it.
             if matches!(outcome, Err(ProposeError::LeaderLost)) {
@@ -134,9 +140,11 @@ impl LedgerService {
             Err(problem) => problem,
         };
 
+        // Add the advice on how to retry this write safely.
         if problem.code == ProblemCode::OutcomeUnknown {
             return Err(self.outcome_unknown(write.id, &problem.detail));
         }
+        // The last attempt was rejected, but an earlier one may have been applied.
         if maybe_applied.load(Ordering::Relaxed) {
             return Err(self.outcome_unknown(write.id, &ProposeError::LeaderLost.to_string()));
         }
@@ -198,10 +206,10 @@ impl LedgerService {
     /// Fails if no leader confirms the read index in time.
     pub async fn read_barrier(&self) -> Result<(), ProblemDetails> {
         let attempt = async || {
-            self.check_leader()?;
+            self.check_leader_is_current()?;
             self.raft.read_barrier().await
         };
-        let barrier = self.retry_during_leader_change(0, LeaderForwardingPolicy::Allowed, attempt);
+        let barrier = self.retry_during_leader_change(READ_PAYLOAD_BYTES, LeaderForwardingPolicy::Allowed, attempt);
         self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await.map_err(explain_stalled_read)
     }
 
@@ -210,8 +218,9 @@ impl LedgerService {
     /// # Errors
     /// Redirects to the leader if it is another node, and fails if there is none.
     pub async fn leader_read_barrier(&self) -> Result<(), ProblemDetails> {
-        let barrier =
-            self.retry_during_leader_change(0, LeaderForwardingPolicy::Forbidden, || self.raft.group().read_barrier());
+        let barrier = self.retry_during_leader_change(READ_PAYLOAD_BYTES, LeaderForwardingPolicy::Forbidden, || {
+            self.raft.group().read_barrier()
+        });
         self.with_timeout(barrier, ProposeError::NotLeader { leader: None }).await.map_err(explain_stalled_read)
     }
 
@@ -243,8 +252,9 @@ impl LedgerService {
             return Err(problem);
         }
 
-        let permits = 1 + bytes / BYTES_PER_PERMIT;
-        let Ok(_permits) = self.kept.try_acquire_many(permits as u32) else { return Err(problem) };
+        let permit_count = 1 + bytes / BYTES_PER_PERMIT;
+        let held_request_permits = &self.kept;
+        let Ok(_permits) = held_request_permits.try_acquire_many(permit_count as u32) else { return Err(problem) };
         let mut backoff = HoldBackoff::new(time::now());
         let mut views = self.shared.views();
         // All held requests reach the new leader together and can briefly overload it, so retry on overload too.
@@ -270,9 +280,9 @@ impl LedgerService {
         self.member_url(member)
     }
 
-    /// Fails if Raft still reports a leader that the election has already deposed, because forwarding to it would be
-    /// futile.
-    fn check_leader(&self) -> Result<(), ProposeError> {
+    /// Fails on a follower if the election has no coordinator, or a newer one than Raft's leader. Forwarding to Raft's
+    /// leader would then be futile.
+    fn check_leader_is_current(&self) -> Result<(), ProposeError> {
         let is_stale = !self.raft.is_leader() && self.leader_knowledge().raft_is_behind();
         if is_stale { Err(ProposeError::NotLeader { leader: None }) } else { Ok(()) }
     }
@@ -311,7 +321,8 @@ impl LedgerService {
         };
         let KvRead { revision, ledger_time_ms, mut page } = read;
 
-        // Without a leader, ledger time stalls and keys outlive their TTL. Adjust expiry times to the wall clock.
+        // Without a leader, ledger time stalls and keys outlive their TTL. Expiry times are in ledger time, so add the
+        // lag to report when the keys will expire by the wall clock.
         let lag_ms = time::unix_millis().saturating_sub(ledger_time_ms);
         if lag_ms > MAX_CLOCK_LAG_MS {
             for expires in page.items.iter_mut().filter_map(|item| item.expires.as_mut()) {
@@ -376,11 +387,12 @@ impl LedgerService {
                 Some(leader) => self.redirect_to(leader),
                 None => self.no_leader_error(),
             },
-            // A quorum is reachable, but writes are delayed by a slow network, disk or CPU.
+            // No quorum has responded in time. If a quorum is reachable, the cause is a slow network, disk or CPU,
+            // which is reported as overload.
             ProposeError::NoQuorum => {
-                self.overloaded_error(&self.slow_network_detail().unwrap_or_else(|| STALLED_DETAIL.to_owned()))
+                self.no_quorum_or_overloaded(&self.slow_network_detail().unwrap_or_else(|| STALLED_DETAIL.to_owned()))
             }
-            ProposeError::Overloaded => self.overloaded_error(OVERLOADED_DETAIL),
+            ProposeError::Overloaded => self.no_quorum_or_overloaded(OVERLOADED_DETAIL),
             ProposeError::Full { .. } => ProblemDetails::new(ProblemCode::StorageFull, error.to_string()),
             ProposeError::LeaderLost => self.no_leader_error(),
             ProposeError::Unknown(reason) => ProblemDetails::new(ProblemCode::OutcomeUnknown, reason),
@@ -399,14 +411,15 @@ impl LedgerService {
     }
 
     /// Returns the cause and the remedy, if round trips are long enough to make requests or elections fail.
-    fn slow_network(&self) -> Option<(String, String)> {
+    fn diagnose_slow_network(&self) -> Option<(String, String)> {
         let measurement = self.shared.quorum_round_trip.lock();
         let round_trip = measurement.as_ref()?;
         explain_round_trip(*round_trip, self.raft.group().lease())
     }
 
     fn slow_network_detail(&self) -> Option<String> {
-        self.slow_network().map(|(cause, remedy)| format!("{cause}; the request was not applied; hint: {remedy}"))
+        self.diagnose_slow_network()
+            .map(|(cause, remedy)| format!("{cause}; the request was not applied; hint: {remedy}"))
     }
 
     fn outcome_unknown(&self, request_id: RequestId, reason: &str) -> ProblemDetails {
@@ -414,7 +427,7 @@ impl LedgerService {
             "retry it with {} {request_id} if you first sent it under 30 s ago, or else check whether it was applied",
             route::REQUEST_ID
         );
-        let detail = match self.slow_network() {
+        let detail = match self.diagnose_slow_network() {
             Some((cause, remedy)) => {
                 format!("the write may or may not be applied ({reason}; {cause}); hint: {remedy}; then {retry}")
             }
@@ -423,8 +436,8 @@ impl LedgerService {
         ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
     }
 
-    /// Returns the error for too many requests that are queued or waiting for a quorum.
-    fn overloaded_error(&self, detail: &str) -> ProblemDetails {
+    /// Returns the error for requests that pile up: `NoQuorum` if no quorum is reachable, and otherwise `Overloaded`.
+    fn no_quorum_or_overloaded(&self, detail: &str) -> ProblemDetails {
         if let Some(problem) = self.no_quorum_error() {
             return problem;
         }
@@ -448,8 +461,8 @@ impl LedgerService {
         if has_quorum {
             return None;
         }
-        let leaderless = leaderless.as_secs_f64();
-        let detail = format!("no quorum: no leader has been confirmed by a majority for {leaderless:.1} s");
+        let leaderless_secs = leaderless.as_secs_f64();
+        let detail = format!("no quorum: no leader has been confirmed by a majority for {leaderless_secs:.1} s");
         Some(ProblemDetails::new(ProblemCode::NoQuorum, detail))
     }
 
@@ -519,13 +532,14 @@ fn explain_stalled_read(problem: ProblemDetails) -> ProblemDetails {
             "no quorum has confirmed the read in time, because replication is stalled; hint: run `client status` to \
              look for a slow disk, a slow link or a hung node"
         }
+        // The only other detail is that of `slow_network_detail`, which also fits a read.
         slow_network => slow_network,
     };
     ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
 }
 
-/// Returns the cause and the remedy if a round trip takes over half the leader's lease. By default, an election round
-/// also times out at that point.
+/// Returns the cause and the remedy if a round trip takes over half the leader's lease. With the default settings, such
+/// a round trip also exceeds the timeout of an election round.
 fn explain_round_trip(round_trip: Duration, lease: Duration) -> Option<(String, String)> {
     if round_trip <= lease / 2 {
         return None;

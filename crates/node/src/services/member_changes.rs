@@ -1,4 +1,7 @@
-//! The leader's steps of one membership change, which `members.rs` illustrates. The simulator runs them too.
+//! Executes one membership change on the leader, both on a real node and in the simulator.
+//!
+//! A joining node first becomes a *learner*, which receives the log but does not vote. Once it has caught up, it is
+//! promoted to a voter, and any member that it replaces leaves. `members.rs` illustrates the steps.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -79,7 +82,8 @@ where
             group.add_learner(membership, member, addresses.clone()).await?;
             Ok(format!("node {node} ({member}) moved to {}", addresses.http))
         }
-        // `plan_admission` never returns `Remove`.
+        // `HandOverFirst` asks for a leadership transfer. `Remove` only completes the match, because `plan_admission`
+        // never returns it.
         MembershipChangePlan::HandOverFirst | MembershipChangePlan::Remove { .. } => Err(ChangeError::LeaderIsLeaving),
     }
 }
@@ -90,9 +94,11 @@ async fn remove(
     node: NodeId,
 ) -> Result<String, ChangeError> {
     let MembershipChangePlan::Remove { leaves: leaving } = plan_removal(context, node)? else {
+        // The only other plan for a removal is `HandOverFirst`.
         return Err(ChangeError::LeaderIsLeaving);
     };
-    group.change_voters(context.membership, None, &leaving).await?;
+    let no_promotion = None;
+    group.change_voters(context.membership, no_promotion, &leaving).await?;
     Ok(format!("node {node} removed"))
 }
 

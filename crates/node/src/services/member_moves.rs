@@ -1,4 +1,5 @@
-//! Records the new address of a member that has moved with its data. Any node may be the first to find it there.
+//! Records the new address of a member that has moved with its data. The node that finds the member at the new address
+//! reports the move to the leader, which verifies it and updates the membership.
 
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -28,6 +29,7 @@ impl MembershipService {
             return self.record_move(report).await;
         }
         if raft.cluster_version() < ClusterVersion::ADDRESS_REPORTS {
+            // The leader may run a release that does not understand the report.
             return Ok(false);
         }
         let request = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
@@ -39,7 +41,8 @@ impl MembershipService {
 
     /// Verifies and records a move on the leader. Returns whether the membership now has the new addresses.
     ///
-    /// Unlike `members replace`, this accepts an address that is still recorded for another member, as after a swap.
+    /// Unlike `members replace`, this accepts an address that is still recorded for another member, e.g. after two
+    /// computers have swapped addresses.
     pub(super) async fn record_move(&self, MemberMove { moved, to }: MemberMove) -> Result<bool, String> {
         let group = self.ledger.raft.group();
         let Some(recorded) = group.membership().places.get(&moved).cloned() else { return Ok(false) };

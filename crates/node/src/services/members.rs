@@ -1,5 +1,5 @@
-//! Takes membership changes to the leader. `core::membership` decides which changes are allowed, and
-//! `member_changes.rs` executes them.
+//! Lists the members, and forwards membership changes to the leader. `core::membership` decides which changes are
+//! allowed, and `member_changes.rs` executes them.
 //!
 //! # Replacing a node
 //!
@@ -128,13 +128,13 @@ impl MembershipService {
         let local_member = self.ledger.shared.member;
         let view = raft.views().borrow().clone();
         let is_leader = view.leader == Some(local_member.node);
-        let entries = view.last_log.length;
+        let log_length = view.last_log.length;
 
         let mut members = Vec::new();
         for (&member, addresses) in &membership.places {
             // Only the leader reports how many log entries each member has.
             let member_entries = if member == local_member {
-                is_leader.then_some(entries)
+                is_leader.then_some(log_length)
             } else {
                 raft.group().progress(member).map(|(matched, _)| matched)
             };
@@ -153,7 +153,7 @@ impl MembershipService {
             node: local_member.node,
             leads: is_leader,
             commit: membership.log_length,
-            entries,
+            entries: log_length,
             is_changing: membership.is_changing(),
             members,
             warnings: cluster_size_warning(membership.next_voters.len()).into_iter().collect(),
@@ -169,7 +169,7 @@ impl MembershipService {
         self.change_if(request, None).await
     }
 
-    /// Like [`change`](Self::change), with a precondition.
+    /// Like [`change`](Self::change), but only if the current membership has the log position `if_membership`.
     pub(crate) async fn change_if(
         &self,
         request: MembershipChangeRequest,
@@ -182,6 +182,7 @@ impl MembershipService {
         if change.request.node == self.ledger.shared.node() {
             return outcome;
         }
+        // Follow the redirects. One may lead back to this node, if it has become the leader in the meantime.
         for _ in 0..MAX_FORWARD_ATTEMPTS {
             let Err(problem) = &outcome else { break };
             let Some(leader) = problem.leader_id else { break };
@@ -257,7 +258,10 @@ impl MembershipService {
         if_membership: Option<u64>,
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         // Only a leader with a quorum knows the current membership.
-        self.ledger.leader_read_barrier().await.map_err(|problem| self.quorum_loss_error().unwrap_or(problem))?;
+        if let Err(problem) = self.ledger.leader_read_barrier().await {
+            // A permanent loss of quorum is the more useful explanation.
+            return Err(self.quorum_loss_error().unwrap_or(problem));
+        }
         let _guard = self.try_lock()?;
         let membership = self.ledger.raft.group().membership();
         check_precondition(if_membership, &membership)?;
@@ -267,7 +271,10 @@ impl MembershipService {
             member_changes::execute(raft.group(), &membership, request, identify, || raft.cluster_time()).await;
         let summary = match result {
             Ok(summary) => summary,
-            Err(ChangeError::LeaderIsLeaving) => return Err(self.transfer_leadership().await),
+            Err(ChangeError::LeaderIsLeaving) => {
+                let redirect = self.transfer_leadership().await;
+                return Err(redirect);
+            }
             Err(ChangeError::Rejected(problem)) => return Err(problem),
             Err(ChangeError::Raft(error)) => return Err(self.problem(error)),
         };
@@ -318,6 +325,7 @@ impl MembershipService {
         addresses: &MemberAddresses,
     ) -> Result<HandshakeNodeStatus, ProblemDetails> {
         let local_member = self.ledger.shared.member;
+        // If the addresses are this node's own, it knows the answer without a handshake.
         if self.ledger.shared.place.has_same_addresses(addresses) {
             let last_log = self.ledger.raft.views().borrow().last_log;
             return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });

@@ -1,4 +1,4 @@
-//! The node's services, as used by the HTTP handlers: `node.ledger.write(…)`, `node.rights.act(…)`.
+//! The node's services, as used by the HTTP handlers: `node.ledger.write(…)`, `node.rights.apply_action(…)`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,7 +155,8 @@ impl Node {
         if is_waiting { Err(self.ledger.no_cluster_id()) } else { Ok(()) }
     }
 
-    /// Handles a job announcement.
+    /// Handles a client's announcement of image jobs, which precedes their upload. The responses help the client find
+    /// the node that should run each job.
     ///
     /// # Errors
     /// Fails if the node is stopping.
@@ -182,7 +183,8 @@ impl Node {
         if state != NodeState::Active {
             return Err(not_active_error(state));
         }
-        // A sealed image embeds the cluster ID. If it is still unknown, reject the job before the upload.
+        // An encrypted (sealed) image embeds the cluster ID. If the ID is still unknown, reject the job before the
+        // upload.
         if matches!(job.work, ImageTask::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
             return Err(self.ledger.no_cluster_id());
         }
@@ -244,6 +246,7 @@ impl Node {
     }
 
     fn check_store_ready(&self) -> Result<(), ProblemDetails> {
+        // While this node and a peer have different cluster keys, one of them cannot open some images.
         if let Some(warning) = self.kept.missing_key_warnings().pop() {
             return Err(ProblemDetails::new(ProblemCode::NotActive, warning.text).retry_after(RETRY_AFTER_MS));
         }

@@ -67,7 +67,7 @@ pub struct RightsService {
     pub ledger: LedgerService,
     /// Provides the cluster keys and cluster ID.
     pub tools: Arc<WorkerContext>,
-    /// The blob service, which stores images for their recipients.
+    /// The blob service, which stores images for their recipients, and fetches missing cluster keys from peers.
     pub kept: Arc<BlobService>,
 }
 
@@ -76,6 +76,17 @@ pub(super) struct DecryptedImageHeader {
     pub image: ImageId,
     pub terms: UnwrappedAccessTerms,
     pub wrap: ImageKeyWrap,
+}
+
+/// When this node confirms, on an up-to-date ledger, that the user may still receive an image's data key.
+///
+/// The ledger rejects a new request after a revocation. But it answers a duplicate request with the original response,
+/// even if the right has been revoked since. The node must then withhold the key itself.
+#[derive(Clone, Copy, PartialEq)]
+enum RevocationCheck {
+    NotNeeded,
+    BeforeWrite,
+    AfterWrite,
 }
 
 impl RightsService {
@@ -109,7 +120,8 @@ impl RightsService {
         let cluster = self.cluster_id()?;
         let to_problem = |error: ImageError| error.problem();
         let parsed = SealedImageHeader::read(header, &self.tools.limits).map_err(to_problem)?;
-        if parsed.as_bytes().len() != header.len() {
+        let has_trailing_bytes = parsed.as_bytes().len() != header.len();
+        if has_trailing_bytes {
             return Err(to_problem(ImageError::Tampered { part: "header" }));
         }
         if parsed.public.cluster_id != cluster {
@@ -119,9 +131,9 @@ impl RightsService {
         }
 
         let mut opened = self.tools.keys.open_header(&parsed);
-        if let Err(ImageError::WrongKey { file: key, .. }) = opened {
+        if let Err(ImageError::WrongKey { file: key_id, .. }) = opened {
             // This node may have missed a rotation of the cluster key.
-            self.kept.fetch_missing_key(|ring| ring.key(key).is_ok()).await?;
+            self.kept.fetch_missing_key(|ring| ring.key(key_id).is_ok()).await?;
             opened = self.tools.keys.open_header(&parsed);
         }
         let wrap = opened.map_err(to_problem)?;
@@ -150,16 +162,10 @@ impl RightsService {
         }
         let DecryptedImageHeader { image, terms, wrap } = self.open_header(&signed_header.header).await?;
         let owner = terms.owner;
-        let releases_key = matches!(action, ImageRightsAction::View | ImageRightsAction::Lease { .. });
-        let is_lease = matches!(action, ImageRightsAction::Lease { .. });
+        let returns_key = releases_data_key(&action);
 
-        // The ledger replays its original response to a duplicate request, even if the right has been revoked since. So
-        // this node checks for a revocation itself. Views that race with a revocation are ordered by the ledger.
-        let seems_revoked = releases_key && self.revocation_error(image, owner, user, id).is_some();
-        // A lease request is submitted even then, so that the ledger remembers rejecting it. Otherwise, a delayed copy
-        // of the request could spend views that the owner grants later.
-        let needs_ledger_rejection = seems_revoked && is_lease && !self.is_expelled(owner);
-        if seems_revoked && !needs_ledger_rejection {
+        let revocation_check = self.plan_revocation_check(&action, image, owner, user, id);
+        if revocation_check == RevocationCheck::BeforeWrite {
             self.check_not_revoked(image, owner, user, id).await?;
         }
 
@@ -168,17 +174,17 @@ impl RightsService {
         let terms = if has_record { None } else { Some(terms) };
         let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Image(Box::new(command));
-        let AppliedWrite { answer: result, keys } =
+        let AppliedWrite { answer: result, keys: user_keys } =
             self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = result else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
 
-        if needs_ledger_rejection {
+        if revocation_check == RevocationCheck::AfterWrite {
             // The ledger may have replayed a lease from before the revocation, which must not release the key again.
             self.check_not_revoked(image, owner, user, id).await?;
         }
-        let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };
+        let key = if returns_key { Some(self.seal_view_key(image, user, id, &wrap, user_keys)?) } else { None };
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key })
     }
 
@@ -217,6 +223,29 @@ impl RightsService {
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key: None })
     }
 
+    fn plan_revocation_check(
+        &self,
+        action: &ImageRightsAction,
+        image: ImageId,
+        owner: UserId,
+        user: UserId,
+        id: RequestId,
+    ) -> RevocationCheck {
+        if !releases_data_key(action) {
+            return RevocationCheck::NotNeeded;
+        }
+        let seems_revoked = self.revocation_error(image, owner, user, id).is_some();
+        if !seems_revoked {
+            // If a revocation races with this request, the ledger decides which comes first.
+            return RevocationCheck::NotNeeded;
+        }
+        // A lease request is written despite the revocation, so that the ledger remembers rejecting it. Otherwise, a
+        // delayed copy of the request could spend views that the owner grants later. A banned owner cannot grant any.
+        let is_lease = matches!(action, ImageRightsAction::Lease { .. });
+        if is_lease && !self.is_expelled(owner) { RevocationCheck::AfterWrite } else { RevocationCheck::BeforeWrite }
+    }
+
+    /// Whether the user was banned from the cluster.
     fn is_expelled(&self, user: UserId) -> bool {
         self.user(user).is_some_and(|user| user.is_expelled)
     }
@@ -287,6 +316,7 @@ impl RightsService {
             ledger.effective_rights(image, &terms, user).map_err(|error| error.problem(signed_header.signer.id))?;
 
         let right = record.rights.get(&user).copied();
+        // `entries` is the length of the image's audit chain, and `link` is the chain's latest hash.
         let ImageRightsRecord { terms, expires, rights, leases_returnable, entries, link } = record;
         let owner = terms.owner;
         let owner_details = is_owner.then_some(OwnerDetails { rights, terms, leases_returnable, audit, entries, link });
@@ -316,7 +346,8 @@ impl RightsService {
         Ok(OwnedImageList { commit, images, more })
     }
 
-    /// Like [`create_header`](Self::create_header), but fetches the cluster key for `data_key` if this node lacks it.
+    /// Like [`create_header`](Self::create_header), but also works if the client has encrypted `request.data_key` for a
+    /// cluster key that this node must first fetch from a peer.
     pub(crate) async fn create_header_with_latest_keys(
         &self,
         signer: AuthenticatedUser,
@@ -327,9 +358,9 @@ impl RightsService {
             Err(problem) if problem.code == ProblemCode::BadRequest => problem,
             result => return result,
         };
-        let Ok(data_key) = BASE64_STANDARD.decode(&request.data_key) else { return Err(problem) };
+        let Ok(sealed_key) = BASE64_STANDARD.decode(&request.data_key) else { return Err(problem) };
         let cluster = self.cluster_id()?;
-        self.kept.fetch_missing_key(|ring| open_data_key(ring, cluster, signer, &data_key).is_some()).await?;
+        self.kept.fetch_missing_key(|ring| open_data_key(ring, cluster, signer, &sealed_key).is_some()).await?;
         self.create_header(signer, request)
     }
 
@@ -383,12 +414,17 @@ impl RightsService {
             );
             return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
         }
+        // Every user who is given views must be a valid recipient.
         for user in request.rights.keys() {
             resolve_recipient(&user.to_string(), self.user(*user))
                 .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
         }
         Ok(())
     }
+}
+
+fn releases_data_key(action: &ImageRightsAction) -> bool {
+    matches!(action, ImageRightsAction::View | ImageRightsAction::Lease { .. })
 }
 
 fn bad_request(detail: String) -> ProblemDetails {
@@ -412,7 +448,8 @@ fn owned_image_terms(ledger: &Ledger, user: UserId, image: ImageId) -> Option<Un
     let terms = match ledger.image(image) {
         Some(record) => record.terms,
         None => {
-            let mut items = ledger.inbox().list_after(user, 0).map(|(_, record)| &record.letter);
+            let before_first_item = 0;
+            let mut items = ledger.inbox().list_after(user, before_first_item).map(|(_, record)| &record.letter);
             let item = items.find(|item| item.image == image)?;
             item.terms.clone()
         }

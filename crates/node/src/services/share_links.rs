@@ -1,7 +1,8 @@
 //! Share links: management by their owners, and access by recipients.
 //!
 //! The ledger treats a link like a user: the link's ID is a [`UserId`], which holds rights to the link's images. The
-//! encrypted images and the link's image list are stored as blobs.
+//! encrypted images and the link's image list are stored as blobs, by the blob service `self.kept`. Owners refer to
+//! their links by number.
 //!
 //! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
@@ -31,7 +32,7 @@ use super::blobs::BlobDownload;
 use super::rights::{DecryptedImageHeader, RightsService};
 use super::signature::AuthenticatedUser;
 
-/// Maximum size of a share link's note.
+/// Maximum size of a share link's note: its secret and intended recipient, encrypted for the owner's devices.
 const MAX_NOTE_BYTES: usize = 1024;
 
 const MAX_CONCURRENT_BLOB_CHECKS: usize = 8;
@@ -164,20 +165,20 @@ impl RightsService {
     }
 
     /// Returns the images of a link to which the owner has revoked access, or that have expired.
-    pub(crate) fn revoked_link_images(&self, id: UserId) -> Vec<ImageId> {
+    pub(crate) fn revoked_link_images(&self, link_id: UserId) -> Vec<ImageId> {
         let (_, ledger) = self.ledger.raft.ledger();
-        let Some(link) = ledger.active_link(id) else { return Vec::new() };
+        let Some(link) = ledger.active_link(link_id) else { return Vec::new() };
         let images = link.pictures.keys().copied();
-        images.filter(|image| self.link_image_error(&ledger, id, *image).is_some()).collect()
+        images.filter(|image| self.link_image_error(&ledger, link_id, *image).is_some()).collect()
     }
 
     /// Returns an error if the link's right to the image was revoked, or if the image has expired.
-    fn link_image_error(&self, ledger: &Ledger, link: UserId, image: ImageId) -> Option<LedgerError> {
-        if ledger.is_revoked(image, link) {
+    fn link_image_error(&self, ledger: &Ledger, link_id: UserId, image: ImageId) -> Option<LedgerError> {
+        if ledger.is_revoked(image, link_id) {
             return Some(LedgerError::RightRevoked);
         }
         let Some(record) = ledger.image(image) else {
-            // Every image of a link has a record until the image has expired permanently.
+            // The ledger deletes the record of a link's image only after the image has expired permanently.
             return Some(LedgerError::Expired);
         };
         let has_expired = record.expires.is_some_and(|expiry| expiry <= self.date());
@@ -196,12 +197,12 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is unknown, expired or revoked.
-    pub async fn link_status(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
+    pub async fn link_status(&self, link_id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         let ledger = self.current_ledger().await?;
-        let link = ledger.active_link(id).ok_or_else(link_not_found)?;
+        let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
         let mut views_left = BTreeMap::new();
-        for (image, right) in link_rights(&ledger, id, link) {
-            let is_viewable = self.link_image_error(&ledger, id, image).is_none();
+        for (image, right) in link_rights(&ledger, link_id, link) {
+            let is_viewable = self.link_image_error(&ledger, link_id, image).is_none();
             let left = if is_viewable { right.left } else { 0 };
             views_left.insert(image, left);
         }
@@ -212,36 +213,41 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is invalid or does not reference the blob, or if access to the blob's image was revoked.
-    pub(crate) async fn download_link_blob(&self, id: UserId, hash: FileHash) -> Result<BlobDownload, ProblemDetails> {
+    pub(crate) async fn download_link_blob(
+        &self,
+        link_id: UserId,
+        hash: FileHash,
+    ) -> Result<BlobDownload, ProblemDetails> {
         let ledger = self.current_ledger().await?;
-        let link = ledger.active_link(id).ok_or_else(link_not_found)?;
+        let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
         // An image's blob contains thumbnails that can be read without spending a view, so access is checked here too.
         for (image, blob) in &link.pictures {
             if blob.hash == hash
-                && let Some(error) = self.link_image_error(&ledger, id, *image)
+                && let Some(error) = self.link_image_error(&ledger, link_id, *image)
             {
                 return Err(ProblemDetails::new(ProblemCode::Denied, error.to_string()));
             }
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
-        self.kept.open_linked(id, file).await
+        self.kept.open_linked(link_id, file).await
     }
 
-    /// Uses one view of a share link and returns the image's data key. The key is useless without the outer key from
-    /// the link's image list.
+    /// Uses one view of a share link and returns the image's data key. That key alone does not decrypt the stored blob,
+    /// which has a second layer of encryption whose key is in the link's image list.
     ///
     /// # Errors
     /// Fails if the link is invalid or has no views left.
     pub async fn record_link_view(
         &self,
-        id: UserId,
+        link_id: UserId,
         view_request: ShareLinkViewRequest,
     ) -> Result<ShareLinkViewResponse, ProblemDetails> {
         let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header).await?;
 
         // The local state may be outdated. Accepting by mistake is harmless, because the write checks the link again.
         // Before rejecting, this node catches up with the leader.
-        let has_image = |ledger: &Ledger| ledger.active_link(id).is_some_and(|link| link.pictures.contains_key(&image));
+        let has_image =
+            |ledger: &Ledger| ledger.active_link(link_id).is_some_and(|link| link.pictures.contains_key(&image));
         let (_, is_known_locally) = self.ledger.raft.read(has_image);
         if !is_known_locally {
             let ledger = self.current_ledger().await?;
@@ -253,8 +259,9 @@ impl RightsService {
         let action = ShareLinkAction::View { image };
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: None, action };
         let request = LedgerRequest::Link(Box::new(command));
-        let response =
-            self.write(LedgerWriteCommand { caller: CommandCaller::User(id), id: view_request.id, request }).await?;
+        let response = self
+            .write(LedgerWriteCommand { caller: CommandCaller::User(link_id), id: view_request.id, request })
+            .await?;
         let LedgerCommandResult { outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = response.answer else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
@@ -268,11 +275,11 @@ fn link_not_found() -> ProblemDetails {
 }
 
 /// Returns the link's rights to each of its images.
-fn link_rights(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> BTreeMap<ImageId, ViewBalance> {
+fn link_rights(ledger: &Ledger, link_id: UserId, link: &ShareLinkRecord) -> BTreeMap<ImageId, ViewBalance> {
     let mut rights = BTreeMap::new();
     for &image in link.pictures.keys() {
         if let Some(record) = ledger.image(image)
-            && let Some(right) = record.rights.get(&id)
+            && let Some(right) = record.rights.get(&link_id)
         {
             rights.insert(image, *right);
         }
@@ -280,21 +287,21 @@ fn link_rights(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> BTreeMap<
     rights
 }
 
-fn summarize_link(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> ShareLinkSummary {
+fn summarize_link(ledger: &Ledger, link_id: UserId, link: &ShareLinkRecord) -> ShareLinkSummary {
     ShareLinkSummary {
         number: link.number,
-        id,
+        id: link_id,
         at: link.at,
         until: link.until,
         note: BASE64_STANDARD.encode(&link.note),
-        pictures: link_rights(ledger, id, link),
-        opened: link.pictures.keys().filter_map(|image| last_view_time(ledger, id, *image)).max(),
+        pictures: link_rights(ledger, link_id, link),
+        opened: link.pictures.keys().filter_map(|image| last_view_time(ledger, link_id, *image)).max(),
     }
 }
 
 /// Returns when the image was last viewed through the link, if that view is among its recent audit entries.
-fn last_view_time(ledger: &Ledger, link: UserId, image: ImageId) -> Option<UnixMillis> {
+fn last_view_time(ledger: &Ledger, link_id: UserId, image: ImageId) -> Option<UnixMillis> {
     let entry_count = ledger.image(image)?.entries;
     let recent = ledger.audit(image, entry_count.saturating_sub(AUDIT_SCAN_LIMIT), AUDIT_SCAN_LIMIT as usize);
-    recent.into_iter().rev().find(|entry| entry.by == link).map(|entry| entry.at)
+    recent.into_iter().rev().find(|entry| entry.by == link_id).map(|entry| entry.at)
 }

@@ -3,6 +3,8 @@
 //! A user signs each request with a key that is registered in the ledger. Registering may require an *invitation*: a
 //! single-use secret, of which the ledger stores only a hash. Next to it, the ledger stores a *receipt*: a hash of the
 //! ID of the request that created the invitation. The receipt keeps a retry from creating a second invitation.
+//!
+//! A *read barrier* waits until this node's ledger has caught up with the leader's.
 
 use std::collections::BTreeMap;
 
@@ -35,6 +37,9 @@ const MAX_CLUSTER_TIME_SKEW_MS: u64 = 5 * MAX_SIGNATURE_SKEW_MS;
 /// `Retry-After` value while the cluster version is too old for named invitations, in milliseconds.
 const VERSION_RETRY_AFTER_MS: u64 = 100;
 
+/// An administrator's commands are authorized by the admin token instead of a signature.
+const NO_SIGNATURE: Option<SignatureKeyAndTime> = None;
+
 /// Selects the users to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserFilter {
@@ -50,8 +55,8 @@ impl RightsService {
         self.ledger.raft.cluster_time()
     }
 
-    /// Returns the cluster ID, public key and time that a client needs to sign requests. `needs_invitation` and `nodes`
-    /// depend on the client.
+    /// Returns the cluster ID, public key and time that a client needs to sign requests. The caller supplies
+    /// `needs_invitation` and `nodes`, because they differ between clients.
     ///
     /// # Errors
     /// Fails if the cluster ID is not known yet.
@@ -61,11 +66,11 @@ impl RightsService {
         nodes: Vec<String>,
     ) -> Result<ClusterIdentityResponse, ProblemDetails> {
         let cluster_key = self.tools.keys.current();
-        let decryptor = ClusterKeyPair::new(cluster_key.secret_bytes());
+        let key_pair = ClusterKeyPair::new(cluster_key.secret_bytes());
         Ok(ClusterIdentityResponse {
             cluster_id: self.cluster_id()?,
             key_id: cluster_key.id().to_string(),
-            public_key: decryptor.public(),
+            public_key: key_pair.public(),
             now: self.date(),
             needs_invitation,
             keeps_pictures: self.kept.is_enabled(),
@@ -114,7 +119,8 @@ impl RightsService {
         let command = UserAccountCommand::Register { name: name.clone(), keys, admission };
         let commit = self.submit_user_command(CommandCaller::User(user), id, Some(signed), command).await?;
         self.read_barrier().await?;
-        // A user who re-registers after a key reset keeps their original ID.
+        // A user ID is normally derived from the keys.
+        // But a user who re-registers after a key reset keeps their original ID.
         let user = match self.user_named(&name) {
             Some(existing) if existing.keys == keys => existing.id,
             _ => user,
@@ -173,7 +179,7 @@ impl RightsService {
         Ok(UserChangeResponse { commit, user })
     }
 
-    /// Creates an invitation that is valid for `for_ms` milliseconds, optionally restricted to `name`. Returns its
+    /// Creates an invitation that is valid for `lifetime_ms` milliseconds, optionally restricted to `name`. Returns its
     /// secret and expiry time. Until the invitation expires, every node returns the same one for the same `id`.
     ///
     /// # Errors
@@ -181,12 +187,12 @@ impl RightsService {
     pub async fn invite(
         &self,
         id: RequestId,
-        for_ms: u64,
+        lifetime_ms: u64,
         name: Option<&str>,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         if let Some(name) = name {
             if self.ledger.raft.cluster_version() < ClusterVersion::NAMED_INVITATIONS {
-                // A new cluster reaches this version shortly after it starts.
+                // A new cluster reaches this version shortly after it starts, so respond as if it were still starting.
                 let detail = "not all nodes support named invitations yet; hint: upgrade any nodes that run an older release, \
                      then run `client upgrade finish`";
                 return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
@@ -200,20 +206,21 @@ impl RightsService {
         let receipt = InvitationId(blake3::derive_key("image-cloud 2026 invitation receipt v1", &id.0));
         let cluster_key = self.tools.keys.current();
         self.read_barrier().await?;
-        let requested_until = UnixMillis(self.date().0.saturating_add(for_ms));
+        let requested_until = UnixMillis(self.date().0.saturating_add(lifetime_ms));
         let is_first_request = self.invitation_expiry(receipt).is_none();
         if is_first_request {
-            let secret = invitation_secret(cluster_key.secret_bytes(), id, requested_until, for_ms, name);
+            let secret = invitation_secret(cluster_key.secret_bytes(), id, requested_until, lifetime_ms, name);
             let invitation = invitation_id(&encode_secret(&secret), name);
             self.store_invitation(id, invitation, receipt, requested_until).await?;
             self.read_barrier().await?;
         }
 
-        // An earlier or concurrent request with this ID may have stored another expiry time, on which the secret
-        // depends. The receipt is missing only if the invitation was so short-lived that it has already expired.
+        // The secret depends on the expiry time. An earlier or concurrent request with this ID may have stored another
+        // time than `requested_until`, so derive the secret from the time in the receipt.
         let recorded_until = self.invitation_expiry(receipt);
+        // The receipt is missing only if the invitation was so short-lived that it has already expired.
         let until = recorded_until.unwrap_or(requested_until);
-        let secret = invitation_secret(cluster_key.secret_bytes(), id, until, for_ms, name);
+        let secret = invitation_secret(cluster_key.secret_bytes(), id, until, lifetime_ms, name);
         if recorded_until.is_some() {
             let invitation = invitation_id(&encode_secret(&secret), name);
             self.check_invitation_is_pending(id, invitation, receipt)?;
@@ -221,7 +228,7 @@ impl RightsService {
         Ok((secret, until))
     }
 
-    /// Whether the name belongs to a user, and cannot be registered again after a key reset.
+    /// Whether the name belongs to a user. During a key reset it counts as free, so that its user can register again.
     fn is_name_taken(&self, name: &str) -> bool {
         let (_, is_taken) =
             self.ledger.raft.read(|ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name));
@@ -251,8 +258,8 @@ impl RightsService {
         Ok(())
     }
 
-    /// Stores an invitation and its receipt. Before cluster version 9, that takes two log entries, so concurrent
-    /// requests with the same ID can both succeed.
+    /// Stores an invitation and its receipt. Before [`ClusterVersion::INVITATION_RECEIPTS`], that takes two log
+    /// entries, so concurrent requests with the same ID can both succeed.
     async fn store_invitation(
         &self,
         id: RequestId,
@@ -269,7 +276,7 @@ impl RightsService {
             ]
         };
         for command in commands {
-            self.submit_user_command(CommandCaller::Administrator, id, None, command).await?;
+            self.submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, command).await?;
         }
         Ok(())
     }
@@ -280,7 +287,7 @@ impl RightsService {
     /// Fails if the user does not exist.
     pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
         let commit = self
-            .submit_user_command(CommandCaller::Administrator, id, None, UserAccountCommand::Expel { user })
+            .submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, UserAccountCommand::Expel { user })
             .await?;
         Ok(UserChangeResponse { commit, user })
     }
@@ -291,13 +298,19 @@ impl RightsService {
     /// # Errors
     /// Fails if the user does not exist or the cluster upgrade is not finalized.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
+        // Key resets were introduced in the same cluster version as blob storage.
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
             let detail = "not all nodes support this command yet; hint: run `client upgrade finish`";
             return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
         }
         let until = UnixMillis(self.date().0.saturating_add(KEY_RESET_WINDOW_MS));
         let commit = self
-            .submit_user_command(CommandCaller::Administrator, id, None, UserAccountCommand::Reset { user, until })
+            .submit_user_command(
+                CommandCaller::Administrator,
+                id,
+                NO_SIGNATURE,
+                UserAccountCommand::Reset { user, until },
+            )
             .await?;
         Ok(UserChangeResponse { commit, user })
     }
@@ -312,6 +325,7 @@ impl RightsService {
         let mut users = match &filter {
             UserFilter::Named(name) => ledger.user_named(name).into_iter().collect(),
             UserFilter::Id(id) => ledger.user(*id).into_iter().collect(),
+            // One extra user shows whether there is another page.
             UserFilter::After(after) => ledger.users(*after, MAX_USERS_PER_PAGE + 1),
         };
         let more = users.len() > MAX_USERS_PER_PAGE;
@@ -319,7 +333,8 @@ impl RightsService {
         Ok(UserList { commit, users, more })
     }
 
-    /// Resolves user names or IDs from the local state, because sealing must work without a quorum.
+    /// Converts pairs of a user name or ID and a number of views to views by user ID. It reads only the local state,
+    /// because encrypting an image must work without a quorum.
     ///
     /// # Errors
     /// Fails if a user is unknown or listed twice.
@@ -341,6 +356,7 @@ impl RightsService {
         Ok(resolved)
     }
 
+    /// Commits a command, and returns its position in the log.
     pub(super) async fn submit_user_command(
         &self,
         caller: CommandCaller,
@@ -404,14 +420,14 @@ fn invitation_secret(
     cluster_key: &[u8; 32],
     id: RequestId,
     until: UnixMillis,
-    for_ms: u64,
+    lifetime_ms: u64,
     name: Option<&str>,
 ) -> [u8; SECRET_BYTES] {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 invitation secret v1");
     hasher.update(cluster_key);
     hasher.update(&id.0);
     hasher.update(&until.0.to_be_bytes());
-    hasher.update(&for_ms.to_be_bytes());
+    hasher.update(&lifetime_ms.to_be_bytes());
     hasher.update(name.unwrap_or_default().as_bytes());
 
     let mut secret = [0; SECRET_BYTES];

@@ -1,4 +1,8 @@
 //! An in-memory cache of the cluster keys that reloads when the key files change.
+//!
+//! To *seal* an image is to encrypt it, which uses the current key. To *open* its header is to decrypt the header,
+//! which every view of the image requires. The *ring* also holds older keys, which open headers until they are
+//! *retired*.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

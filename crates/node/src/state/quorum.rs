@@ -19,9 +19,9 @@ const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the members that lost their data, if the rest cannot form a quorum.
 ///
-/// A member appears to have lost its data when its node responds as another incarnation. But if this node was offline,
-/// a member that was properly replaced looks the same, until the leader sends the new membership. The result is
-/// therefore empty unless there has been no leader for `QUORUM_LOSS_TIMEOUT`.
+/// A member appears to have lost its data when its node responds with a new data directory. But the member may also
+/// have been replaced properly while this node was offline, in which case a leader will soon send the new membership.
+/// The result is therefore empty unless there has been no leader for `QUORUM_LOSS_TIMEOUT`.
 pub fn lost_majority(peers: &PeerPool, raft: &RaftNode, shared: &SharedNodeState) -> Vec<NodeId> {
     match time_without_quorum(shared) {
         Some(leaderless) if leaderless >= QUORUM_LOSS_TIMEOUT => {

@@ -1,4 +1,7 @@
 //! State that the node actor shares with other threads: its view of the cluster, its events and its failure state.
+//!
+//! The *coordinator* is the elected leader. A node is *Failed* while it simulates a failure. In a *state sync*, a
+//! recovering node fetches what it has missed from its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -45,6 +48,7 @@ pub struct SharedNodeState {
     view: watch::Sender<NodeLeadershipView>,
     /// Number of simulated failures so far.
     failures: AtomicU64,
+    /// Number of images viewed through share links on this node.
     link_views: AtomicU64,
     /// Time at which the coordinator was lost (see `encode_leaderless_since`), or `HAS_COORDINATOR`.
     leaderless_since: AtomicU64,
@@ -68,7 +72,7 @@ pub struct SharedNodeState {
     pub asked_ready: Mutex<(u64, MonotonicTime)>,
 }
 
-/// Number of elections whose load parts are retained. The log retains as many elections.
+/// Number of elections whose load parts are retained. It matches the length of the replicated election history.
 const MAX_ELECTIONS: usize = 64;
 
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -99,7 +103,7 @@ impl SharedNodeState {
             last_auth_failure: Mutex::default(),
             load_parts: Mutex::default(),
             signs: Mutex::default(),
-            asked_ready: Mutex::new((0, MonotonicTime(0))),
+            asked_ready: Mutex::default(),
         }
     }
 
@@ -168,6 +172,7 @@ impl SharedNodeState {
         let mut elections = self.load_parts.lock();
         elections.insert(winner, parts);
         if elections.len() > MAX_ELECTIONS {
+            // The keys sort by term, so this removes the oldest election.
             elections.pop_first();
         }
     }

@@ -1,4 +1,7 @@
 //! Outbound connection management for one peer: reconnect backoff and logging of state changes.
+//!
+//! An *incarnation* is a node with one particular data directory. A node has *stale data* if its log lacks entries that
+//! it once acknowledged, e.g. because it runs on an old copy of that directory.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Once, OnceLock};
@@ -77,18 +80,21 @@ pub(crate) struct PeerDialContext {
 }
 
 impl PeerDialContext {
-    /// Connects within `timeouts`, or twice that if it must redial with a newer cluster version. A leader rejects a
-    /// member whose log is shorter than it previously acknowledged, because Raft would send it the wrong entries.
+    /// Connects within `timeouts`, or twice that if it must redial with a newer cluster version.
+    ///
+    /// If this node is the leader, it rejects a peer with stale data, because Raft would send that peer the wrong
+    /// entries.
     pub async fn connect(
         &self,
         target: DialTarget,
         purpose: PeerTrafficClass,
         timeouts: DialTimeouts,
     ) -> Result<OutboundPeerConnection, DialError> {
-        let confirmed = self.log_status.confirmed().await;
-        let stale_data = self.registry.membership_status().borrow().stale_data();
+        let acked_positions = self.log_status.confirmed().await;
+        let own_stale_data = self.registry.membership_status().borrow().stale_data();
         let address = target.address.clone();
-        let dial = |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, self.log_end(stale_data));
+        let dial =
+            |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, self.log_end(own_stale_data));
 
         let connection = match dial(target.clone()).await {
             Ok(connection) => connection,
@@ -99,9 +105,10 @@ impl PeerDialContext {
         };
 
         let HandshakeNodeStatus { member, last_log, .. } = connection.introduction;
-        // The handshake response does not include the peer's term. If that term is higher, this node is no longer the
-        // leader and rejects the peer only briefly.
-        match confirmed.check_stale_data(member, Term::default(), last_log) {
+        // A peer in a later term may rightly have a shorter log, but the handshake response does not include the term.
+        // Rejecting such a peer is harmless: this node has then been deposed, and stops checking once it finds out.
+        let unknown_term = Term::default();
+        match acked_positions.check_stale_data(member, unknown_term, last_log) {
             Some(refusal) => Err(DialError::Unwelcome { address, refusal }),
             None => Ok(connection),
         }
@@ -111,7 +118,7 @@ impl PeerDialContext {
     async fn log_end(&self, stale_data: Option<StaleData>) -> (Term, LogPosition) {
         match stale_data {
             // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped,
-            // so it reports the recorded log position.
+            // so it reports no term, and the position at which its log ended (`has`).
             Some(stale_data) => (Term::default(), stale_data.has),
             None => self.log_status.end().await,
         }
@@ -124,8 +131,8 @@ pub(crate) struct PeerEndpoint {
     pub node: NodeId,
     pub addresses: Arc<PeerAddresses>,
     pub incarnation: Arc<OnceLock<Incarnation>>,
-    /// The error of the last attempt to open the heartbeat connection. It is not stored by node ID, because a replaced
-    /// incarnation's error says nothing about its successor.
+    /// The error of the last attempt to open the heartbeat connection. Each incarnation has its own, so that a
+    /// replacement does not inherit its predecessor's error.
     pub dial_error: Arc<Mutex<Option<String>>>,
     pub watchdog: Arc<PeerWatchdog>,
     pub availability: Arc<PeerAvailability>,
@@ -170,13 +177,18 @@ impl PeerConnector {
     /// Waits until a connection that is opened ahead of use may be dialed (see `dial_schedule.rs`). The returned permit
     /// limits the number of concurrent handshakes, so hold it during the attempt.
     pub async fn wait_for_turn(&self, gate: &FailureGate) -> Option<OwnedSemaphorePermit> {
+        // All other connections wait until the heartbeat connection is open.
+        let needs_heartbeat_connection = self.purpose != PeerTrafficClass::Heartbeat;
+        tokio::time::sleep(self.next_attempt.since(time::now())).await;
+        self.availability.wait_until_dialable(needs_heartbeat_connection).await;
+        gate.wait_until_open().await;
+
         // The heartbeat connection takes no permit. It is dialed even while the peer is down, and would then hold a
         // permit that connections to other peers need.
-        let follows_heartbeat = self.purpose != PeerTrafficClass::Heartbeat;
-        tokio::time::sleep(self.next_attempt.since(time::now())).await;
-        self.availability.wait_until_dialable(follows_heartbeat).await;
-        gate.wait_until_open().await;
-        if follows_heartbeat { self.dialer.limits.acquire().await } else { None }
+        if self.purpose == PeerTrafficClass::Heartbeat {
+            return None;
+        }
+        self.dialer.limits.acquire().await
     }
 
     /// Resolves once the peer's host has become unreachable, or the peer has moved, since the last successful
@@ -238,13 +250,15 @@ impl PeerConnector {
         self.connected_at = time::now();
         self.next_attempt = time::now() + RECONNECT_DELAY;
         self.availability.reset_backoff();
+        // Log a success only if it ends a logged failure.
         if self.last_logged_error.is_some() {
             self.last_logged_error = None;
             verbose!("node {}: connected to node {peer} for {}", self.dialer.local_id.node, self.purpose);
         }
     }
 
-    /// Delays the next attempt: of all connections to the peer if it is down, and otherwise of only this one.
+    /// Delays the next attempt. If the peer is down, all connections to it wait. After any other error, only this
+    /// connection waits.
     fn back_off(&mut self, error: &DialError, started_at: MonotonicTime) {
         let is_peer_down = matches!(error, DialError::Refused { .. } | DialError::Silent { .. });
         if is_peer_down {
@@ -260,6 +274,7 @@ impl PeerConnector {
     async fn dial(&self, address: HostAndPort) -> Result<OutboundPeerConnection, DialError> {
         let timeout = self.dialer.connect_timeout;
         if self.faults.is_cut(self.peer_id) {
+            // During a simulated partition, report a timeout without waiting for all of it.
             tokio::time::sleep(timeout.min(RECONNECT_DELAY)).await;
             return Err(DialError::Silent { address, limit: timeout });
         }

@@ -2,6 +2,8 @@
 //!
 //! The *preamble* identifies the protocol and the cluster version. The *hello* is the handshake request, which says who
 //! is calling, whom it expects to reach and what the connection is for.
+//!
+//! An *incarnation* is a node with one particular data directory.
 
 use std::io;
 use std::time::Duration;
@@ -90,8 +92,9 @@ pub struct DialTarget {
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// How long sent data may remain unacknowledged before Linux closes the connection. Unlike `watchdog.rs`, this also
-/// detects a single broken connection, e.g. one that a firewall has forgotten. Resending a lost packet takes three
-/// round trips, and each may be as long as the leader's default lease.
+/// detects a single broken connection, e.g. one that a firewall has forgotten. The value allows for resending a lost
+/// packet, which takes three round trips. A working cluster has round trips of at most 1.2 s, the leader's default
+/// lease.
 const TCP_USER_TIMEOUT: Duration = Duration::from_millis(3_600);
 
 /// The time limits of a connection attempt, from its start.
@@ -117,7 +120,7 @@ impl DialTimeouts {
 /// Connects and completes the handshake within `timeout`.
 ///
 /// `log_position` resolves to this node's current term and last log position. It must be polled only after the TLS
-/// handshake: see
+/// handshake, or a leader could mistake an outdated position for lost log entries. See
 /// [`AckedLogPositions::check_stale_data`](image_cloud_core::membership::connection_policy::AckedLogPositions::check_stale_data).
 pub async fn dial(
     tls: &NodeTlsConfig,
@@ -141,6 +144,7 @@ pub(crate) async fn dial_within(
     let address = target.address.clone();
     let deadline = time::now() + timeouts.total;
     let Ok(connected) = tokio::time::timeout(timeouts.connect, connect(&address)).await else {
+        // If the name lookup is what has timed out, report that instead of an unresponsive host.
         return match pending_lookup_error(&address) {
             Some(error) => Err(DialError::NoAddress(error)),
             None => Err(DialError::Silent { address, limit: timeouts.connect }),

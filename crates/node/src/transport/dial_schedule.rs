@@ -62,7 +62,7 @@ struct Availability {
 }
 
 impl PeerAvailability {
-    /// Records that a connection to or from the peer was opened, or that the peer has another address.
+    /// Ends the backoff. Called when a connection to or from the peer was opened, or when the peer has a new address.
     pub fn reset_backoff(&self) {
         self.0.send_modify(|state| {
             state.down_until = MonotonicTime::default();

@@ -24,7 +24,7 @@
 //!    be opened over a cut link, and neither end detects that an existing one has closed.
 //! 4. Probes time out, even though the OS still accepts connections on the port.
 //! 5. The leader is not notified that it has lost its quorum. It detects this after 300 ms without quorum contact (E8),
-//!    and then stops reporting a coordinator.
+//!    and then stops reporting a coordinator. It also *mutes* itself: it sends only one heartbeat per second.
 //! 6. Nodes 1 and 2 form a majority, agree that node 3 is dead, and hold an election as they would after a crash (E3).
 //! 7. `client heal` clears the faults. Every connection that lost a request or response is then closed, and the request
 //!    is retried.
@@ -124,7 +124,7 @@ impl NetworkFaults {
         self.is_inbound_cut(peer) || self.is_outbound_cut(peer)
     }
 
-    /// Waits until the gate is open and the link to `peer` is not cut.
+    /// Waits until this node simulates no failure (`gate` is open) and the link to `peer` is not cut.
     pub async fn wait_until_healed(&self, gate: &FailureGate, peer: NodeId) {
         while gate.is_closed() || self.is_cut(peer) {
             tokio::time::sleep(HEAL_POLL_INTERVAL).await;
@@ -187,7 +187,7 @@ impl FaultInjector {
             let due = match self.faults.verdict(sent_at, self.peer) {
                 MessageFaultVerdict::Drop => continue,
                 MessageFaultVerdict::Late { due } => due,
-                MessageFaultVerdict::Pass if sent_at == now && self.delayed.is_empty() => return Some(frame),
+                MessageFaultVerdict::Pass if attempt == 0 && self.delayed.is_empty() => return Some(frame),
                 // The frame is a retransmission, or it must not overtake the delayed frames.
                 MessageFaultVerdict::Pass => sent_at,
             };

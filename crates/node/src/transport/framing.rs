@@ -1,4 +1,6 @@
 //! Length-prefixed framing on a byte stream. The length is validated before any allocation.
+//!
+//! A stream starts with a fixed-size *preamble*, which identifies the protocol and the cluster version. Frames follow.
 
 use std::io;
 use std::time::Duration;
@@ -139,6 +141,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
         let frame_end = PREFIX_BYTES + length;
         while self.buffer.len() < frame_end {
+            // The buffer already holds the prefix, so `fill` reports EOF as an error here.
             self.fill(frame_end).await?;
         }
         let message = decode(&self.buffer[PREFIX_BYTES..frame_end])?;
@@ -152,6 +155,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.buffer.reserve(read_size);
         let mut stream = (&mut self.stream).take(read_size as u64);
         let bytes_read = match self.frame_started_at {
+            // Between frames, the connection may be idle for any length of time.
             None => stream.read_buf(&mut self.buffer).await?,
             Some(started_at) => {
                 let limit = self.frame_timeout + peer_frame::max_transfer_time(needed);

@@ -1,5 +1,7 @@
 //! Peer state learned from handshakes: each node's current incarnation, which members have lost their data, and whether
 //! peers consider this node a non-member or its data stale.
+//!
+//! An *incarnation* is a node with one particular data directory. Its data is *stale* if that directory is an old copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,6 +73,8 @@ impl PeerRegistry {
         match *refusal {
             HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
             HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
+            // `caller` is the member with stale data, whichever side has dialed. Its log ends at `has`, although it had
+            // acknowledged `had`.
             HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
                 self.report_status(OwnMembershipStatus::OldCopy(StaleData { has, had }));
             }

@@ -1,7 +1,9 @@
 //! The persistent, one-way heartbeat connection to a peer. Only the latest heartbeat is sent.
 //!
 //! The connection runs in its own task so that neither image traffic nor the actor can delay heartbeats. With 24 busy
-//! threads on two cores, the longest measured gap was 51 ms, so a gap of 150 ms cannot be explained by load alone.
+//! threads on two cores, the longest measured gap was 51 ms, well below the 150 ms after which a peer is suspected.
+//!
+//! While this node simulates a failure, the [`FailureGate`] is closed and nothing is sent.
 
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut latest: watch::Receiver<Option<Bytes>>) {
     // `has_changed` fails once the sender has been dropped.
     while latest.has_changed().is_ok() {
+        // Wait for the reconnect backoff to end and the gate to open.
         connector.wait_for_turn(&gate).await;
         if let Ok(connection) = connector.connect().await {
             connector.availability.set_heartbeat_connection(true);
@@ -66,6 +69,7 @@ async fn send_heartbeats(
             // The peer never writes to this connection, so close it on any input or EOF.
             _ = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES) => return,
         };
+        // There is no frame if fault injection has delayed or dropped the heartbeat.
         let Some(frame) = frame else { continue };
         if write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.is_err() {
             return;

@@ -3,6 +3,10 @@
 //! A machine often has several addresses: on Ethernet or Wi-Fi, on VPN tunnels, and on bridges to its containers or
 //! virtual machines. This module uses the kind of interface and the default route to guess which of them other
 //! computers can reach.
+//!
+//! There are three queries. [`addresses`] returns only the private addresses on the LAN. [`plausible_addresses`]
+//! returns every address that is worth trying, including those of tunnels. [`address_toward`] returns the single best
+//! guess.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -38,7 +42,7 @@ fn interfaces() -> Vec<NetworkInterface> {
     for entry in if_addrs::get_if_addrs().unwrap_or_default() {
         let is_unplugged = match entry.oper_status {
             IfOperStatus::Up => false,
-            // On Linux and macOS, this stands for every interface that is not running.
+            // On Linux and macOS, `if_addrs` reports `Unknown` for every interface that is not running.
             IfOperStatus::Unknown => true,
             // Windows also lists disconnected adapters, whose addresses cannot be used.
             _ => continue,
@@ -71,7 +75,8 @@ struct Candidate {
 enum LinkKind {
     Physical,
     Tunnel,
-    /// Probably leads only to containers or virtual machines, or nowhere. It remains while the machine is offline.
+    /// Probably leads only to containers or virtual machines, or nowhere. Such an address exists even while the machine
+    /// is offline.
     Internal,
     /// Leads nowhere until a cable is plugged in.
     Unplugged,
@@ -168,30 +173,32 @@ fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
         if !candidate.link.reaches_other_computers() {
             continue;
         }
-        let is_unused_public = candidate.is_public && candidate.lacks_default_route;
-        if is_unused_public && !is_default_unplugged {
-            continue;
+        let has_default_route = !candidate.lacks_default_route;
+        if !candidate.is_public || has_default_route || is_default_unplugged {
+            return Some(candidate.address);
         }
-        return Some(candidate.address);
     }
     None
 }
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
-/// container, VM and tunnel interfaces. If there is no default route, all interfaces are considered. If only
-/// unplugged ports have one, all shared networks are considered.
+/// container, VM and tunnel interfaces.
 fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRoute) -> Vec<IpAddr> {
     match route {
+        // There is no default route, so any interface may be on the LAN.
         DefaultRoute::Interfaces(names) if names.is_empty() => {}
         DefaultRoute::Interfaces(names) => {
             let routed: Vec<_> = interfaces.iter().filter(|interface| names.contains(&interface.name)).collect();
             let is_route_unplugged = !routed.is_empty() && routed.iter().all(|interface| interface.is_unplugged);
             if is_route_unplugged {
+                // The default route leads nowhere, so any shared network may be the LAN.
                 interfaces.retain(|interface| interface.is_shared);
             } else {
                 interfaces.retain(|interface| names.contains(&interface.name));
             }
         }
+        // The system reveals only the route's source address, which may belong to a VPN. Use the shared network that
+        // has this address, or all shared networks if none has it.
         DefaultRoute::Source(source) => {
             interfaces.retain(|interface| interface.is_shared);
             if let Some(source) = source

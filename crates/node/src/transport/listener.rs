@@ -4,6 +4,12 @@
 //! A connection has three phases. TLS identifies the peer's node. The peer then sends a *preamble* with the cluster
 //! version and a *hello* with its identity and the connection's purpose, which this node accepts or rejects. After
 //! that, each frame is passed to the [`PeerMessageHandler`].
+//!
+//! The [`FailureGate`] is closed while this node simulates a failure, and a link is *cut* during a simulated partition.
+//! In both cases, the peer must see only silence.
+//!
+//! A node has *stale data* if its log lacks entries that it once acknowledged. A node is *paused* while its process or
+//! computer is suspended. In the protocol's names, `Kept` and `Pieces` refer to blobs and their chunks.
 
 #[cfg(test)]
 mod tests;
@@ -76,7 +82,7 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
         self.heartbeat_with_load(heartbeat, report);
     }
 
-    /// Handles a heartbeat after which the sender may pause for `interval`. By default, the interval is ignored.
+    /// Handles a heartbeat after which the sender may be silent for `interval`. By default, the interval is ignored.
     fn sparse_heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, _interval: Duration) {
         self.heartbeat_with_acks(heartbeat, report, acks);
     }
@@ -152,8 +158,8 @@ struct PeerListener<I> {
     gate: FailureGate,
     faults: NetworkFaults,
     handler: Arc<I>,
-    /// One slot per peer and purpose, so that a single peer cannot use up all connections. A new connection evicts the
-    /// old one: the peer detects a lost connection first, so the newer one is the one in use.
+    /// One slot per peer and purpose, so that a single peer cannot use up all connections. A new connection replaces
+    /// the old one: the peer detects a lost connection first, so the newer one is the one in use.
     slots: Mutex<BTreeMap<(MemberId, PeerTrafficClass), ConnectionSlot>>,
     peer_pauses: PeerPauses,
     /// Warnings about authenticated peers. Unauthenticated ones are rate-limited separately so that they cannot crowd
@@ -222,14 +228,15 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         }
 
         let start = time::now();
-        // Must be read before the TLS handshake: see `AckedLogPositions::check_stale_data`.
-        let confirmed = self.config.logs.confirmed().await;
+        // Read what peers have acknowledged before this peer reads its own log position, which it does after the TLS
+        // handshake. In the other order, a healthy peer could appear to have stale data.
+        let acked_positions = self.config.logs.confirmed().await;
         let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
         // The peer sends requests only after the handshake, so none on this connection can be older than this moment.
         let opened = self.peer_pauses.observe(node).fresh_arrival();
         let (reader, mut writer) = tokio::io::split(stream);
         let mut reader = FrameReader::new(reader);
-        let hello = match self.handshake(node, &confirmed, start, &mut reader, &mut writer).await {
+        let hello = match self.handshake(node, &acked_positions, start, &mut reader, &mut writer).await {
             Ok(Some(hello)) => hello,
             Ok(None) => return,
             // Over a cut link, the peer must not see anything, not even the connection closing.
@@ -239,7 +246,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             }
             Err(reason) => {
                 let local_id = self.config.me.node;
-                self.peer_warnings.warn_closed(local_id, remote_addr, reason.to_string(), "a connection", &reason);
+                let warning_kind = reason.to_string();
+                self.peer_warnings.warn_closed(local_id, remote_addr, warning_kind, "a connection", &reason);
                 return;
             }
         };
@@ -250,6 +258,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         self.lock_slots().insert(key, ConnectionSlot { connection_id, _close_tx: close_tx });
         let result = tokio::select! {
             result = self.serve_frames(&hello, opened, reader, writer) => result,
+            // A newer connection has taken the slot.
             _ = close_rx => Ok(()),
             () = self.wait_for_eviction(&hello) => Err(ConnectionCloseReason::Evicted),
         };
@@ -277,13 +286,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             }
             Err(reason) => {
                 let description = format!("the {} connection of node {}", hello.purpose, hello.member);
-                self.peer_warnings.warn_closed(
-                    local_id,
-                    remote_addr,
-                    format!("{description}: {reason}"),
-                    &description,
-                    &reason,
-                );
+                let warning_kind = format!("{description}: {reason}");
+                self.peer_warnings.warn_closed(local_id, remote_addr, warning_kind, &description, &reason);
             }
         }
     }
@@ -318,7 +322,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             }
             Err(_) => {
                 let reason = ConnectionCloseReason::HandshakeTimeout(timeout);
-                self.warn_unauthenticated(remote_addr, "mute".to_owned(), &reason);
+                let warning_kind = "mute".to_owned();
+                self.warn_unauthenticated(remote_addr, warning_kind, &reason);
                 None
             }
         }
@@ -334,7 +339,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     async fn handshake(
         &self,
         certified_id: NodeId,
-        confirmed: &AckedLogPositions,
+        acked_positions: &AckedLogPositions,
         start: MonotonicTime,
         reader: &mut PeerFrameReader,
         writer: &mut PeerWriteHalf,
@@ -350,7 +355,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         if self.faults.is_cut(hello.member.node) {
             return Err(ConnectionCloseReason::LinkCut(hello.member.node));
         }
-        let rejection = self.check_admission(&hello, certified_id, confirmed);
+        let rejection = self.check_admission(&hello, certified_id, acked_positions);
         let verdict = match &rejection {
             None => {
                 let Ok((_, last_log)) = tokio::time::timeout(timeout, self.config.logs.end()).await else {
@@ -377,12 +382,18 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         &self,
         hello: &PeerHandshakeRequest,
         certified_id: NodeId,
-        confirmed: &AckedLogPositions,
+        acked_positions: &AckedLogPositions,
     ) -> Option<HandshakeRejection> {
         let PeerListenerConfig { me, nodes, membership, own_status, .. } = &self.config;
         let stale_data = own_status.borrow().stale_data();
-        AdmissionContext { me: *me, nodes, membership: &membership.borrow(), confirmed, old_copy: stale_data }
-            .check_handshake(hello, certified_id)
+        AdmissionContext {
+            me: *me,
+            nodes,
+            membership: &membership.borrow(),
+            confirmed: acked_positions,
+            old_copy: stale_data,
+        }
+        .check_handshake(hello, certified_id)
     }
 
     /// Resolves when the peer must be disconnected, either because it was removed or because this node's data is stale.
@@ -392,8 +403,9 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let mut own_status = self.config.own_status.clone();
         let removed = membership.wait_for(|membership| should_disconnect(membership, hello));
         let stale_data = own_status.wait_for(|status| status.stale_data().is_some());
-        // A wait fails if its channel closes, which is no reason to evict the peer. The other wait then continues: on a
-        // node with stale data, Raft stops and the membership channel closes.
+        // A wait fails if its channel closes. That is no reason to evict the peer, so the `Ok` patterns ignore it and
+        // the other wait continues. This matters when stale data is detected, because Raft then stops and closes the
+        // membership channel.
         let is_evicted = tokio::select! {
             Ok(_) = removed => true,
             Ok(_) = stale_data => true,
@@ -421,6 +433,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let mut has_dropped_frames = false;
         loop {
             let has_capacity = responses.len() < MAX_CONCURRENT_REQUESTS;
+            // Each branch yields the frame to write now, if any.
             let outgoing = tokio::select! {
                 frame = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if has_capacity => {
                     let Some(frame) = frame? else { return Ok(()) };
@@ -430,9 +443,11 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                         }
                         continue;
                     }
+                    // `arrival` lets the handler detect a pause of this node from now on.
                     let arrival = pause::observe().fresh_arrival();
-                    let is_stale = self.peer_pauses.observe(peer).is_stale(opened);
-                    if is_stale && hello.purpose == FORWARDED_REQUESTS {
+                    // An earlier pause of either node shows as a long gap between the frames from the peer.
+                    let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened);
+                    if has_paused_since_opened && hello.purpose == FORWARDED_REQUESTS {
                         // The request may have waited through a pause, so close the connection without executing it.
                         // If it is in fact recent, the follower repeats it on a new connection.
                         return Ok(());
@@ -445,6 +460,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 () = self.faults.wait_until_healed(&self.gate, peer), if has_dropped_frames => return Ok(()),
                 Some(response) = responses.next() => {
                     if self.gate.is_closed() || self.faults.is_outbound_cut(peer) {
+                        // The injector or the gate check below drops this response.
                         has_dropped_frames = true;
                     }
                     let frame = encode_frame(&response).map_err(PeerProtocolError::from)?;

@@ -1,6 +1,9 @@
 //! Finds a peer whose address has changed. A peer is identified by its certificate and incarnation, so trying other
 //! addresses is safe. This node switches to another address only if the peer no longer responds at its current one.
 //! Otherwise, a process that runs on a copy of the peer's data directory could take the peer's place.
+//!
+//! An *incarnation* is a node with one particular data directory. A peer's *source* is the IP address from which it
+//! last connected to this node.
 
 use std::time::Duration;
 
@@ -91,9 +94,11 @@ async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: Hos
         level: dialer.log_status.level(),
     };
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
+    // An `Admission` connection consists of only the handshake.
     match dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::patient(dialer.connect_timeout)).await {
-        // A peer on this computer must be used at the address that it advertises. If it were used at another one, it
-        // would move there (`daemon/discovery.rs`), although other computers may be unable to reach that address.
+        // A peer on this computer may respond at several of the computer's addresses. Accept only the one that the peer
+        // advertises. Using another would make the peer adopt it (`daemon/discovery.rs`), although other computers may
+        // be unable to reach it.
         Ok(connection) if is_local && connection.introduction.place.peer != address => Err(()),
         Ok(_) => Ok(address),
         // The peer is there, but rejects this node as removed or stale. Use the address, so that the regular

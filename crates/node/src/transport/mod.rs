@@ -4,6 +4,9 @@
 //!
 //! A node that starts over without its data is a new *incarnation* of the same node ID. A *member* is one incarnation
 //! of a node. Connections lead to members, except before the first membership, when only node IDs are known.
+//!
+//! The [`FailureGate`] is closed while this node simulates a failure, and a link is *cut* during a simulated partition.
+//! In the protocol's names, `Kept` and `Pieces` refer to blobs and their chunks, and `level` is the cluster version.
 
 pub mod dial;
 pub use image_cloud_base::dns;
@@ -171,8 +174,9 @@ impl PeerPool {
         let routes = PeerRoutes::configured(config.peers.keys().copied());
         let mut connections = BTreeMap::new();
         for (&node, address) in &config.peers {
-            let entry = shared.connect(node, None, address);
-            connections.insert((node, None), entry);
+            let any_incarnation = None;
+            let entry = shared.connect(node, any_incarnation, address);
+            connections.insert((node, any_incarnation), entry);
         }
         *shared.peers.write() = PeerConnectionTable { routes, connections };
         PeerPool { shared: Arc::new(shared) }
@@ -185,9 +189,11 @@ impl PeerPool {
         let local_id = shared.dialer.local_id;
         let Some(routes) = PeerRoutes::from_membership(local_id, membership) else { return };
         let mut peers = shared.peers.write();
+        // The connections that remain in `previous` close when this function returns.
         let mut previous = std::mem::take(&mut peers.connections);
         for (member, addresses) in &membership.places {
             let key = (member.node, Some(member.incarnation));
+            // The routes contain every member except this node.
             if !routes.contains(key) {
                 continue;
             }
@@ -259,12 +265,13 @@ impl PeerPool {
     }
 
     /// Records that `member` has connected from `source`. The member is evidently running, so its backoff ends. If it
-    /// has moved, the locator looks for it at `source`.
+    /// has moved, `locator.rs` looks for it at `source`.
     pub(crate) fn record_source(&self, member: MemberId, source: IpAddr) {
         let peers = self.shared.peers();
         if let Some(entry) = peers.get(MessageDestination::Member(member)) {
             entry.peer.availability.reset_backoff();
         }
+        // Unlike `peers.get`, this lookup finds nothing before the first membership, when the locator does not search.
         if let Some(entry) = peers.connections.get(&(member.node, Some(member.incarnation))) {
             entry.peer.addresses.record_source(source);
         }
@@ -280,8 +287,8 @@ impl PeerPool {
         self.responds_within(member, address, DialTimeouts::within(self.shared.dialer.connect_timeout)).await
     }
 
-    /// Like [`PeerPool::is_at`], but with the longer timeouts of a regular connection. Do not call this while a command
-    /// is waiting, because a port that is open but not served yet takes the whole timeout.
+    /// Like [`PeerPool::is_at`], but with the longer timeouts of a regular connection. Use it only in the background,
+    /// because it waits for the whole timeout if a node has opened its port but is not serving it yet.
     pub(crate) async fn is_eventually_at(&self, member: MemberId, address: &HostAndPort) -> bool {
         self.responds_within(member, address, DialTimeouts::patient(self.shared.dialer.connect_timeout)).await
     }
@@ -291,6 +298,7 @@ impl PeerPool {
         let target = DialTarget { node: member.node, incarnation: None, address: address.clone(), level };
         match self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeouts).await {
             Ok(connection) => connection.introduction.member == member,
+            // The responder has this node's own ID, so it is this node or a copy of it.
             Err(DialError::Unwelcome { refusal: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
             Err(_) => false,
         }
@@ -315,6 +323,7 @@ impl PeerPool {
         acks: HeartbeatAcks,
         plan: &HeartbeatPlan,
     ) {
+        // A sparse heartbeat is for a peer that gets heartbeats less often, and tells that peer the interval.
         // Each of the two frames is encoded at most once, and only if a peer needs it.
         let encode = |frame| encode_heartbeat(&ExtendedFrame::Later(frame));
         let full = LazyCell::new(|| encode(LaterFrame::Heartbeat(heartbeat.clone(), report, acks.clone())));
@@ -482,7 +491,7 @@ impl PeerPool {
         timeout: Duration,
     ) -> Result<PeerWireFrame, RpcError> {
         let attempt = async {
-            let result = self.call_once(to, purpose, build_frame, timeout).await;
+            let result = self.send_and_wait(to, purpose, build_frame, timeout).await;
             if self.shared.gate.is_closed() || self.shared.faults.is_cut(to.node()) {
                 // Behave as if the peer were unresponsive. A fast error would leak information across a cut link or to
                 // a node that is simulating a failure. A response that arrived before the cut is discarded too.
@@ -494,7 +503,7 @@ impl PeerPool {
         tokio::time::timeout(timeout, attempt).await.unwrap_or(Err(RpcError::Timeout(timeout)))
     }
 
-    async fn call_once(
+    async fn send_and_wait(
         &self,
         to: MessageDestination,
         purpose: PeerTrafficClass,
@@ -504,6 +513,8 @@ impl PeerPool {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let frame = framing::encode_frame(&build_frame(id))?;
+        // A client's request carries its arrival, so that `rpc.rs` can discard it if this process is suspended before
+        // sending it.
         let forwarded = if purpose == FORWARDED_REQUESTS { Some(crate::pause::request_arrival()) } else { None };
         self.enqueue(to, purpose, OutgoingFrame { frame, waiter: Some((id, sender)), timeout, forwarded })?;
         match receiver.await {
@@ -575,6 +586,7 @@ impl PeerPoolState {
         }
 
         // Connections opened before the first membership have no incarnation. Reuse them if they lead to this member.
+        // If no handshake has succeeded yet, they cannot lead to another incarnation.
         let is_same_member =
             self.dialer.registry.identity(member.node).is_none_or(|(last_seen, _)| last_seen == member);
         if let Some(entry) = previous.remove(&(member.node, None)) {

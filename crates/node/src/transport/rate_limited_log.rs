@@ -39,7 +39,8 @@ impl WarningLimiter {
         }
     }
 
-    /// Returns the number of suppressed repeats if the warning should be logged, or `None` to suppress it.
+    /// Records one occurrence of a warning. Returns the number of suppressed repeats if the warning should be logged,
+    /// or `None` to suppress it.
     fn check(&self, now: MonotonicTime, remote: IpAddr, kind: String) -> Option<u64> {
         let mut entries = self.0.lock();
         let key = (remote, kind);

@@ -47,7 +47,8 @@ impl PeerRoutes {
         (node, self.by_node.get(&node).copied())
     }
 
-    /// Routes a message to a specific incarnation.
+    /// Routes a message to a specific incarnation. If that one is not dialed, returns the key without an incarnation,
+    /// which has connections only before the first membership.
     pub fn to_member(&self, member: MemberId) -> PeerIncarnationKey {
         let key = (member.node, Some(member.incarnation));
         if self.contains(key) { key } else { (member.node, None) }

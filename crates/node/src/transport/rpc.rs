@@ -2,6 +2,9 @@
 //!
 //! One task owns the connection. It writes the frames from a queue, and passes each response to its *waiter*: the
 //! caller that waits for the response with that request ID. If the connection is lost, all waiters receive an error.
+//!
+//! The [`FailureGate`] is closed while this node simulates a failure, and a link is *cut* during a simulated partition.
+//! In both cases, frames are dropped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,6 +59,7 @@ pub(crate) struct OutgoingFrame {
     pub forwarded: Option<Arrival>,
 }
 
+/// Delivers the response to a waiter, or the reason why there is none.
 pub(crate) type ResponseSender = oneshot::Sender<Result<PeerWireFrame, String>>;
 
 /// Runs until the sender of `queue` is dropped.
@@ -72,6 +76,7 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
         let needs_reconnect = connection.is_none() && connector.purpose.is_preconnected();
         // Each branch returns a reason if the connection must be closed.
         let close_reason = tokio::select! {
+            // Wait for the backoff to end, and for a permit that limits the concurrent handshakes.
             _permit = connector.wait_for_turn(&gate), if needs_reconnect => {
                 if !gate.is_closed() {
                     connection = connector.connect().await.ok();
@@ -82,6 +87,7 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
                 let Some(outgoing) = outgoing else { return };
                 let is_request = outgoing.waiter.is_some();
                 if is_request && connector.faults.is_outbound_cut(connector.peer_id) {
+                    // `send` drops this request, but keeps its waiter.
                     has_dropped_frames = true;
                 }
                 send(&mut connector, &gate, &mut injector, &mut connection, &mut waiters, outgoing).await
@@ -100,6 +106,7 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
             },
             response = read_response(&mut connection) => {
                 if gate.is_closed() || connector.faults.is_inbound_cut(connector.peer_id) {
+                    // `deliver_response` drops this response.
                     has_dropped_frames = true;
                 }
                 deliver_response(&connector, &gate, &mut waiters, response)
@@ -133,6 +140,7 @@ async fn send(
     waiters: &mut BTreeMap<u64, ResponseSender>,
     outgoing: OutgoingFrame,
 ) -> Option<String> {
+    // Forget the callers that have stopped waiting, e.g. after a timeout.
     waiters.retain(|_, waiter| !waiter.is_closed());
     let is_abandoned = outgoing.waiter.as_ref().is_some_and(|(_, waiter)| waiter.is_closed());
     if gate.is_closed() || is_abandoned {
@@ -161,8 +169,9 @@ async fn send(
     }
     let Some(connection) = connection else { return None };
 
-    // A request that has waited through a pause of this node must not be executed. The leader detects that only on a
-    // connection from before the pause (`peer_pauses.rs`). This connection may be newer, so the sender checks too.
+    // If this process was suspended after a client's request arrived, the request is outdated and must not be executed.
+    // The leader rejects such a request only on a connection from before the suspension (`peer_pauses.rs`). This
+    // connection may be newer, so the sender checks too.
     if let Some(arrival) = outgoing.forwarded
         && pause::observe().has_paused_since(arrival)
     {
@@ -207,6 +216,7 @@ fn deliver_response(
         Err(error) => return Some(error.to_string()),
     };
     if connector.faults.is_inbound_cut(connector.peer_id) {
+        // The waiter stays until it times out, or until the link heals and `run` closes the connection.
         return None;
     }
     let id = match &frame {

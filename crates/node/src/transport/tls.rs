@@ -110,6 +110,8 @@ impl NodeTlsConfig {
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain(), credentials.key.clone_key())?;
+        // rustls calls every custom verifier dangerous. This one runs the standard checks and only refines their
+        // errors.
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
@@ -173,7 +175,8 @@ impl NodeTlsConfig {
         // here.
         if session.handshake_kind() == Some(HandshakeKind::Resumed) {
             let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_millis()));
-            if let Err(error) = client_verifier.verify_client_cert(certificate, &[], now) {
+            let no_intermediates = &[];
+            if let Err(error) = client_verifier.verify_client_cert(certificate, no_intermediates, now) {
                 return Err(reject(PeerTlsFailure::from(&error).into()));
             }
         }

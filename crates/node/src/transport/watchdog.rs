@@ -2,7 +2,8 @@
 //!
 //! TCP would keep a connection to a powered-off host open for many minutes, and after a partition its backoff would
 //! delay the next retransmission by as long as the partition lasted. Missing heartbeats alone prove nothing, because a
-//! hung or Failed node has working connections. Such a node still accepts new ones, so the watchdog probes its port.
+//! node that hangs or simulates a failure still has working connections. Unlike an unreachable host, such a node also
+//! accepts new connections, so the watchdog probes its port.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A winner cannot always record its own election: it may transfer leadership as the election's last step, or
 //! fail first. Every node therefore retains the results that winners announce, and each leader records those that the
 //! history lacks, oldest first, followed by its own.
+//!
+//! In an [`ElectionResult`], `vacancy` is the coordinator and term that the winner replaced. `campaign` is `None` if
+//! the winner did not campaign, as when leadership was transferred to it (a *hand-over*).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,59 +65,65 @@ impl UnrecordedElections {
         self.remember(result);
     }
 
-    /// Returns the record to propose now. Called only on the leader. `read_last_recorded` returns the latest term in
-    /// the applied history.
-    pub fn next(
+    /// Returns the record to propose now, and marks it as proposed. Called only on the leader. `read_last_recorded`
+    /// returns the latest term in the applied history.
+    pub fn next_proposal(
         &mut self,
         now: MonotonicTime,
         raft: &RaftView,
         read_last_recorded: impl FnOnce() -> Option<Term>,
     ) -> Option<ElectionResult> {
         let recording = self.recording.as_mut()?;
-        if recording.term != raft.term || recording.term != raft.last_log.term {
+        if recording.term != raft.term {
+            return None;
+        }
+        // A new leader first appends an entry in its own term. Until that entry appears, the log that `raft` reports
+        // may lack entries of earlier leaders.
+        if raft.last_log.term != recording.term {
             return None;
         }
         recording.expire_proposal(now);
 
-        // Entries that are not applied yet may contain records, so wait for them before reading the history.
+        // Entries that are not applied yet may contain records, so wait for them before reading the history. The
+        // barrier stays fixed during the wait, so that new entries cannot prolong it.
         let barrier = *recording.barrier.get_or_insert(raft.last_log.length);
         if raft.applied < barrier {
             return None;
         }
         let last_recorded = read_last_recorded();
-        let is_unrecorded = |term: Term| last_recorded.is_none_or(|last| term > last);
 
-        self.results.retain(|term, _| is_unrecorded(*term));
+        self.results.retain(|term, _| is_unrecorded(*term, last_recorded));
         if !self.results.contains_key(&recording.term) {
-            // This node's own election is recorded last, so nothing is left to do.
+            // The history contains this node's own election, which is the last one to record.
             self.recording = None;
             return None;
         }
 
-        let mut oldest_first = self.results.values();
-        let mut result = oldest_first.next()?.clone();
-        let is_proposal_pending = recording.proposed.is_some_and(|proposal| is_unrecorded(proposal.term));
-        // `vacancy` is the leadership that the winner replaced. The target of a transfer wins without a campaign.
-        let lacks_predecessor =
-            result.campaign.is_none() && result.vacancy.is_some_and(|vacancy| is_unrecorded(vacancy.term));
-        let awaits_predecessor = lacks_predecessor && now.since(recording.decided_at) < ANNOUNCEMENT_TIMEOUT;
-        if is_proposal_pending || awaits_predecessor {
+        let is_proposal_pending =
+            recording.proposed.is_some_and(|proposal| is_unrecorded(proposal.term, last_recorded));
+        if is_proposal_pending {
             return None;
         }
-
-        // A result that was announced before a transfer lacks the transfer's target. The next result reveals it.
-        if result.handed_over_to.is_none()
-            && let Some(next) = oldest_first.next()
-            && is_transfer(&result, next)
-        {
-            result.handed_over_to = Some(next.coordinator.node);
+        let record = oldest_record(&self.results)?;
+        if recording.awaits_predecessor_of(&record, now, last_recorded) {
+            return None;
         }
-        recording.proposed = Some(Proposal { term: result.coordinator.term, retry_at: now + RETRY_DELAY });
-        Some(result)
+        recording.proposed = Some(Proposal { term: record.coordinator.term, retry_at: now + RETRY_DELAY });
+        Some(record)
     }
 }
 
 impl Recording {
+    /// Whether to delay the `oldest` retained result, because the result before it may still arrive. That is the case
+    /// shortly after a transfer, if the history lacks the election of the node that gave up leadership.
+    fn awaits_predecessor_of(&self, oldest: &ElectionResult, now: MonotonicTime, last_recorded: Option<Term>) -> bool {
+        let Some(predecessor) = oldest.vacancy else { return false };
+        let won_without_campaign = oldest.campaign.is_none();
+        won_without_campaign
+            && is_unrecorded(predecessor.term, last_recorded)
+            && now.since(self.decided_at) < ANNOUNCEMENT_TIMEOUT
+    }
+
     /// Forgets a proposal that is due for a retry. The retry needs a new barrier, as the proposal may be in the log.
     fn expire_proposal(&mut self, now: MonotonicTime) {
         if self.proposed.is_some_and(|proposal| now >= proposal.retry_at) {
@@ -122,6 +131,27 @@ impl Recording {
             self.barrier = None;
         }
     }
+}
+
+/// Whether the history, which ends at the term `last_recorded`, has yet to reach `term`.
+fn is_unrecorded(term: Term, last_recorded: Option<Term>) -> bool {
+    last_recorded.is_none_or(|last| term > last)
+}
+
+/// Builds the record of the oldest election in `results`.
+fn oldest_record(results: &BTreeMap<Term, ElectionResult>) -> Option<ElectionResult> {
+    let mut oldest_first = results.values();
+    let mut record = oldest_first.next()?.clone();
+    let following = oldest_first.next();
+
+    // A result that was announced before a transfer lacks the transfer's target, which won the following election.
+    if record.handed_over_to.is_none()
+        && let Some(following) = following
+        && is_transfer(&record, following)
+    {
+        record.handed_over_to = Some(following.coordinator.node);
+    }
+    Some(record)
 }
 
 /// Whether the winner of `previous` transferred leadership to the winner of `next`.

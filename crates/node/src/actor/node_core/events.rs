@@ -22,9 +22,13 @@ use crate::jobs::LoadSample;
 /// Raft's measurements at one tick.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RaftTimings {
+    /// When Raft last accepted an append from the leader.
     pub(crate) last_append: Option<MonotonicTime>,
+    /// Duration of the fsync in progress.
     pub(crate) disk_wait: Duration,
+    /// Time that an entry has been waiting for a quorum.
     pub(crate) quorum_wait: Duration,
+    /// On a leader, the age of the latest message that a quorum has acknowledged.
     pub(crate) quorum_ack_age: Option<Duration>,
     pub(crate) round_trip: Duration,
 }
@@ -126,7 +130,8 @@ impl NodeCore {
             return outcomes;
         }
 
-        // An inactive node must not place jobs on itself, but the table learns its state only at the next tick.
+        // An inactive node must not place jobs on itself, but the placement table would learn this node's state
+        // only at the next tick. `Lost` excludes the node immediately.
         if self.recovery.state() != NodeState::Active {
             self.placement.step(now, JobPlacementInput::Lost(self.member.node));
         }

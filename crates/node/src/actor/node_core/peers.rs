@@ -52,7 +52,8 @@ impl KnownPeers {
         self.heartbeats.insert(heartbeat.member, (heartbeat, received_at));
     }
 
-    /// Whether `member` is the incarnation that its node ID currently refers to.
+    /// Whether `member` is the incarnation that its node ID currently refers to. Until a membership exists, every
+    /// incarnation counts as current.
     pub fn is_current_incarnation(&self, member: MemberId) -> bool {
         self.membership.is_empty() || self.membership.resolve_member(member.node) == Some(member)
     }
@@ -93,6 +94,7 @@ impl KnownPeers {
             if node == self.me {
                 continue;
             }
+            // A peer counts as Recovering until its first heartbeat arrives.
             let mut status = PeerStatus {
                 node,
                 address: Some(address.to_string()),

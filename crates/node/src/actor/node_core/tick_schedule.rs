@@ -11,45 +11,46 @@ use image_cloud_base::time::MonotonicTime;
 /// Upper bound of the interval between samples, so that a slow fsync cannot start and end unnoticed.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// A tick that is this late may indicate starvation. On Windows, even an idle timer is up to 16 ms late.
-const MIN_LATENESS: Duration = Duration::from_millis(18);
+const LATE_TICK_THRESHOLD: Duration = Duration::from_millis(18);
 /// How long starvation is measured closely after a late tick.
 const STARVATION_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct TickSchedule {
     /// The interval between ticks at the highest rate.
-    resolution: Duration,
+    min_interval: Duration,
     sample_interval: Duration,
     /// The offset of the samples from the multiples of their interval.
     phase: Duration,
     last_tick: MonotonicTime,
     /// The end of the [`STARVATION_WINDOW`] after the last late tick.
-    starved_until: MonotonicTime,
+    highest_rate_until: MonotonicTime,
     /// The time that the timer is set to.
     pub due: Option<MonotonicTime>,
 }
 
 impl TickSchedule {
-    pub fn new(resolution: Duration) -> TickSchedule {
-        TickSchedule { resolution, sample_interval: resolution, ..TickSchedule::default() }
+    pub fn new(min_interval: Duration) -> TickSchedule {
+        TickSchedule { min_interval, sample_interval: min_interval, ..TickSchedule::default() }
     }
 
     /// Aligns the samples with the heartbeats, which are sent at `phase` after each multiple of `interval`.
     pub fn follow_heartbeats(&mut self, interval: Duration, phase: Duration) {
-        self.sample_interval = interval.min(MAX_SAMPLE_INTERVAL).max(self.resolution);
+        self.sample_interval = interval.min(MAX_SAMPLE_INTERVAL).max(self.min_interval);
         self.phase = phase;
     }
 
     pub fn record_tick(&mut self, now: MonotonicTime) {
-        let is_late = self.due.is_some_and(|due| now.since(due) >= MIN_LATENESS);
+        let is_late = self.due.is_some_and(|due| now.since(due) >= LATE_TICK_THRESHOLD);
         if is_late {
-            self.starved_until = now + STARVATION_WINDOW;
+            self.highest_rate_until = now + STARVATION_WINDOW;
         }
         self.due = None;
         self.last_tick = now;
     }
 
     /// Returns the time to set the timer to, unless it already fires early enough.
+    /// `deadline` is the earliest deadline of the state machines.
     pub fn update(&mut self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> Option<MonotonicTime> {
         let due = self.next_tick(now, deadline);
         if self.due.is_some_and(|current| current <= due) {
@@ -62,20 +63,24 @@ impl TickSchedule {
     fn next_tick(&self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> MonotonicTime {
         // This time is in the past if the process has stalled since its last tick. The next tick then counts as late.
         let next_sample = (self.last_tick - self.phase).next_multiple_of(self.sample_interval) + self.phase;
-        let earliest_allowed = self.last_tick + self.resolution;
-        if now < self.starved_until {
+        let earliest_allowed = self.last_tick + self.min_interval;
+        if now < self.highest_rate_until {
             return earliest_allowed;
         }
 
-        match deadline {
-            Some(deadline) if deadline < next_sample => {
-                let just_after_deadline = deadline + Duration::from_micros(1);
-                // A tick that is scheduled in the past counts as late. That is correct if a sample was missed, but an
-                // overdue deadline is not a sign of starvation.
-                let not_before = now.min(next_sample);
-                just_after_deadline.max(earliest_allowed).max(not_before)
-            }
-            _ => next_sample,
+        let Some(deadline) = deadline else { return next_sample };
+        if deadline >= next_sample {
+            return next_sample;
+        }
+        let just_after_deadline = deadline + Duration::from_micros(1);
+        let due = just_after_deadline.max(earliest_allowed);
+
+        if next_sample < now {
+            // The process has missed a sample. Allow a time in the past, so that the tick counts as late.
+            due.max(next_sample)
+        } else {
+            // An overdue deadline alone is not a sign of starvation, so avoid a time in the past.
+            due.max(now)
         }
     }
 }

@@ -59,7 +59,8 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .service(web::resource("/{path:.*}").route(get_or_head().to(get_page)))
     };
     let limits = server::HttpServerLimits { threads: 1, connections: MAX_CONNECTIONS, connection_time: CONNECTION_TTL };
-    server::RunningHttpServer::start(listener, None, &limits, app)
+    let tls = None;
+    server::RunningHttpServer::start(listener, tls, &limits, app)
 }
 
 /// Records when the request arrived, so that a view that waited through a pause of this process is rejected (see
@@ -71,6 +72,8 @@ async fn track_connection_age(request: ServiceRequest, next: Next<BoxBody>) -> a
     Ok(response)
 }
 
+/// Registers the routes that the page's script calls: for the link's status, for a stored file (blob), and to use a
+/// view.
 fn register_routes(config: &mut web::ServiceConfig, prefix: &str) {
     config
         .service(web::resource(format!("{prefix}/look")).route(get_or_head().to(get_status)))
@@ -95,7 +98,9 @@ async fn redirect_to_older_node(request: HttpRequest) -> HttpResponse {
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
-async fn authenticate_link(node: &Node, request: &HttpRequest) -> Result<UserId, ApiError> {
+///
+/// The ID is a [`UserId`], because permissions treat a link like a user. The services check that the link exists.
+async fn identify_link(node: &Node, request: &HttpRequest) -> Result<UserId, ApiError> {
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
     }
@@ -119,7 +124,7 @@ struct LinkStatusResponse {
 }
 
 async fn get_status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let link = authenticate_link(&node, &request).await?;
+    let link = identify_link(&node, &request).await?;
     let info = node.rights.link_status(link).await?;
     Ok(HttpResponse::Ok().json(LinkStatusResponse { info, revoked: node.rights.revoked_link_images(link) }))
 }
@@ -136,7 +141,7 @@ async fn get_blob(
     request: HttpRequest,
     query: web::Query<BlobQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let link = authenticate_link(&node, &request).await?;
+    let link = identify_link(&node, &request).await?;
     let hash = request.match_info().query("hash");
     let hash: FileHash = hash.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
     let download = node.rights.download_link_blob(link, hash).await?;
@@ -149,8 +154,9 @@ async fn record_view(
     request: HttpRequest,
     view_request: body_limits::SmallJsonBody<ShareLinkViewRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let link = authenticate_link(&node, &request).await?;
+    let link = identify_link(&node, &request).await?;
     let view = node.rights.record_link_view(link, view_request.0).await?;
+    // Also count the view in this node's metrics.
     node.shared.record_link_view();
     Ok(HttpResponse::Ok().json(view))
 }

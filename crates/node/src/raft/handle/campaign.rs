@@ -1,4 +1,8 @@
 //! Starts Raft elections: at bootstrap, when the load-based election has nominated this node, or by Raft's own timer.
+//!
+//! A *vacancy* is a leader and term whose failure a quorum has confirmed. The *leader lease* is the time after contact
+//! with a leader during which a voter rejects other candidates. An openraft *vote* names a term and a candidate, and is
+//! *committed* once that candidate has won.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,7 +41,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         }
     }
 
-    /// Starts a campaign for leadership. `Ok` means only that it has started; the result appears in the views.
+    /// Starts a campaign for leadership. `Ok` means only that it has started; the result appears in [`Self::view`].
     ///
     /// [`CampaignKind::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node
     /// then campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease
@@ -48,6 +52,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         vacancy: Option<ElectedCoordinator>,
     ) -> Result<(), ElectionCampaignError> {
         match campaign {
+            // A bootstrap needs the list of members, so the caller must use `initialize` instead.
             CampaignKind::Initialise => Err(ElectionCampaignError::NoMembers),
             CampaignKind::PreVote => self.campaign_with_pre_vote().await,
             CampaignKind::AgreedDeath => {
@@ -58,27 +63,30 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     async fn campaign_for_vacancy(&self, vacancy: ElectedCoordinator) -> Result<(), ElectionCampaignError> {
-        let state = self.raft.with_raft_state(|state| *state.vote_ref());
-        let vote = with_timeout::<R, _>(state).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
-        let latest = Term(vote.leader_id().term);
+        let query = self.raft.with_raft_state(|state| *state.vote_ref());
+        let vote = with_timeout::<R, _>(query).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
+        let latest_term = Term(vote.leader_id().term);
         let has_other_leader = vote.is_committed() && vote.leader_id().voted_for.node != vacancy.node;
-        if latest != vacancy.term || has_other_leader {
-            return Err(ElectionCampaignError::Moved { vacancy, latest });
+        if latest_term != vacancy.term || has_other_leader {
+            return Err(ElectionCampaignError::Moved { vacancy, latest: latest_term });
         }
 
         // openraft rechecks the vote when it handles the request, so a concurrent new term aborts this campaign.
         //
         // The request has no log position, because openraft would wait for the failed leader to replicate up to it.
         // Omitting it is safe, because the voters still compare this node's log with their own.
-        let request = TransferLeaderRequest::new(vote, self.me, None);
+        let required_log_position = None;
+        let request = TransferLeaderRequest::new(vote, self.me, required_log_position);
         self.set_candidacy_reason("quorum confirmed coordinator failure");
         match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
             Ok(Ok(())) => Ok(()),
-            // openraft reports a changed vote, but the term and the leader are the same, so the vacancy still exists.
+            // openraft refused the transfer, although its vote still has the same term and leader. The vacancy
+            // therefore still exists, so fall back to an ordinary election.
             Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
                 if expected.leader_id() == actual.leader_id() =>
             {
-                if actual.leader_id().voted_for != self.me {
+                let was_leader = actual.leader_id().voted_for == self.me;
+                if !was_leader {
                     return self.campaign_with_pre_vote().await;
                 }
                 // This node was the leader before a restart. Its persisted vote still marks it as leader, and in that

@@ -1,4 +1,7 @@
 //! Admits and handles the Raft requests of other nodes.
+//!
+//! A member ID consists of a node ID and an *incarnation*: a removed node can be added again as a new incarnation. An
+//! openraft *vote* names a term and its leader or candidate.
 
 use std::sync::atomic::Ordering;
 
@@ -70,7 +73,6 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             return PeerMembership::Member;
         }
 
-        // A member ID consists of a node ID and an incarnation. A removed node can be added again as a new incarnation.
         let mut incarnation_removed = false;
         let mut node_removed = false;
         for removed in self.machine.applied().state.removed() {
@@ -81,8 +83,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 node_removed = true;
             }
         }
-        let is_removed = incarnation_removed || (node_removed && self.has_leader_other_than(caller));
-        if is_removed { PeerMembership::Removed } else { PeerMembership::Unknown }
+        if incarnation_removed {
+            return PeerMembership::Removed;
+        }
+
+        // If only another incarnation was removed, `caller` may have been added again while this node was offline. This
+        // node can rule that out only if its membership is current, which takes a live leader other than `caller`.
+        if node_removed && self.has_leader_other_than(caller) {
+            return PeerMembership::Removed;
+        }
+        PeerMembership::Unknown
     }
 
     /// Whether the latest or the committed membership has the node ID of `caller`. A node that has no membership yet
@@ -96,8 +106,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         has_no_membership || members.any(|(member, _)| member.node == caller.node)
     }
 
-    /// Whether this node is a leader with a quorum, or follows a leader other than `caller`. If not, `caller` may have
-    /// been re-added while this node was offline, and may be its only source of that update.
+    /// Whether this node is a leader with a quorum, or was recently contacted by a leader other than `caller`.
     fn has_leader_other_than(&self, caller: MemberId) -> bool {
         let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
         if is_leader {
@@ -133,7 +142,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 let transferred = self.raft.handle_transfer_leader(request).await?;
                 RaftRpcResponse::Transfer(transferred.map_err(LeaderTransferRejection::from))
             }
-            RaftRpcRequest::Chunk(chunk) => match self.append_chunk(chunk) {
+            RaftRpcRequest::Chunk(chunk) => match self.store_snapshot_chunk(chunk) {
                 Ok(Some((vote, snapshot))) => {
                     let response = self.raft.install_full_snapshot(vote, snapshot).await?;
                     self.record_leader_contact(from);
@@ -142,6 +151,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 Ok(None) => RaftRpcResponse::Chunk,
                 Err(reason) => RaftRpcResponse::Refused(reason),
             },
+            // `receive` handles writes itself, so none arrives here.
             RaftRpcRequest::Write(_) => RaftRpcResponse::Refused("a write is not a Raft RPC".to_owned()),
             RaftRpcRequest::Position => {
                 let (term, last_log) = self.log_end().await?;
@@ -162,7 +172,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         from: MemberId,
         request: AppendRequest,
     ) -> Result<AppendResponse, Fatal<TypeConfig<R>>> {
-        // Record the contact before appending too, or a slow local disk would make the leader appear unresponsive.
+        // If the sender is the known leader, record the contact now and not only after the append. Otherwise, a slow
+        // local disk would make the leader appear unresponsive.
         let is_from_leader = self.raft.server_metrics().borrow_watched().vote == request.vote;
         if is_from_leader {
             self.record_leader_contact(from);
@@ -173,10 +184,12 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let appended = self.raft.append_entries(request.into()).await.map_err(into_fatal)?;
         let response = range.to_response(appended);
 
-        if !matches!(response, AppendResponse::HigherVote(_)) {
+        let is_sender_outdated = matches!(response, AppendResponse::HigherVote(_));
+        if !is_sender_outdated {
             self.record_leader_contact(from);
         }
-        if overwritten > 0 && matches!(response, AppendResponse::All) {
+        let appended_all = matches!(response, AppendResponse::All);
+        if overwritten > 0 && appended_all {
             self.overwritten_entries.fetch_add(overwritten, Ordering::Relaxed);
         }
         Ok(response)
@@ -206,9 +219,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Removes the log position from a transfer request if the local log already contains it.
     ///
-    /// openraft would wait for that position to be appended during the current run, even if it was persisted earlier. A
-    /// freshly restarted node would then wait a full election timeout, which defeats the transfer. The position needs
-    /// no separate fsync, because the campaign's vote is synced after it in the same log.
+    /// The target of a transfer waits for that position before it campaigns. openraft notices only entries that were
+    /// appended since the process started, so a freshly restarted node would wait a full election timeout for an entry
+    /// that it already has. Skipping the wait is safe even if the entry is not synced yet: the campaign syncs its vote,
+    /// which follows the entry in the same log.
     async fn skip_wait_if_caught_up(
         &self,
         request: TransferLeaderRequest<TypeConfig<R>>,
@@ -226,7 +240,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             *state.vote_ref() == vote && has_entry
         });
         let is_caught_up = query.await?;
-        if is_caught_up { Ok(TransferLeaderRequest::new(vote, self.me, None)) } else { Ok(request) }
+        if !is_caught_up {
+            return Ok(request);
+        }
+        let position_to_wait_for = None;
+        Ok(TransferLeaderRequest::new(vote, self.me, position_to_wait_for))
     }
 
     fn record_leader_contact(&self, leader: MemberId) {
@@ -235,7 +253,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Stores a chunk of a snapshot. After the last chunk, returns the sender's vote and the complete snapshot.
-    fn append_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
+    fn store_snapshot_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
         self.partial_snapshot.lock().append(self.now(), chunk)
     }
 }

@@ -73,10 +73,11 @@ pub struct RaftGroup<R: AsyncRuntime> {
     candidacy_reason: Arc<Mutex<Option<&'static str>>>,
     /// Measures the log's fsyncs.
     sync_timer: Arc<StallTimer>,
-    /// Tracks how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time.
+    /// The leader has at most one entry of client writes (a ledger entry) in flight. This timer tracks how long that
+    /// entry has waited for a quorum, excluding the expected transfer time.
     quorum_timer: Arc<StallTimer>,
     /// The term in which the in-flight ledger entry was proposed.
-    timed_term: Arc<AtomicU64>,
+    quorum_timer_term: Arc<AtomicU64>,
     clock: fn() -> MonotonicTime,
     overwritten_entries: Arc<AtomicU64>,
 }
@@ -99,7 +100,7 @@ impl<R: AsyncRuntime> Clone for RaftGroup<R> {
             candidacy_reason: self.candidacy_reason.clone(),
             sync_timer: self.sync_timer.clone(),
             quorum_timer: self.quorum_timer.clone(),
-            timed_term: self.timed_term.clone(),
+            quorum_timer_term: self.quorum_timer_term.clone(),
             clock: self.clock,
             overwritten_entries: self.overwritten_entries.clone(),
         }
@@ -160,7 +161,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             candidacy_reason: Arc::default(),
             sync_timer: Arc::default(),
             quorum_timer: Arc::default(),
-            timed_term: Arc::default(),
+            quorum_timer_term: Arc::default(),
             clock: time::now,
             overwritten_entries: Arc::default(),
         })
@@ -189,10 +190,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Returns the [leader lease](RaftConfig::lease).
     pub(crate) fn lease(&self) -> Duration {
+        // openraft uses its maximum election timeout as the lease.
         Duration::from_millis(self.raft.config().election_timeout_max)
     }
 
-    /// Returns the underlying openraft handle, for views and tests.
+    /// Returns the underlying openraft handle, for reading its metrics and for tests.
     pub fn raft(&self) -> &Raft<TypeConfig<R>, StateMachine> {
         &self.raft
     }
@@ -232,8 +234,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.overwritten_entries.load(Ordering::Relaxed)
     }
 
-    /// Whether entries that this node sent to `member` were lost in the last 30 seconds although heartbeats arrived.
-    /// This node may no longer be the leader.
+    /// Whether entries that this node sent to `member` were lost in the last 30 seconds although heartbeats arrived. A
+    /// loss is still reported after this node has stopped being the leader.
     pub fn loses_entries_to(&self, member: MemberId) -> bool {
         let replication_health = self.replication_health.lock();
         let last_loss = replication_health.get(&member).and_then(|health| health.last_append_loss);

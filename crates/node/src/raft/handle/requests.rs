@@ -58,15 +58,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Appends a command on the leader and waits until it is committed and applied.
     pub async fn propose(&self, command: RaftCommand) -> Result<AppliedCommand, ProposeError> {
-        self.propose_with(command, || {}).await
+        let before_attempt = || {};
+        self.propose_with_retries(command, before_attempt).await
     }
 
     /// Proposes a ledger entry of `bytes` bytes, and measures how long it waits for a quorum (see
     /// [`Self::quorum_wait_time`]). Only one such entry may be in flight.
     pub async fn propose_timed(&self, command: RaftCommand, bytes: usize) -> Result<AppliedCommand, ProposeError> {
-        self.timed_term.store(self.term(), Ordering::Relaxed);
+        self.quorum_timer_term.store(self.term(), Ordering::Relaxed);
         // Each attempt restarts the timer, because the entry is not being replicated while it waits for the lease.
-        let result = self.propose_with(command, || self.restart_quorum_timer(bytes)).await;
+        let result = self.propose_with_retries(command, || self.restart_quorum_timer(bytes)).await;
         self.quorum_timer.stop();
         result
     }
@@ -77,9 +78,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.quorum_timer.start(self.now() + max_transfer_time(bytes));
     }
 
-    /// Proposes a command, and retries while the lease is expired. Renewing the lease takes up to two round trips,
-    /// because the heartbeat that is already in flight may be too old to renew it.
-    async fn propose_with(
+    /// Proposes a command, and retries while the lease is expired, until [`Self::lease_deadline`].
+    async fn propose_with_retries(
         &self,
         command: RaftCommand,
         before_attempt: impl Fn() + Sync,
@@ -101,6 +101,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     Err(ApiError::APIError(error)) => return Err(ProposeError::Unknown(error.to_string())),
                     Err(ApiError::Fatal(fatal)) => return Err(self.to_raft_error(&fatal).into()),
                 }
+
+                // Only an expired lease leads here. Nothing was appended, so it is safe to try again.
                 if TypeConfig::<R>::now() >= lease_deadline {
                     return Err(ProposeError::NoQuorum);
                 }
@@ -113,7 +115,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time. Zero
     /// if there is no such entry, or if it was proposed in an earlier term.
     pub fn quorum_wait_time(&self) -> Duration {
-        let is_current = self.timed_term.load(Ordering::Relaxed) == self.term();
+        let is_current = self.quorum_timer_term.load(Ordering::Relaxed) == self.term();
         if is_current { self.quorum_timer.elapsed(self.now()) } else { Duration::ZERO }
     }
 
@@ -124,6 +126,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns the time at which a write that starts now stops waiting for the lease. At least half of the request
     /// timeout remains, to commit the write or to report that nothing was appended.
     pub(crate) fn lease_deadline(&self) -> R::Instant {
+        // Renewing the lease takes up to two round trips, because the heartbeat that is already in flight may be too
+        // old to renew it. A round trip that can renew the lease is shorter than the lease.
         let max_wait = (2 * self.lease()).min(REQUEST_TIMEOUT / 2);
         TypeConfig::<R>::now() + max_wait
     }
@@ -154,6 +158,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns [`ProposeError::NotLeader`], [`ProposeError::NoQuorum`] or [`ProposeError::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         let group = self.clone();
+        // Concurrent reads share one round of confirmation.
         self.read_index_batcher.join_round::<R, _>(move || async move { group.confirm_leadership().await }).await
     }
 
@@ -179,8 +184,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last_index = entries.checked_sub(1);
-        // A follower does not measure round trips. It allows for the lease, which is the longest round trip at which a
-        // leader still accepts writes.
+        // Unlike the leader, a follower does not measure round trips. The timeout uses the lease as their upper bound,
+        // because a leader with longer round trips accepts no writes.
         let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay() + self.lease();
         let applied = self.raft.wait(Some(timeout)).applied_index_at_least(last_index, "read barrier").await;
         match applied {

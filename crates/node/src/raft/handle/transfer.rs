@@ -54,14 +54,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         // Probe the target first: if it is down, openraft would wait forever and reject all writes meanwhile.
         let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
         let (target_term, target_log) = self.query_position(to, PEER_RPC_TIMEOUT).await.map_err(not_ready)?;
-        // The target waits for the missing entries before it campaigns, for at most the minimum election timeout.
+        // A small lag is acceptable, because the target waits for the missing entries before it campaigns, for at most
+        // the minimum election timeout.
         let is_caught_up = target_log.length + MAX_CATCH_UP_LAG >= local_log.length;
         if target_term != term || !is_caught_up {
             let target_position = format!("its log ends at {target_log} in term {target_term}");
             return Err(not_ready(format!("{target_position}, but the leader's ends at {local_log} in term {term}")));
         }
 
-        // The target may have been removed meanwhile. If it was the last other voter, nothing would end the transfer.
+        // Check again, because a membership change may have removed the target during the probe. Only another voter's
+        // campaign ends a transfer, so if no other voter remained, this node would reject writes forever.
         if !self.membership().next_voters.contains(&to) {
             return Err(LeadershipTransferError::NotAVoter { to });
         }

@@ -31,7 +31,9 @@ pub(crate) fn read_stored_vote(directory: &Path) -> io::Result<Option<Vote>> {
 pub fn read_files(directory: &Path) -> io::Result<LogDump> {
     let segments::RecoveredLog { segments, contents } = segments::read(directory)?;
     let mut entries = Vec::new();
-    for (log_id, lookup) in contents.entries(0, u64::MAX, usize::MAX) {
+    let all_indexes = 0..u64::MAX;
+    let max_bytes = usize::MAX;
+    for (log_id, lookup) in contents.entries(all_indexes.start, all_indexes.end, max_bytes) {
         let payload = match lookup {
             LogPayloadLookup::InMemory(payload) => payload,
             LogPayloadLookup::OnDisk(segment_number, range) => {

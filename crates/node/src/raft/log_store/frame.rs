@@ -104,19 +104,19 @@ impl LogFrameAuthKey {
             return Err(invalid_data("checkpoint does not fit in the segment header"));
         }
         header.resize(SEGMENT_HEADER_BYTES, 0);
-        let (hash, hashed) = header[MAGIC.len()..].split_at_mut(HASH_BYTES);
-        hash.copy_from_slice(blake3::hash(hashed).as_bytes());
+        let (hash, fields) = header[MAGIC.len()..].split_at_mut(HASH_BYTES);
+        hash.copy_from_slice(blake3::hash(fields).as_bytes());
         Ok(header)
     }
 
     /// Decodes a segment header into its key, segment number and checkpoint. Returns `None` if the header is corrupt.
     pub fn decode_header(segment: &[u8]) -> Option<(LogFrameAuthKey, u64, LogSegmentMetadata)> {
         let header = segment.get(..SEGMENT_HEADER_BYTES)?.strip_prefix(&MAGIC)?;
-        let (hash, hashed) = header.split_at(HASH_BYTES);
-        if blake3::hash(hashed).as_bytes() != hash {
+        let (hash, fields) = header.split_at(HASH_BYTES);
+        if blake3::hash(fields).as_bytes() != hash {
             return None;
         }
-        let (key, rest) = hashed.split_first_chunk()?;
+        let (key, rest) = fields.split_first_chunk()?;
         let (segment_number, rest) = rest.split_first_chunk()?;
         let (encoded_checkpoint, _padding) = split_length_prefixed(rest)?;
         let checkpoint = codec::decode(encoded_checkpoint).ok()?;
@@ -174,26 +174,26 @@ pub fn empty_frame() -> Vec<u8> {
     vec![0; FRAME_HEADER_BYTES]
 }
 
-/// Appends the record for `op` to `frame` and returns its byte range within the frame.
+/// Appends the record for `mutation` to `frame` and returns its byte range within the frame.
 ///
 /// # Errors
 /// Returns `InvalidData` if the record exceeds the node protocol's frame size limit. Earlier records are left intact.
-pub fn encode_record(frame: &mut Vec<u8>, op: &RaftLogMutation) -> io::Result<Range<usize>> {
+pub fn encode_record(frame: &mut Vec<u8>, mutation: &RaftLogMutation) -> io::Result<Range<usize>> {
     let start = frame.len();
     frame.extend([0; RECORD_HEADER_BYTES]);
-    if let Err(error) = encode_content(frame, op) {
+    if let Err(error) = encode_content(frame, mutation) {
         frame.truncate(start);
         return Err(invalid_data(error));
     }
     let (header, content) = frame[start..].split_at_mut(RECORD_HEADER_BYTES);
-    header[0] = record_kind(op);
+    header[0] = record_kind(mutation);
     header[1..5].copy_from_slice(&(content.len() as u32).to_be_bytes());
     header[5..].copy_from_slice(&crc32fast::hash(content).to_be_bytes());
     Ok(start..frame.len())
 }
 
-fn record_kind(op: &RaftLogMutation) -> u8 {
-    match op {
+fn record_kind(mutation: &RaftLogMutation) -> u8 {
+    match mutation {
         RaftLogMutation::Vote(_) => KIND_VOTE,
         RaftLogMutation::Entry(_) => KIND_ENTRY,
         RaftLogMutation::Committed(_) => KIND_COMMITTED,
@@ -202,8 +202,8 @@ fn record_kind(op: &RaftLogMutation) -> u8 {
     }
 }
 
-fn encode_content(frame: &mut Vec<u8>, op: &RaftLogMutation) -> Result<(), CodecError> {
-    match op {
+fn encode_content(frame: &mut Vec<u8>, mutation: &RaftLogMutation) -> Result<(), CodecError> {
+    match mutation {
         RaftLogMutation::Vote(vote) => codec::encode_into(vote, frame),
         RaftLogMutation::Committed(committed) => codec::encode_into(committed, frame),
         RaftLogMutation::TruncateAfter(last) => codec::encode_into(last, frame),
@@ -211,7 +211,8 @@ fn encode_content(frame: &mut Vec<u8>, op: &RaftLogMutation) -> Result<(), Codec
         RaftLogMutation::Entry(Entry { log_id, payload }) => {
             // The ID is length-prefixed so that it can be decoded without the payload.
             let length_offset = frame.len();
-            frame.push(0);
+            let length_placeholder = 0;
+            frame.push(length_placeholder);
             let id_start = frame.len();
             codec::encode_into(log_id, frame)?;
             frame[length_offset] = (frame.len() - id_start) as u8;

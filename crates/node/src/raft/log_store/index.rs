@@ -1,5 +1,8 @@
 //! Pure in-memory index of the log. Recent payloads are cached for replication and the state machine. For older
 //! entries, only the location on disk is retained.
+//!
+//! On disk, the log consists of *segment* files. A segment holds *frames*, one per fsync, and a frame holds *records*,
+//! each of which stores an entry or another change to the log. See `frame.rs`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,10 +25,11 @@ const NON_LEDGER_ENTRY_BYTES: usize = 4 * OVERHEAD_BYTES;
 /// The log's vote, commit and purge positions, and entry locations.
 #[derive(Debug, Default)]
 pub struct InMemoryLogIndex {
+    /// The current vote, and the last committed and last purged entries.
     pub checkpoint: LogSegmentMetadata,
     entries: VecDeque<IndexedLogEntry>,
-    /// Number of leading entries whose payloads are not cached.
-    evicted_count: usize,
+    /// Number of leading entries whose payloads are not cached. This is also the position of the oldest cached entry.
+    uncached_count: usize,
     cached_bytes: usize,
 }
 
@@ -92,7 +96,8 @@ impl InMemoryLogIndex {
                 }
                 let location = LogRecordLocation::Segment(segment, offset + range.start..offset + range.end);
                 self.entries.push_back(IndexedLogEntry { id, location, cached: None });
-                self.evicted_count = self.entries.len();
+                // Recovery does not load payloads, so no entry is cached yet.
+                self.uncached_count = self.entries.len();
             }
         }
         Ok(())
@@ -114,6 +119,8 @@ impl InMemoryLogIndex {
     }
 
     /// Appends an entry, evicting the oldest cached payloads if the cache is over capacity.
+    ///
+    /// The entry's record occupies the bytes `range` of the unwritten frame with the number `frame`.
     pub fn append(&mut self, entry: Entry, frame: u64, range: Range<usize>) {
         let Entry { log_id: id, payload } = entry;
         let bytes = estimate_memory_usage(&payload);
@@ -124,14 +131,14 @@ impl InMemoryLogIndex {
             cached: Some(Box::new(CachedPayload { payload, memory_bytes: bytes })),
         });
         while self.cached_bytes > MAX_CACHE_BYTES {
-            let Some(oldest) = self.entries.get_mut(self.evicted_count) else { break };
+            let Some(oldest) = self.entries.get_mut(self.uncached_count) else { break };
             // A payload stays cached until its frame is written, because it cannot be read from disk before that.
             if matches!(oldest.location, LogRecordLocation::Frame(..)) {
                 break;
             }
             self.cached_bytes -= oldest.cached_bytes();
             oldest.cached = None;
-            self.evicted_count += 1;
+            self.uncached_count += 1;
         }
     }
 
@@ -159,7 +166,7 @@ impl InMemoryLogIndex {
             self.cached_bytes -= entry.cached_bytes();
             self.entries.pop_back();
         }
-        self.evicted_count = self.evicted_count.min(self.entries.len());
+        self.uncached_count = self.uncached_count.min(self.entries.len());
     }
 
     /// Removes all entries up to and including `up_to`, which a snapshot covers.
@@ -169,7 +176,7 @@ impl InMemoryLogIndex {
         {
             self.cached_bytes -= entry.cached_bytes();
             self.entries.pop_front();
-            self.evicted_count = self.evicted_count.saturating_sub(1);
+            self.uncached_count = self.uncached_count.saturating_sub(1);
         }
         if self.checkpoint.purged.is_none_or(|purged| purged < up_to) {
             self.checkpoint.purged = Some(up_to);

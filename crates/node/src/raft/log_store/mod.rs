@@ -7,7 +7,8 @@
 //!                                       writer thread ──▶ segments (files) ──▶ frame (encoding)
 //! ```
 //!
-//! A *segment* is one file of the log. A *frame* is the batch of changes that one fsync makes durable.
+//! A *segment* is one file of the log. A *frame* is the batch of changes that one fsync makes durable. The
+//! *checkpoint* is the log's metadata: the vote, the last committed entry and the last purged entry.
 //!
 //! # Durability and crash recovery
 //!
@@ -77,17 +78,18 @@ pub struct LogStore(Arc<LogStoreInner>);
 
 /// An open log, which is closed when the last handle is dropped.
 struct LogStoreInner {
+    /// The state that the handles share with the writer thread.
     shared: Arc<LogWriter>,
     vote_marker: Arc<VoteMarkerFile>,
-    writer: Option<JoinHandle<()>>,
+    writer_thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for LogStoreInner {
     fn drop(&mut self) {
         self.shared.close();
-        if let Some(writer) = self.writer.take() {
+        if let Some(thread) = self.writer_thread.take() {
             // The thread reports a panic to its supervisor.
-            let _ = writer.join();
+            let _ = thread.join();
         }
     }
 }
@@ -133,17 +135,18 @@ impl LogStore {
             )));
         }
         if segments.is_empty() {
-            segments.push(segments::create(directory, 1, segment_bytes, &contents.checkpoint)?);
+            let first_number = 1;
+            segments.push(segments::create(directory, first_number, segment_bytes, &contents.checkpoint)?);
         }
 
         let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
         let writer_shared = shared.clone();
         let supervisor = Supervisor::current();
-        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
+        let thread = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
             supervisor.run_thread(|| writer_shared.run());
         })?;
         let vote_marker = Arc::new(VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) });
-        Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer: Some(writer) })))
+        Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer_thread: Some(thread) })))
     }
 
     /// Returns the timer that tracks how long the current fsync has been running.
@@ -209,6 +212,8 @@ impl WeakLogStore {
         let log = self.0.upgrade()?;
         let state = log.shared.state();
         let (active, closed) = state.segments.split_last()?;
+        // Add up the sizes from the newest segment backward. The first one that exceeds the budget and may be purged is
+        // deleted, along with all older ones.
         let mut bytes = active.end as u64;
         for segment in closed.iter().rev() {
             bytes += segment.end as u64;

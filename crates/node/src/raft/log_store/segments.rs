@@ -1,5 +1,9 @@
 //! Creation, crash recovery and deletion of log segment files.
 //!
+//! A segment is a header followed by frames. The header holds the key that authenticates the frames, and a
+//! *checkpoint*: the vote and the commit and purge positions at the segment's start. A *frame* is the batch of records
+//! that one fsync makes durable. It is *torn* if a crash interrupted its write.
+//!
 //! Recovery truncates a torn frame at the end of the log, which was never acknowledged. An invalid frame followed by
 //! another frame cannot result from a crash, so recovery fails, reports the offset and modifies nothing. Corruption of
 //! the very last frame is indistinguishable from a torn write.
@@ -49,7 +53,8 @@ pub struct RecoveredLog {
 /// Returns `InvalidData` without modifying any file if the log is corrupt, or any underlying I/O error.
 pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     let mut files = list_segments(directory)?;
-    // Once a vote was stored, a bad header in the only segment is corruption and not an interrupted creation.
+    // A crash may have interrupted the creation of the last segment. The exception is a log that has voted and has only
+    // one segment: that segment was once complete, so a bad header in it is corruption.
     let may_be_unfinished = files.len() > 1 || !has_voted;
     let mut unfinished = None;
     if may_be_unfinished && is_last_unfinished(&files)? {
@@ -59,9 +64,10 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     let mut torn_bytes = None;
     for (i, (segment_number, path)) in files.iter().enumerate() {
-        // Only the last segment can end in a torn frame, because a segment is created after its predecessor is synced.
-        let is_last = i + 1 == files.len() && unfinished.is_none();
-        torn_bytes = recovered.read_segment(*segment_number, path, is_last, open_for_writing)?;
+        // A segment is created only after its predecessor is synced. So a segment can end in a torn frame only if it
+        // has no successor, not even an unfinished one.
+        let may_be_torn = i + 1 == files.len() && unfinished.is_none();
+        torn_bytes = recovered.read_segment(*segment_number, path, may_be_torn, open_for_writing)?;
     }
     recovered.contents.check_first_index()?;
 
@@ -122,7 +128,7 @@ impl RecoveredLog {
         &mut self,
         segment_number: u64,
         path: &Path,
-        is_last: bool,
+        may_be_torn: bool,
         open: fn(&Path) -> io::Result<File>,
     ) -> io::Result<Option<usize>> {
         let corrupt = |reason: String| invalid_data(format!("{}: {reason}", path.display()));
@@ -150,12 +156,13 @@ impl RecoveredLog {
 
         let torn_bytes = length_without_trailing_zeros(&bytes[end..]);
         if torn_bytes.is_some() {
+            // The invalid frame starts at `end`. It is a torn write only if no frame starts at any later byte.
             if let Some(next) = key.find_next_frame(&bytes, end + 1) {
                 return Err(corrupt(format!(
                     "corrupt frame at byte {end} is followed by another frame at byte {next}"
                 )));
             }
-            if !is_last {
+            if !may_be_torn {
                 return Err(corrupt(format!("frame at byte {end} is corrupt and there is a later segment")));
             }
         }
@@ -178,8 +185,8 @@ pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
     }
     let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     for (i, (segment_number, path)) in files.iter().enumerate() {
-        let is_last = i + 1 == files.len();
-        recovered.read_segment(*segment_number, path, is_last, |path| File::open(path))?;
+        let may_be_torn = i + 1 == files.len();
+        recovered.read_segment(*segment_number, path, may_be_torn, |path| File::open(path))?;
     }
     recovered.contents.check_first_index()?;
     Ok(recovered)
@@ -231,7 +238,7 @@ pub fn create(
 }
 
 impl LogSegmentFile {
-    /// Writes a frame at the end of the segment.
+    /// Writes a frame at `self.end`. The caller advances that offset once the frame is synced.
     ///
     /// A sync that allocates blocks also writes file metadata and takes nearly twice as long. So when a frame needs new
     /// blocks, zeros are written after it (within the segment size) to preallocate blocks for later frames. This is

@@ -1,6 +1,9 @@
 //! The log's writer thread, which implements group commit. It writes and syncs one frame at a time, and operations that
 //! arrive in the meantime are batched into the next frame. A lone writer never waits for a timer, and hundreds of
 //! concurrent writers share one fsync.
+//!
+//! A *frame* is a batch of encoded operations, and a *segment* is one file of the log. Each segment starts with a
+//! *checkpoint*: the vote and the commit and purge positions at that point.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,6 +53,7 @@ pub struct LogWriterState {
 
 struct PendingLogFrame {
     number: u64,
+    /// Space for the frame header, followed by one record per operation.
     bytes: Vec<u8>,
     waiters: Vec<FsyncWaiter>,
 }
@@ -64,7 +68,7 @@ impl PendingLogFrame {
 pub enum FsyncWaiter {
     Caller(oneshot::Sender<io::Result<()>>),
     Entries(IOFlushed<TypeConfig<Tokio>>),
-    /// Once the purge is durable, deletes the segments that have no entries after this one.
+    /// Once the purge is durable, deletes the segments that have no entries after the given entry.
     Purge(LogId),
 }
 
@@ -76,6 +80,7 @@ impl FsyncWaiter {
                 let _ = caller.send(clone_result(result));
             }
             FsyncWaiter::Entries(callback) => callback.io_completed(clone_result(result)),
+            // No caller waits for a purge. `process_job` deletes its segments.
             FsyncWaiter::Purge(_) => {}
         }
     }
@@ -100,11 +105,11 @@ impl LogWriterState {
     /// Returns the stored disk error if the log has failed, or `InvalidData` if the operation is too large.
     pub fn put(&mut self, op: RaftLogMutation) -> io::Result<()> {
         self.check_fault()?;
-        let number = self.pending.number;
+        let frame_number = self.pending.number;
         let range = frame::encode_record(&mut self.pending.bytes, &op)?;
         match op {
             RaftLogMutation::Vote(vote) => self.contents.checkpoint.vote = Some(vote),
-            RaftLogMutation::Entry(entry) => self.contents.append(entry, number, range),
+            RaftLogMutation::Entry(entry) => self.contents.append(entry, frame_number, range),
             RaftLogMutation::Committed(committed) => self.contents.checkpoint.committed = Some(committed),
             RaftLogMutation::TruncateAfter(last) => self.contents.truncate_after(last),
             RaftLogMutation::Purge(up_to) => self.contents.purge(up_to),
@@ -276,6 +281,7 @@ impl LogWriter {
         let obsolete: Vec<LogSegmentFile> = {
             let mut state = self.state();
             let closed_count = state.segments.len() - 1;
+            // A closed segment has no `last_index` if the log had no entries when the segment filled up.
             let is_obsolete = |segment: &&LogSegmentFile| segment.last_index.is_none_or(|index| index <= up_to.index());
             let count = state.segments[..closed_count].iter().take_while(is_obsolete).count();
             state.segments.drain(..count).collect()
@@ -294,7 +300,7 @@ impl LogWriter {
         }
     }
 
-    /// Like `record_fault`, but does nothing if the log is closed.
+    /// Like `record_fault`, but does nothing if the log is closed, because the thread's exit is then expected.
     fn record_fault_if_open(&self, result: &io::Result<()>) {
         if !self.state().is_closed {
             self.record_fault(result);

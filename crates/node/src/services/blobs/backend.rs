@@ -36,8 +36,8 @@ pub(super) trait BlobBackend: Send + Sync {
     /// Returns whether the blob is stored. Restores it from quarantine, and restarts its grace period where possible.
     fn touch(&self, blob: BlobRef) -> Reply<'_, bool>;
 
-    /// Tries to restart the grace period of a stored blob. If this returns `true`, an upload of the same blob does not
-    /// have to be written again.
+    /// Returns whether an upload of this blob can be skipped. Unlike [`touch`](Self::touch), this returns `true` only
+    /// if the blob is stored and its grace period was actually restarted. The default never skips an upload.
     fn renew(&self, _: BlobRef) -> Reply<'_, bool> {
         Box::pin(ready(Ok(false)))
     }
@@ -71,7 +71,8 @@ pub(super) trait BlobBackend: Send + Sync {
     }
 
     /// Starts a collection by taking the inventory. Returns `None` if there is nothing that this cluster may change.
-    /// `are_timers_due` says whether to advance the quarantine timers, which is due after an hour of running time.
+    /// `are_timers_due` is set once per hour of uptime. It asks for the quarantine timers to be included in the
+    /// inventory, so that this collection advances them.
     fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> Reply<'_, Option<BlobInventory>>;
 
     /// Quarantines or deletes copies, skipping those that were modified after the inventory. An error ends the

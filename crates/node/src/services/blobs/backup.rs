@@ -103,6 +103,7 @@ pub(crate) fn claim_blob_directory(
 ) -> io::Result<PathBuf> {
     let store = store_at(root);
     let resolved = BlobDirectory::resolve(&store, cluster, || referenced.clone())?;
+    // While the cluster can be downgraded to a release without subdirectories, its blobs must go into the root.
     let directory = if version < ClusterVersion::BLOB_SUBDIRECTORIES {
         BlobDirectory::unowned(&store)
     } else if resolved.is_owned {
@@ -114,6 +115,7 @@ pub(crate) fn claim_blob_directory(
     Ok(directory.store.directory)
 }
 
+/// Returns a store for finding and listing files. Nothing is uploaded through it, so it reserves no disk space.
 fn store_at(root: &Path) -> BlobStore {
     BlobStore { directory: root.to_owned(), reserved: 0 }
 }

@@ -3,6 +3,8 @@
 //! Before a node first uses a blob directory on a separate disk, it ensures that the directory has a `cluster.id`, and
 //! records the directory's path in a marker file on its data disk. The guard is then *armed*: if `cluster.id` later
 //! disappears, the disk is presumed to be absent. The operator accepts a new disk by creating an empty `cluster.id`.
+//!
+//! `root` is the configured blob directory. It is *separate* unless it is in its default place on the data disk.
 
 use std::fs::{self, File};
 use std::io;
@@ -79,6 +81,7 @@ impl BlobDiskGuard {
         let owner_file = root.join(OWNER_FILE);
         if !fs::exists(&owner_file)? {
             create_private_directory(root)?;
+            // Create an empty file, without truncating one that another node has just written.
             File::options().append(true).create(true).open(&owner_file)?;
             sync_parent_directory(&owner_file)?;
         }

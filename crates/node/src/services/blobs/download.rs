@@ -1,5 +1,7 @@
 //! Downloads by clients. A node that has no intact copy streams the blob from a peer, and leaves storing it to the
 //! repair.
+//!
+//! An *offer* shares an image with one user. A *share link* has its own identity, so its ID has the type [`UserId`].
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -49,7 +51,7 @@ impl BlobDownload {
                 stream::iter(chunks).boxed()
             }
             Origin::Peer(source, first_chunk) => verify_stream(source.stream(blob, Some(first_chunk)), blob, offset),
-            Origin::Local(StoredCopy::Stream(start)) => start(offset),
+            Origin::Local(StoredCopy::Stream(stream_from)) => stream_from(offset),
         };
         let chunks_with_permit = chunks.inspect(move |_| {
             // Mentioning the permit moves it into this closure, so it is released only when the stream is dropped.
@@ -81,9 +83,9 @@ impl BlobService {
     }
 
     /// Opens a blob of a share link.
-    pub(crate) async fn open_linked(&self, link: UserId, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+    pub(crate) async fn open_linked(&self, link_id: UserId, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
         // Acquire the per-link permit first, so that waiting requests hold no permits that other links need.
-        let link_permit = Self::acquire(&self.link_semaphore(link)).await?;
+        let link_permit = Self::acquire(&self.link_semaphore(link_id)).await?;
         let permit = BlobTransferPermit {
             _global: Self::acquire(&self.link_download_permits).await?,
             _per_link: Some(link_permit),
@@ -91,30 +93,32 @@ impl BlobService {
         self.open_download(permit, blob).await
     }
 
-    fn link_semaphore(&self, link: UserId) -> Arc<Semaphore> {
+    /// Returns the semaphore that a link's downloads share. It exists only while a download holds or awaits a permit.
+    fn link_semaphore(&self, link_id: UserId) -> Arc<Semaphore> {
         let mut semaphores = self.per_link_permits.lock();
-        if let Some(semaphore) = semaphores.get(&link).and_then(Weak::upgrade) {
+        if let Some(semaphore) = semaphores.get(&link_id).and_then(Weak::upgrade) {
             return semaphore;
         }
         semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         let semaphore = Arc::new(Semaphore::new(MAX_TRANSFERS_PER_LINK));
-        semaphores.insert(link, Arc::downgrade(&semaphore));
+        semaphores.insert(link_id, Arc::downgrade(&semaphore));
         semaphore
     }
 
     async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
-        let error = match self.backend.open(blob).await {
+        let local_error = match self.backend.open(blob).await {
             Ok(Some(copy)) => return Ok(BlobDownload { blob, origin: Origin::Local(copy), permit }),
             Ok(None) => unavailable(),
             Err(error) => store_problem(error),
         };
         for source in self.sources(blob) {
-            let mut chunks = source.request_chunks(vec![(blob, 0)]).await;
+            let offset = 0;
+            let mut chunks = source.request_chunks(vec![(blob, offset)]).await;
             if let Some(BlobChunk::Data(first_chunk)) = chunks.pop() {
                 return Ok(BlobDownload { blob, origin: Origin::Peer(source, first_chunk), permit });
             }
         }
-        Err(error)
+        Err(local_error)
     }
 
     /// Converts a download to a local file, storing the blob first if necessary.
@@ -124,6 +128,7 @@ impl BlobService {
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         let BlobDownload { blob, mut origin, permit } = download;
         if let Origin::Peer(source, first_chunk) = origin {
+            // A failure of the peer needs no handling here, because `open` below then finds no copy.
             if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
                 return Err(store_problem(error));
             }

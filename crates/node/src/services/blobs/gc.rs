@@ -3,6 +3,11 @@
 //! 1. The backend lists the copies that may be garbage: the *inventory*.
 //! 2. The core (`blob_lifecycle/gc.rs`) plans which of them to quarantine or delete.
 //! 3. Each batch of actions is confirmed against the up-to-date ledger, and the backend executes it.
+//!
+//! A blob whose owner has *withdrawn* (removed) its last offer or share link is deleted promptly. Any other
+//! unreferenced blob first spends a week in *quarantine*. Each quarantined blob has a timer, which counts only the time
+//! during which a collector was running. [`BlobCollector`] measures that time, and adds it to the timers once an hour.
+//! [`BlobClaims`] holds what the ledger says about the blobs: referenced, withdrawn or reserved.
 
 use std::time::Duration;
 
@@ -29,7 +34,8 @@ impl BlobService {
             let mut result = Ok(());
             let mut delay = COLLECTION_INTERVAL;
             if !self.backend.may_collect() {
-                // Another node is collecting. Reset the running time, so that the quarantine does not count it twice.
+                // Another node is collecting and advances the quarantine timers. Discard this node's measurement, so
+                // that the same period is not added to the timers twice.
                 collector = BlobCollector::default();
             } else if self.catch_up().await {
                 result = self.collect(&mut collector).await;
@@ -43,8 +49,10 @@ impl BlobService {
 
     async fn collect(&self, collector: &mut BlobCollector) -> Result<(), BlobStoreError> {
         let (_, ledger) = self.ledger.raft.ledger();
-        let are_timers_due = collector.start(now());
-        let Some(mut inventory) = self.backend.inventory(ledger.clone(), are_timers_due).await? else { return Ok(()) };
+        let should_advance_timers = collector.start(now());
+        let Some(mut inventory) = self.backend.inventory(ledger.clone(), should_advance_timers).await? else {
+            return Ok(());
+        };
 
         // Planning runs on a blocking thread, so it updates a copy of the collector and returns that copy.
         let mut planner = collector.clone();
@@ -63,6 +71,7 @@ impl BlobService {
             }
             let batch = batch.to_vec();
             let (_, ledger) = self.ledger.raft.ledger();
+            // The checker also moves to a blocking thread and back.
             let checking = self.store.run_blocking(move || {
                 let confirmed = checker.confirm(batch, ledger);
                 Ok((checker, confirmed))
@@ -76,9 +85,11 @@ impl BlobService {
 }
 
 fn plan(collector: &mut BlobCollector, inventory: &mut BlobInventory, ledger: &Ledger) -> GcActions {
+    // The plan ignores references, because `ActionChecker` checks them just before each action.
     let mut claims = BlobClaims::default();
     read_withdrawals(&mut claims, ledger, inventory.copies.iter().map(|copy| copy.blob.hash));
-    // Tests shorten the grace period of uploads by planning for a later time. Otherwise, `skipped` is zero.
+    // A new upload is not collected during its grace period. Tests shorten that period (`scaled`) by planning for a
+    // later time. In production, `skipped` is zero.
     let skipped = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
     let wall_time = UnixMillis(unix_millis() + skipped.as_millis() as u64);
     collector.plan(wall_time, inventory, &claims)

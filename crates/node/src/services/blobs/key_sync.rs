@@ -68,8 +68,8 @@ impl BlobService {
         }
     }
 
-    /// Merges the other voters' key rings until `has_key` accepts this node's ring. If the key is still missing after a
-    /// success, no voter has it.
+    /// Merges the other voters' key rings until `has_key` accepts this node's ring. `Ok` means that the key was
+    /// either found, or cannot be obtained from any voter.
     ///
     /// # Errors
     /// Returns a retryable error if another voter may have the key.
@@ -79,7 +79,8 @@ impl BlobService {
         }
         // The search is conclusive if it finds the key, or merges the ring of every other voter.
         let fetch = async {
-            let _turn = self.key_fetch_turn.acquire().await;
+            // Only one request at a time may ask the peers, because anyone can make up a key ID.
+            let _permit = self.key_fetch_turn.acquire().await;
             let mut merges: FuturesUnordered<_> =
                 self.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
             let mut has_merged_all = true;
@@ -109,11 +110,12 @@ impl BlobService {
     async fn merge_keys_of(&self, peer: MemberId) -> bool {
         // `current` may read the key files, so it runs on a blocking thread.
         let keys = self.keys.clone();
-        let Ok(before) = spawn_blocking(move || keys.current().id()).await else { return false };
-        let request = BlobRequest::Keys { current: before };
+        let Ok(previous_key) = spawn_blocking(move || keys.current().id()).await else { return false };
+        let request = BlobRequest::Keys { current: previous_key };
         let Ok(response) = self.links.blob_request(peer, request, KEY_REQUEST_TIMEOUT).await else { return false };
         let BlobResponse::Keys { current, old } = response else {
-            // In earlier versions, a peer sends its ring only if it is newer, so no ring means nothing to merge.
+            // The peer sent no ring. Before `MERGED_KEY_RINGS`, that means that it has nothing newer, which is a
+            // success. From that version on, a peer always sends its ring unless it fails.
             return self.ledger.raft.cluster_version() < ClusterVersion::MERGED_KEY_RINGS;
         };
         let keys = self.keys.clone();
@@ -127,13 +129,14 @@ impl BlobService {
                     "node {node} lacks cluster keys of node {peer}, and cannot store them: {error}; hint: make its \
                      secrets directory writable, or run `cloud-node key import` there"
                 );
-                self.set_key_warning(peer, Evidence::FailedImport, Some(text));
+                self.raise_key_warning(peer, Evidence::FailedImport, text);
                 return false;
             }
         };
-        self.set_key_warning(peer, Evidence::FailedImport, None);
+        self.clear_key_warning(peer, Evidence::FailedImport);
 
-        if key != before {
+        if key != previous_key {
+            // The warnings predate the new key. The next polls raise those that still apply.
             self.missing_keys.lock().clear();
             let text = format!("node {node} had an outdated cluster key and fetched key {key} from node {peer}");
             self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
@@ -141,11 +144,14 @@ impl BlobService {
         true
     }
 
-    /// Raises or confirms a warning, or clears it if `text` is `None`.
-    fn set_key_warning(&self, peer: NodeId, evidence: Evidence, text: Option<String>) {
+    fn clear_key_warning(&self, peer: NodeId, evidence: Evidence) {
+        self.missing_keys.lock().remove(&(peer, evidence));
+    }
+
+    /// Raises a warning, or confirms an existing one.
+    fn raise_key_warning(&self, peer: NodeId, evidence: Evidence, text: String) {
         let mut missing_keys = self.missing_keys.lock();
         let previous = missing_keys.remove(&(peer, evidence));
-        let Some(text) = text else { return };
         if previous.is_none() && evidence == Evidence::FailedImport {
             log::error!("{text}");
         }
@@ -166,11 +172,14 @@ impl BlobService {
         let compared = spawn_blocking(move || {
             let ring = read_cluster_keys(&keys.directory().join(CLUSTER_KEY_FILE))?;
             let files = export_for(keys.directory(), &ring, peer_key, peer_merges)?;
-            let warning = describe_missing_key(&ring, [node, peer], peer_key, peer_merges);
+            let warning = describe_missing_key(&ring, node, peer, peer_key, peer_merges);
             Ok::<_, SecretsError>((files, warning))
         });
         let Ok(Ok((files, warning))) = compared.await else { return BlobResponse::Missing };
-        self.set_key_warning(peer, Evidence::Request, warning);
+        match warning {
+            Some(text) => self.raise_key_warning(peer, Evidence::Request, text),
+            None => self.clear_key_warning(peer, Evidence::Request),
+        }
         match files {
             Some((current, old)) => BlobResponse::Keys { current, old },
             None => BlobResponse::Missing,
@@ -202,7 +211,8 @@ fn export_for(
 /// Returns a warning if `node`, which has `ring`, lacks the peer's current key, or cannot send the peer its own.
 fn describe_missing_key(
     ring: &ClusterKeyRing,
-    [node, peer]: [NodeId; 2],
+    node: NodeId,
+    peer: NodeId,
     peer_key: KeyId,
     peer_merges: bool,
 ) -> Option<String> {
@@ -213,7 +223,8 @@ fn describe_missing_key(
     if !is_peer_behind {
         return Some(missing_key_text(node, peer_key, peer, peer_merges));
     }
-    // A peer that receives the ring either has the newer key afterwards, or reports the failure itself.
+    // The peer lacks the current key. No warning is needed if `export_for` sends it the ring, because the peer then
+    // either stores the key or reports the failure itself.
     let peer_receives_ring = peer_merges || ring.retired.is_empty();
     if peer_receives_ring {
         return None;
@@ -244,7 +255,7 @@ mod tests {
         // Whether the ring is sent, and who lacks a key.
         let respond = |peer_key, peer_merges| {
             let ring = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap();
-            let missing = describe_missing_key(&ring, [NodeId(1), NodeId(2)], peer_key, peer_merges);
+            let missing = describe_missing_key(&ring, NodeId(1), NodeId(2), peer_key, peer_merges);
             let is_sent = export_for(&directory, &ring, peer_key, peer_merges).unwrap().is_some();
             (is_sent, missing.map(|text| text[..6].to_owned()))
         };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kept/cluster.id                the cluster that owns the directory; empty if any cluster may claim it
-//! kept/scrub.json                the progress of the scrub
+//! kept/scrub.json                the progress of the scrub, a background search for corrupt blobs
 //! kept/HASH                      a blob; never modified
 //! kept/HASH.NUMBER.part          an incomplete transfer
 //! kept/quarantine/HASH           an unreferenced blob that awaits deletion; older releases ignore subdirectories
@@ -63,13 +63,15 @@ impl BlobDirectory {
             return Ok(BlobDirectory::owned(root));
         }
         let subdirectory = BlobDirectory::subdirectory(root, cluster);
+        // A cluster that has once moved to its subdirectory stays there, even if the root has no owner.
         if owner.is_some() || subdirectory.store.directory.exists() {
             return Ok(subdirectory);
         }
 
-        let copies = root.list(|_, _| ())?;
+        let ignore_partial_file = |_: &Path, _| ();
+        let copies = root.list(ignore_partial_file)?;
         let hashes: BTreeSet<FileHash> = copies.into_iter().map(|copy| copy.blob.hash).collect();
-        let may_claim = hashes.is_empty() || referenced().iter().any(|file| hashes.contains(&file.hash));
+        let may_claim = hashes.is_empty() || referenced().iter().any(|blob| hashes.contains(&blob.hash));
         if !may_claim {
             return Ok(BlobDirectory::unowned(root));
         }
@@ -99,10 +101,10 @@ impl BlobDirectory {
     }
 
     /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
-    pub fn restore(&self, file: BlobRef) -> io::Result<bool> {
-        let is_copy = |path: &Path| exists_with_size(path, file.bytes);
-        let name = file.hash.to_string();
-        let target = self.store.path(file.hash);
+    pub fn restore(&self, blob: BlobRef) -> io::Result<bool> {
+        let is_copy = |path: &Path| exists_with_size(path, blob.bytes);
+        let name = blob.hash.to_string();
+        let target = self.store.path(blob.hash);
         if is_copy(&target)? {
             return Ok(true);
         }
@@ -111,11 +113,12 @@ impl BlobDirectory {
             rename(&quarantined, &target)
         } else {
             // An operator may have copied this cluster's blobs into a directory that another cluster owns.
-            let foreign = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
-            let Some(source) = foreign.into_iter().find(|path| is_copy(path).unwrap_or(false)) else {
+            let candidates = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
+            let Some(source) = candidates.into_iter().find(|path| is_copy(path).unwrap_or(false)) else {
                 return Ok(false);
             };
-            // Another node that shares the directory may have just restored it.
+            // If this cluster uses the root, the first candidate is `target` itself. It was absent above, so another
+            // node that shares the directory has just restored it.
             if source == target {
                 return Ok(true);
             }
@@ -126,17 +129,18 @@ impl BlobDirectory {
         if ignore_not_found(synced)?.is_some() {
             log::info!("restored blob {}", target.display());
         }
-        self.store.renew(file);
+        // Update the modification time, so that the garbage collector does not quarantine the blob again immediately.
+        self.store.renew(blob);
         is_copy(&target)
     }
 
     /// Opens a blob without reading it.
-    pub(super) fn open_unverified(&self, file: BlobRef) -> Result<File, CopyError> {
-        let exists = self.restore(file)?;
+    pub(super) fn open_unverified(&self, blob: BlobRef) -> Result<File, CopyError> {
+        let exists = self.restore(blob)?;
         if !exists {
             return Err(CopyError::Absent);
         }
-        Ok(File::open(self.store.path(file.hash))?)
+        Ok(File::open(self.store.path(blob.hash))?)
     }
 
     /// Returns the directory's current stamp. Returns `None` shortly after a change, because a further change within

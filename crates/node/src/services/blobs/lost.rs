@@ -15,7 +15,8 @@ impl BlobService {
         if self.monitor.report.borrow().status.lost == 0 {
             return Ok(LostShareList::default());
         }
-        // The owner may have just withdrawn the share, or uploaded the blob again.
+        // The owner may have just withdrawn the share or uploaded the blob again, so try to refresh the ledger and the
+        // set of lost blobs. If that fails, use the last known state.
         self.catch_up().await;
         let monitor = self.monitor.clone();
         let (_, ledger) = self.ledger.raft.ledger();
@@ -28,12 +29,14 @@ fn find_lost_shares(ledger: &Ledger, owner: UserId, lost: &BTreeSet<BlobRef>) ->
     let mut shares = Vec::new();
 
     let inbox = ledger.inbox();
-    let sent = inbox.list_after(owner, 0).filter(|(_, record)| record.from == owner);
+    let before_first_item = 0;
+    let sent = inbox.list_after(owner, before_first_item).filter(|(_, record)| record.from == owner);
     for (number, record) in sent {
         if let Some(offer) = inbox.offer_blobs().offer(number)
             && lost.contains(&offer.file)
         {
-            shares.push(LostShare { number, is_link: false, images: vec![record.letter.image] });
+            let inbox_item = &record.letter;
+            shares.push(LostShare { number, is_link: false, images: vec![inbox_item.image] });
         }
     }
 

@@ -57,12 +57,15 @@ impl BlobService {
         let mut has_demanded_survey = false;
         let survey = async {
             self.ledger.read_barrier().await.ok()?;
-            let since = self.monitor.demand.lock().request(now());
+            let earliest_start = self.monitor.demand.lock().request(now());
             has_demanded_survey = true;
-            self.wait_for_survey(|report| report.status.missing > 0 || report.verified >= since).await
+            // Any survey can show that blobs are missing. Otherwise, wait for a recent enough thorough survey, whose
+            // start time is `verified`.
+            self.wait_for_survey(|report| report.status.missing > 0 || report.verified >= earliest_start).await
         };
         let status = timeout(CATCH_UP_TIMEOUT, survey).await.ok().flatten();
         if has_demanded_survey {
+            // After a timeout, the retry of this request may use the survey that is already running.
             let has_timed_out = status.is_none();
             self.monitor.demand.lock().finish(now(), has_timed_out);
         }
@@ -91,7 +94,8 @@ impl BlobService {
     pub(super) async fn catch_up(&self) -> bool {
         let catch_up = async {
             self.ledger.read_barrier().await.ok()?;
-            self.wait_for_survey(|_| true).await
+            let accept_any_report = |_: &BlobReport| true;
+            self.wait_for_survey(accept_any_report).await
         };
         matches!(timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Some(_)))
     }
@@ -106,9 +110,11 @@ impl BlobService {
     }
 
     async fn run_surveys_and_repairs(&self) {
+        // Start the first survey immediately.
         self.monitor.wake.notify_one();
         // The surveys are a stream, so that `select!` does not cancel a survey in progress when a repair finishes.
         let mut surveys = pin!(stream::unfold(SurveyLoop::default(), |mut state| async move {
+            // Wait for the interval to pass, or for an earlier wake-up.
             let _ = timeout(SURVEY_INTERVAL, self.monitor.wake.notified()).await;
             let batches = self.survey(&mut state).await.unwrap_or_default();
             Some((batches, state))
@@ -135,8 +141,8 @@ impl BlobService {
     /// Runs one survey, publishes its report, and returns the repairs to start.
     async fn survey(&self, state: &mut SurveyLoop) -> Option<Vec<RepairBatch>> {
         let started = now();
-        let last_verified = self.monitor.report.borrow().verified;
-        let is_demanded = self.monitor.demand.lock().since > last_verified;
+        let last_thorough_start = self.monitor.report.borrow().verified;
+        let is_demanded = self.monitor.demand.lock().since > last_thorough_start;
 
         let monitor = self.monitor.clone();
         let (_, ledger) = self.ledger.raft.ledger();
@@ -155,6 +161,7 @@ impl BlobService {
         .await?;
 
         if status.missing == 0 {
+            // Nothing is left to repair, so the error of an earlier repair is obsolete.
             *self.monitor.store_error.lock() = None;
             // The thorough survey was postponed while blobs were missing, so start it now.
             if is_demanded && !is_thorough {
@@ -167,7 +174,7 @@ impl BlobService {
         self.update_warnings(&mut state.warnings, &status, free_bytes);
         self.monitor.report.send_replace(BlobReport {
             started,
-            verified: if is_thorough { started } else { last_verified },
+            verified: if is_thorough { started } else { last_thorough_start },
             status,
             disk_free_bytes: free_bytes,
             warnings: state.warnings.active(),
@@ -209,7 +216,8 @@ fn follow_ledger(
     members: BTreeSet<MemberId>,
     is_demanded: bool,
 ) -> SurveyRequest {
-    // A thorough survey shows whether any blob is missing. If that is already known, it would only slow the repair.
+    // The purpose of a thorough survey is to prove that no blob is missing. While some are known to be missing, it
+    // would only slow their repair, so it is postponed.
     let is_thorough = is_demanded && monitor.core.lock().status().missing == 0;
     let is_first = previous.is_none();
     let previous = previous.unwrap_or_default();

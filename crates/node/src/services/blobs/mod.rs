@@ -104,9 +104,9 @@ pub struct BlobService {
     /// Storage quota per user.
     pub most_user_bytes: u64,
     transfer_permits: Arc<Semaphore>,
-    /// Separate pool, so link downloads cannot starve registered users.
+    /// A separate pool for downloads through share links, so that they cannot starve registered users.
     link_download_permits: Arc<Semaphore>,
-    /// One semaphore per share link with downloads in progress.
+    /// One semaphore per share link with downloads in progress. A share link has its own [`UserId`].
     per_link_permits: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     monitor: Arc<BlobMonitor>,
     backend: Box<dyn BlobBackend>,
@@ -135,8 +135,9 @@ impl BlobService {
         max_user_bytes: u64,
     ) -> BlobService {
         let monitor = Arc::new(BlobMonitor::new());
+        let disk_guard = None;
         BlobService {
-            backend: Box::new(DirectoryBackend::new(store.clone(), None, ledger.clone(), monitor.clone())),
+            backend: Box::new(DirectoryBackend::new(store.clone(), disk_guard, ledger.clone(), monitor.clone())),
             store,
             links: peers,
             ledger,
@@ -197,15 +198,16 @@ impl BlobService {
     ///
     /// # Errors
     /// Fails if no quorum stores the blob.
-    pub async fn replicate(&self, file: BlobRef) -> Result<(), ProblemDetails> {
+    pub async fn replicate(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
         let voters = self.ledger.raft.memberships().borrow().voters.clone();
-        let (voters, mut missing_acks) = plan_replication(voters, self.ledger.shared.member);
-        let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(file.bytes as usize);
+        let (other_voters, mut missing_acks) = plan_replication(voters, self.ledger.shared.member);
+        let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(blob.bytes as usize);
+        // `Take` asks a peer to fetch the blob from this node. It responds with `Taken` once the blob is stored.
         let replicate_to = async |member| {
-            let response = self.links.blob_request(member, BlobRequest::Take(file), rpc_timeout).await;
+            let response = self.links.blob_request(member, BlobRequest::Take(blob), rpc_timeout).await;
             (member, response)
         };
-        let mut pending: FuturesUnordered<_> = voters.into_iter().map(replicate_to).collect();
+        let mut pending: FuturesUnordered<_> = other_voters.into_iter().map(replicate_to).collect();
         let mut full_nodes = BTreeSet::new();
         while missing_acks > 0 {
             let Some((member, response)) = pending.next().await else {
@@ -227,15 +229,16 @@ impl BlobService {
     ///
     /// # Errors
     /// Fails if no reachable node has the blob.
-    pub async fn check_exists(&self, file: BlobRef) -> Result<(), ProblemDetails> {
+    pub async fn check_exists(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
-        let local = self.backend.touch(file).await;
+        let local = self.backend.touch(blob).await;
         if matches!(local, Ok(true)) {
             return Ok(());
         }
 
-        // Asking for the empty chunk at the end of the blob tests whether a peer has it, without transferring data.
-        let probe = BlobRequest::Piece { file, from: file.bytes };
+        // Requesting the empty chunk (`Piece`) at the blob's end tests whether a peer has the blob, without
+        // transferring data.
+        let probe = BlobRequest::Piece { file: blob, from: blob.bytes };
         let send_probe = async |member| self.links.blob_request(member, probe.clone(), CHUNK_TIMEOUT).await;
         let mut pending: FuturesUnordered<_> = self.other_voters().into_iter().map(send_probe).collect();
         while let Some(response) = pending.next().await {
@@ -285,6 +288,7 @@ fn replication_error(full_nodes: &BTreeSet<NodeId>) -> ProblemDetails {
 pub fn store_problem(error: BlobStoreError) -> ProblemDetails {
     let code = match &error {
         BlobStoreError::Full { .. } | BlobStoreError::Unmounted { .. } => ProblemCode::StorageFull,
+        // The uploaded content does not match its declared size and hash.
         BlobStoreError::OtherFile => ProblemCode::BadRequest,
         BlobStoreError::Disk { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
             ProblemCode::StorageFull

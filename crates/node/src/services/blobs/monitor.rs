@@ -2,6 +2,9 @@
 //!
 //! The *core* is the state machine that tracks which blobs are stored, missing or lost. A *survey* (`maintenance.rs`)
 //! brings it up to date with the ledger and the disk. A *thorough* survey does so without relying on a sample.
+//!
+//! A *missing* blob has no intact copy on this node, and a *lost* blob has none on any member. Verification *sets
+//! aside* a corrupt copy, by moving it to the quarantine directory.
 
 use std::fs::File;
 use std::time::Duration;
@@ -47,6 +50,7 @@ impl BlobMonitor {
         }
     }
 
+    /// Passes an input to the core, and returns the repairs to start. Only `Tick` and `Repaired` start any.
     pub fn step(&self, input: BlobInput) -> Vec<RepairBatch> {
         self.core.lock().step(now(), input)
     }
@@ -55,7 +59,8 @@ impl BlobMonitor {
     pub fn open(&self, directory: &BlobDirectory, blob: BlobRef) -> Result<File, CopyError> {
         let result = match directory.restore(blob) {
             // An operator may be copying a lost blob into place. The incomplete file must not be set aside as corrupt.
-            Ok(exists) if !exists && self.core.lock().lost().contains(&blob) => Err(CopyError::Absent),
+            Ok(has_full_size) if !has_full_size && self.core.lock().lost().contains(&blob) => Err(CopyError::Absent),
+            // Any other file is verified even if its size is wrong, so that a truncated copy is set aside.
             Ok(_) => directory.store.verify(blob),
             Err(error) => Err(CopyError::from(error)),
         };
@@ -67,10 +72,10 @@ impl BlobMonitor {
     }
 
     fn report_damage(&self, directory: &BlobDirectory, blob: BlobRef, error: &CopyError) {
-        // A copy that cannot be moved away is found again by each repair. Count it only the first time, when the core
-        // still considers the blob stored.
-        let was_moved = matches!(error, CopyError::Corrupt { is_set_aside: true });
-        if was_moved || self.core.lock().is_stored(blob) {
+        // Count each damaged copy once. A copy that was set aside is never found again. One that stays in place is
+        // found by every repair, so it counts only the first time, while the core still considers the blob stored.
+        let was_set_aside = matches!(error, CopyError::Corrupt { is_set_aside: true });
+        if was_set_aside || self.core.lock().is_stored(blob) {
             log::warn!("blob {} {error}", directory.store.path(blob.hash).display());
             self.counters.lock().corrupt += 1;
             self.wake.notify_one();
@@ -112,14 +117,16 @@ pub(super) struct SurveyDemand {
 }
 
 impl SurveyDemand {
-    /// Returns the earliest start of a survey that satisfies the request.
+    /// Registers a status request, and returns the earliest start of a survey that satisfies it.
     pub fn request(&mut self, now: MonotonicTime) -> MonotonicTime {
-        if now >= self.retry_deadline {
+        let is_retry = now < self.retry_deadline;
+        if !is_retry {
             self.since = now;
         }
         self.since
     }
 
+    /// Records the end of a status request. Only a timeout opens the window for a retry.
     pub fn finish(&mut self, now: MonotonicTime, has_timed_out: bool) {
         self.retry_deadline = if has_timed_out { now + RETRY_WINDOW } else { now };
     }

@@ -76,6 +76,7 @@ impl BlobSource {
 
     /// Streams a blob without verifying it. `first_chunk` is passed if it has already been fetched.
     pub fn stream(&self, blob: BlobRef, first_chunk: Option<Bytes>) -> BoxStream<'static, io::Result<Bytes>> {
+        // The short timeout for a silent peer applies only to finding a source. A transfer always gets the full one.
         let source = BlobSource { timeout: CHUNK_TIMEOUT, ..self.clone() };
         let start = if first_chunk.is_some() { CHUNK_BYTES } else { 0 };
         let offsets = (start..blob.bytes).step_by(CHUNK_BYTES as usize);
@@ -118,6 +119,7 @@ pub(super) enum FetchError {
 impl From<BlobStoreError> for FetchError {
     fn from(error: BlobStoreError) -> Self {
         match error {
+            // The received bytes do not match the blob's size and hash.
             BlobStoreError::OtherFile => FetchError::Peer,
             error => FetchError::Store(error),
         }
@@ -135,8 +137,11 @@ impl BlobService {
     pub(super) fn sources(&self, blob: BlobRef) -> Vec<BlobSource> {
         let shared = &self.ledger.shared;
         let mut members: Vec<MemberId> = self.members().into_iter().filter(|member| *member != shared.member).collect();
+        if members.is_empty() {
+            return Vec::new();
+        }
         let [.., last_hash_byte] = blob.hash.0;
-        let first = usize::from(last_hash_byte) % members.len().max(1);
+        let first = usize::from(last_hash_byte) % members.len();
         members.rotate_left(first);
 
         // Reachable members come first. The sort is stable, so it otherwise keeps the rotated order.
@@ -149,14 +154,15 @@ impl BlobService {
     /// Handles a blob request from a peer.
     pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
-            BlobRequest::Take(file) => self.take(caller, file).await,
+            BlobRequest::Take(file) => self.fetch_upload(caller, file).await,
             // A non-member must never receive a rotated key, even if its certificate is valid.
             BlobRequest::Keys { .. } if !self.members().contains(&caller) => BlobResponse::Missing,
             BlobRequest::Keys { current } => self.share_keys(caller.node, current).await,
             BlobRequest::Piece { file, from } => match self.read_chunks(vec![(file, from)]).await.pop() {
                 Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
                 Some(BlobChunk::Absent) => BlobResponse::Missing,
-                // `Missing` would confirm that the blob is absent. The caller treats any other response as unknown.
+                // The wire format has no response for an unknown result, and `Missing` would confirm that the blob is
+                // absent. `Full` stands in, because `request_chunk` treats every other response as unknown.
                 Some(BlobChunk::Unknown) | None => BlobResponse::Full,
             },
             BlobRequest::Pieces(requests) => BlobResponse::Pieces(self.read_chunks(requests).await),
@@ -164,7 +170,7 @@ impl BlobService {
     }
 
     /// Fetches a new upload from the node that received it.
-    async fn take(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
+    async fn fetch_upload(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
         if blob.bytes > self.most_bytes {
             return BlobResponse::Full;
         }
@@ -173,16 +179,19 @@ impl BlobService {
             return BlobResponse::Taken;
         }
 
+        // The repair skips arriving blobs, so that it does not fetch them a second time.
         self.arriving.lock().insert(blob);
         let _arrival = ArrivalGuard { service: self, blob };
-        match self.source(caller).fetch(&*self.backend, blob, None).await {
+        let first_chunk = None;
+        match self.source(caller).fetch(&*self.backend, blob, first_chunk).await {
             Ok(()) => BlobResponse::Taken,
             Err(FetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
             Err(_) => BlobResponse::Missing,
         }
     }
 
-    /// Reads chunks for a peer. Returns none if the backend is unavailable or the batch exceeds its limits.
+    /// Reads chunks for a peer. Returns none if the backend is unavailable, or if the batch has too many blobs or is
+    /// larger in total than one full chunk.
     async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
         let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
         if requests.len() > MAX_BATCH_BLOBS {

@@ -1,4 +1,4 @@
-//! Executes one repair: looks for intact copies on this disk, and then asks each member.
+//! Repairs a batch of blobs that this node lacks: looks for intact copies locally, and then asks each member.
 //!
 //! Each blob's outcome starts as `AbsentOn`, which collects the members that confirm having no copy. It becomes
 //! `Exists` once a peer has a copy, and `Stored` once this node has one. A blob that is absent on all members is lost.
@@ -19,7 +19,7 @@ impl BlobService {
     pub(super) async fn repair(&self, blobs: Vec<BlobRef>) -> Vec<(BlobRef, RepairOutcome)> {
         let mut outcomes: Outcomes =
             blobs.into_iter().map(|blob| (blob, RepairOutcome::AbsentOn(BTreeSet::new()))).collect();
-        if let Err(error) = self.find_copies(&mut outcomes).await {
+        if let Err(error) = self.find_and_store_copies(&mut outcomes).await {
             *self.monitor.store_error.lock() = Some(error.to_string());
         }
 
@@ -37,24 +37,29 @@ impl BlobService {
         outcomes.into_iter().collect()
     }
 
-    /// Updates `outcomes` with the copies that it finds and stores. Fails if this node cannot store them.
-    async fn find_copies(&self, outcomes: &mut Outcomes) -> Result<(), BlobStoreError> {
+    /// Updates `outcomes` with the copies that it finds and stores. If this node cannot store a copy, the search
+    /// continues, and the error is returned at the end.
+    async fn find_and_store_copies(&self, outcomes: &mut Outcomes) -> Result<(), BlobStoreError> {
         // A new upload that is still being replicated to this node needs no second transfer.
         let blobs: Vec<BlobRef> =
             outcomes.keys().copied().filter(|blob| !self.arriving.lock().contains(blob)).collect();
-        let Some(first) = blobs.first().copied() else { return Ok(()) };
-        let (local, mut store_result) = self.backend.inspect(blobs).await?;
-        let mut wanted: Vec<BlobRef> = local.keys().copied().collect();
-        outcomes.extend(local);
+        let Some(first_blob) = blobs.first().copied() else { return Ok(()) };
+        let (local_outcomes, space_check) = self.backend.inspect(blobs).await?;
+        let mut wanted: Vec<BlobRef> = local_outcomes.keys().copied().collect();
+        outcomes.extend(local_outcomes);
 
-        for mut source in self.sources(first) {
+        let mut store_result = space_check;
+        // The sources are all other members. The blob only determines their order, which spreads the load.
+        for mut source in self.sources(first_blob) {
             wanted.retain(|blob| outcomes.get(blob) != Some(&RepairOutcome::Stored));
             if wanted.is_empty() {
                 return Ok(());
             }
+            // All repairs share one limit on the chunk requests in flight.
             source.window = Some(self.repair_window.clone());
+
             // If this node cannot store the blobs, ask only for the empty chunk at the end of each. The responses still
-            // tell missing blobs from lost ones.
+            // show whether the member has a copy, and thus whether a blob is lost.
             let can_store = store_result.is_ok();
             let offset = |blob: BlobRef| if can_store { 0 } else { blob.bytes };
             let requests = wanted.iter().map(|&blob| (blob, offset(blob))).collect();
@@ -84,11 +89,13 @@ impl BlobService {
         source: &BlobSource,
         found: Vec<(BlobRef, Bytes)>,
     ) -> Result<Vec<BlobRef>, BlobStoreError> {
+        // A small blob is already complete with its first chunk.
         let (small, large): (Vec<_>, Vec<_>) = found.into_iter().partition(|(blob, _)| blob.bytes <= CHUNK_BYTES);
         let mut stored = if small.is_empty() { Vec::new() } else { self.backend.write_batch(small).await? };
         for (blob, first_chunk) in large {
             match source.fetch(&*self.backend, blob, Some(first_chunk)).await {
                 Ok(()) => stored.push(blob),
+                // The caller asks the next member for this blob.
                 Err(FetchError::Peer) => {}
                 Err(FetchError::Store(error)) => return Err(error),
             }

@@ -80,28 +80,30 @@ impl BlobStore {
     }
 
     /// Whether the blob exists with the expected size.
-    pub fn has(&self, file: BlobRef) -> bool {
-        self.path(file.hash).metadata().is_ok_and(|metadata| metadata.len() == file.bytes)
+    pub fn has(&self, blob: BlobRef) -> bool {
+        self.path(blob.hash).metadata().is_ok_and(|metadata| metadata.len() == blob.bytes)
     }
 
-    /// Whether the blob exists. If so, updates its mtime, which restarts its garbage collection grace period.
-    pub fn renew(&self, file: BlobRef) -> bool {
-        self.has(file) && touch(&self.path(file.hash)).is_ok()
+    /// Updates the blob's mtime, which restarts its garbage collection grace period. Returns `false` if the blob is
+    /// missing or cannot be updated.
+    pub fn renew(&self, blob: BlobRef) -> bool {
+        self.has(blob) && touch(&self.path(blob.hash)).is_ok()
     }
 
     /// Opens a blob and verifies its hash. A corrupt blob is set aside, so that it is fetched again from a peer.
-    pub fn open(&self, file: BlobRef) -> Option<File> {
-        self.verify(file).ok()
+    pub fn open(&self, blob: BlobRef) -> Option<File> {
+        self.verify(blob).ok()
     }
 
     /// Like [`open`](Self::open), but returns the reason for a failure.
-    pub(super) fn verify(&self, file: BlobRef) -> Result<File, CopyError> {
-        let path = self.path(file.hash);
-        let handle = match open_if_intact(&path, file.hash)? {
-            Some(handle) => handle,
-            None => self.set_aside_and_recheck(&path, file.hash)?,
+    pub(super) fn verify(&self, blob: BlobRef) -> Result<File, CopyError> {
+        let path = self.path(blob.hash);
+        let file = match open_if_intact(&path, blob.hash)? {
+            Some(file) => file,
+            None => self.set_aside_and_recheck(&path, blob.hash)?,
         };
-        if handle.metadata()?.len() == file.bytes { Ok(handle) } else { Err(CopyError::Absent) }
+        // The copy matches its hash, so it is not corrupt. With another size, `blob` describes no stored blob.
+        if file.metadata()?.len() == blob.bytes { Ok(file) } else { Err(CopyError::Absent) }
     }
 
     /// Sets aside a copy that failed verification, and verifies it again: an intact copy may have replaced it before
@@ -112,11 +114,11 @@ impl BlobStore {
         if moved.is_err() {
             return Err(CopyError::Corrupt { is_set_aside: false });
         }
-        let Ok(Some(handle)) = open_if_intact(&corrupt_path, hash) else {
+        let Ok(Some(file)) = open_if_intact(&corrupt_path, hash) else {
             return Err(CopyError::Corrupt { is_set_aside: true });
         };
         rename(&corrupt_path, path)?;
-        Ok(handle)
+        Ok(file)
     }
 
     /// Deletes the corrupt copy of a blob, if there is one. The caller has verified its replacement.
@@ -127,16 +129,16 @@ impl BlobStore {
     }
 
     /// Reads the chunk at offset `offset`. The chunk is empty at the end of the blob.
-    pub fn read_chunk(&self, file: BlobRef, offset: u64) -> Option<Vec<u8>> {
-        if !self.has(file) {
+    pub fn read_chunk(&self, blob: BlobRef, offset: u64) -> Option<Vec<u8>> {
+        if !self.has(blob) {
             return None;
         }
         // A transfer starts at offset 0, so verify the whole blob at that point.
-        let handle = if offset == 0 { self.open(file)? } else { File::open(self.path(file.hash)).ok()? };
-        read_chunk_at(handle, offset).ok()
+        let file = if offset == 0 { self.open(blob)? } else { File::open(self.path(blob.hash)).ok()? };
+        read_chunk_at(file, offset).ok()
     }
 
-    /// The free space on the disk that has or will have the directory.
+    /// Returns the free space on the directory's disk. The directory need not exist yet.
     pub(super) fn free_bytes(&self) -> io::Result<u64> {
         let nearest_existing = self.directory.ancestors().find(|path| path.exists());
         let disk = disk_space(nearest_existing.unwrap_or(Path::new(".")))?;
@@ -159,7 +161,8 @@ impl BlobStore {
             if content.len() as u64 != blob.bytes || blake3::hash(content) != blob.hash.0 {
                 continue;
             }
-            if written.is_empty() && !self.directory.exists() {
+            let is_first_write = written.is_empty();
+            if is_first_write && !self.directory.exists() {
                 create_private_directory(&self.directory)?;
             }
             let temporary = TempFileGuard { path: self.temp_path(blob.hash) };
@@ -202,13 +205,13 @@ impl BlobStore {
         self.directory.join(format!("{hash}.{:016x}.part", rand::random::<u64>()))
     }
 
-    pub(super) async fn create_writer(&self, file: BlobRef) -> Result<FileWriter, BlobStoreError> {
+    pub(super) async fn create_writer(&self, blob: BlobRef) -> Result<FileWriter, BlobStoreError> {
         let store = self.clone();
-        let result = spawn_blocking(move || store.create_temp_file(file)).await;
+        let result = spawn_blocking(move || store.create_temp_file(blob)).await;
         let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
         Ok(FileWriter {
             store: self.clone(),
-            expected: file,
+            expected: blob,
             temporary: TempFileGuard { path },
             file: tokio::fs::File::from_std(temp_file),
             hasher: blake3::Hasher::new(),
@@ -216,14 +219,14 @@ impl BlobStore {
         })
     }
 
-    fn create_temp_file(&self, file: BlobRef) -> Result<(PathBuf, File), BlobStoreError> {
+    fn create_temp_file(&self, blob: BlobRef) -> Result<(PathBuf, File), BlobStoreError> {
         let disk_error = |source| self.disk_error(source);
         create_private_directory(&self.directory).map_err(disk_error)?;
-        self.check_space(file.bytes)?;
-        let path = self.temp_path(file.hash);
+        self.check_space(blob.bytes)?;
+        let path = self.temp_path(blob.hash);
         let temp_file = File::create_new(&path).map_err(disk_error)?;
         // Preallocate, so that concurrent uploads see this space as used.
-        preallocate(&temp_file, file.bytes);
+        preallocate(&temp_file, blob.bytes);
         Ok((path, temp_file))
     }
 

@@ -40,14 +40,16 @@ impl BlobService {
         blob: BlobRef,
     ) -> Result<UploadReservation, ProblemDetails> {
         self.check_uploadable(blob)?;
+
         let quota_bytes = self.most_user_bytes;
         let is_recorded = self.ledger.raft.cluster_version() >= ClusterVersion::UPLOAD_RESERVATIONS;
         let result = if is_recorded {
             let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
             let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
-            // A node normally rejects a write on a connection from before its process was paused (`pause.rs`). Treat
-            // this write as fresh, because clients do not retry an upload at the same node. That is safe: the signature
-            // limits the age of a delayed request, which could only store the same bytes again.
+            // After this process was suspended, writes that arrive on older connections are normally rejected
+            // (`pause.rs`). That would fail the upload, because clients do not retry it at the same node. So this write
+            // is marked as having just arrived. The exception is safe: the signature limits the age of a delayed
+            // request, and repeating an upload only stores the same bytes again.
             let arrival = crate::pause::observe().fresh_arrival();
             let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
             applied.answer.outcome.map(drop).map_err(|rejection| rejection.why)
@@ -64,15 +66,16 @@ impl BlobService {
     /// Fails if the blob is too large, the disk is full or blob storage is disabled.
     pub async fn start_upload(
         &self,
-        file: BlobRef,
+        blob: BlobRef,
     ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
-        self.check_uploadable(file)?;
+        self.check_uploadable(blob)?;
         let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        let is_stored = self.backend.renew(file).await.unwrap_or(false);
+        // Renewing an existing copy postpones its garbage collection.
+        let is_stored = self.backend.renew(blob).await.unwrap_or(false);
         if is_stored {
             return Ok((None, permit));
         }
-        let writer = self.backend.start_write(file).await.map_err(store_problem)?;
+        let writer = self.backend.start_write(blob).await.map_err(store_problem)?;
         Ok((Some(writer), permit))
     }
 
@@ -95,11 +98,12 @@ impl BlobService {
 
     fn check_uploadable(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
-        if blob.bytes <= self.most_bytes {
+        let max_blob_bytes = self.most_bytes;
+        if blob.bytes <= max_blob_bytes {
             return Ok(());
         }
         let size = format_size(blob.bytes);
-        let limit = format_size(self.most_bytes);
+        let limit = format_size(max_blob_bytes);
         Err(ProblemDetails::new(ProblemCode::TooLarge, format!("the file size of {size} exceeds the limit of {limit}")))
     }
 

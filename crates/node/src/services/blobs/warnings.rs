@@ -65,11 +65,12 @@ struct RecordedEvent {
 }
 
 impl RecordedEvent {
-    /// Whether the warning needs no further event. Only a changed number of lost or corrupt blobs is recorded again.
-    fn is_sufficient(&self, topic: Topic, text: &str, now: MonotonicTime) -> bool {
+    /// Whether the warning, which now reads `text`, needs another event. That is the case only if the number of lost or
+    /// corrupt blobs has changed.
+    fn needs_update(&self, topic: Topic, text: &str, now: MonotonicTime) -> bool {
         match topic {
-            Topic::Missing | Topic::Disk => true,
-            Topic::Lost | Topic::Corrupt => self.text == text || now.since(self.at) < REPEAT_EVENT_INTERVAL,
+            Topic::Missing | Topic::Disk => false,
+            Topic::Lost | Topic::Corrupt => self.text != text && now.since(self.at) >= REPEAT_EVENT_INTERVAL,
         }
     }
 }
@@ -96,7 +97,7 @@ impl BlobWarnings {
             let old = previous.remove(&topic);
             let since_unix_ms = old.as_ref().map_or(unix_ms, |old| old.warning.since_unix_ms);
             let last_event = match old {
-                Some(old) if old.last_event.is_sufficient(topic, &text, now) => old.last_event,
+                Some(old) if !old.last_event.needs_update(topic, &text, now) => old.last_event,
                 _ => {
                     events.push(text.clone());
                     RecordedEvent { at: now, text: text.clone() }
@@ -111,7 +112,8 @@ impl BlobWarnings {
 
     /// Records since when blobs have been missing, and when the last corrupt copy was found.
     fn track_changes(&mut self, now: MonotonicTime, health: &BlobHealth<'_>) {
-        // The counts of an unreachable bucket are not current, and such a bucket has its own warning.
+        // If the blobs are stored in an S3 bucket that is unreachable, the count is outdated. It is ignored, because
+        // the unreachable bucket has its own warning.
         let is_missing = health.status.missing > 0 && health.status.is_current;
         if !is_missing {
             self.missing_since = None;

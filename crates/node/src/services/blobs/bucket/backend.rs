@@ -3,7 +3,9 @@
 //! The node also reads from its *former directory*, where it stored blobs before it used the bucket. Blobs that were
 //! never migrated therefore stay readable, and the repair copies them to the bucket.
 //!
-//! `blobs/backend.rs` defines the terms core, survey, repair and collection.
+//! The *core* is the state machine that tracks which blobs are stored. A *survey* brings it up to date, and a
+//! *thorough* survey also rechecks the *lost* blobs, of which no member has a copy. A *repair* obtains missing blobs.
+//! `blobs/backend.rs` describes the interface.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -42,10 +44,11 @@ const CHECK_TTL: Duration = Duration::from_secs(10);
 /// How long a failed check is reused.
 const FAILED_CHECK_TTL: Duration = Duration::from_secs(2);
 
-/// Number of new references that a survey looks up; the repair looks up the rest. With more lost blobs than this, a
-/// thorough survey lists the bucket.
-const MAX_SURVEY_LOOKUPS: usize = 64;
-/// If the first survey has more references, it lists the bucket instead.
+/// Maximum number of new references that a survey looks up. The repair looks up the rest.
+const MAX_ADDED_LOOKUPS: usize = 64;
+/// With more lost blobs than this, a thorough survey lists the bucket instead of looking up each one.
+const MAX_LOST_LOOKUPS: usize = 64;
+/// With more references than this, the first survey lists the bucket.
 const MAX_STARTUP_LOOKUPS: usize = 1000;
 
 /// Number of concurrent requests for one batch of blobs.
@@ -80,8 +83,8 @@ impl BucketBackend {
         Box::pin(work.map_err(|error| self.bucket.error(error)))
     }
 
-    /// Fails unless the bucket was recently reachable and owned by this cluster.
-    async fn check(&self) -> io::Result<()> {
+    /// Like [`check_now`](Self::check_now), but reuses a recent result.
+    async fn check_cached(&self) -> io::Result<()> {
         let last_check = self.bucket.state.lock().last_check.clone();
         match last_check {
             Some((at, Ok(()))) if now().since(at) < scaled(CHECK_TTL) => Ok(()),
@@ -114,7 +117,7 @@ impl BucketBackend {
     /// Finds out which of the newly referenced or lost blobs the bucket has, and reports them to the core.
     async fn run_survey(&self, request: SurveyRequest) -> io::Result<()> {
         let SurveyRequest { mut added, is_first, is_thorough, .. } = request;
-        self.check().await?;
+        self.check_cached().await?;
 
         // Lost blobs can reappear, because restoring a backup writes to the bucket without notifying the nodes.
         let mut lost: Vec<BlobRef> = Vec::new();
@@ -123,14 +126,15 @@ impl BucketBackend {
             lost = spawn_blocking(move || monitor.core.lock().lost().iter().copied().collect()).await?;
         }
 
-        let has_many_lost = lost.len() > MAX_SURVEY_LOOKUPS;
+        let has_many_lost = lost.len() > MAX_LOST_LOOKUPS;
         let has_many_at_startup = is_first && added.len() > MAX_STARTUP_LOOKUPS;
         let stored = if has_many_lost || has_many_at_startup {
-            // A listing does not show whether a corrupt object has been replaced, so those still need a lookup each.
+            // The listing finds the lost blobs that were absent, but does not show whether a corrupt object has been
+            // replaced. So only the corrupt ones remain in `lost`, to be looked up below.
             lost.retain(|blob| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
             BlobInput::Scanned(self.bucket.list().await?)
         } else {
-            added.truncate(MAX_SURVEY_LOOKUPS);
+            added.truncate(MAX_ADDED_LOOKUPS);
             BlobInput::Found(self.find_usable(added).await?)
         };
         let replaced = BlobInput::Replaced(self.find_usable(lost).await?);
@@ -195,6 +199,7 @@ impl BucketBackend {
                 self.monitor.counters.lock().repaired += 1;
                 Ok(RepairOutcome::Stored)
             }
+            // `AbsentOn` lists the members that confirm that they have no copy.
             Ok(None) => Ok(RepairOutcome::AbsentOn(BTreeSet::from([self.ledger.shared.member]))),
             // After an I/O error, this node cannot confirm that it has no copy.
             Err(_) => Ok(RepairOutcome::AbsentOn(BTreeSet::new())),
@@ -204,7 +209,8 @@ impl BucketBackend {
     /// Opens a verified copy in the former directory, if there is one.
     fn open_former(&self, blob: BlobRef) -> impl Future<Output = io::Result<Option<File>>> {
         let should_verify = true;
-        self.read_former(blob, should_verify, Ok)
+        let return_file = Ok;
+        self.read_former(blob, should_verify, return_file)
     }
 
     /// Calls `read` on a blocking thread, if the default directory or the last configured one has the blob.
@@ -254,7 +260,7 @@ impl BlobBackend for BucketBackend {
 
     fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
         self.reply(async move {
-            self.check().await?;
+            self.check_cached().await?;
             self.bucket.restore(blob).await
         })
     }
@@ -268,7 +274,8 @@ impl BlobBackend for BucketBackend {
 
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
         self.reply(async move {
-            self.check().await?;
+            // A batch is part of a repair, whose `inspect` has just refreshed the cached check.
+            self.check_cached().await?;
             let mut stored = Vec::new();
             for (blob, content) in blobs {
                 match self.write_blob(blob, &content).await {
@@ -284,7 +291,7 @@ impl BlobBackend for BucketBackend {
 
     fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
         self.reply(async move {
-            let from_bucket = self.check().and_then(|()| self.bucket.open(blob)).await;
+            let from_bucket = self.check_cached().and_then(|()| self.bucket.open(blob)).await;
             if let Ok(Some(object)) = from_bucket {
                 return Ok(Some(StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))));
             }
@@ -299,7 +306,7 @@ impl BlobBackend for BucketBackend {
 
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
         self.reply(async move {
-            let is_bucket_usable = self.check().await.is_ok();
+            let is_bucket_usable = self.check_cached().await.is_ok();
             let reads = stream::iter(requests).map(|(blob, offset)| self.read_chunk(blob, offset, is_bucket_usable));
             Ok(reads.buffered(MAX_BATCH_REQUESTS).collect().await)
         })
@@ -326,6 +333,7 @@ impl BlobBackend for BucketBackend {
         })
     }
 
+    /// Only the leader collects. On any other node, this call also discards the state of earlier collections.
     fn may_collect(&self) -> bool {
         let is_leader = self.ledger.raft.is_leader();
         if !is_leader {
@@ -335,6 +343,7 @@ impl BlobBackend for BucketBackend {
         is_leader
     }
 
+    /// Ignores `_are_timers_due`, because successive leaders share a schedule that is stored in the bucket (`gc.rs`).
     fn inventory(&self, ledger: Ledger, _are_timers_due: bool) -> Reply<'_, Option<BlobInventory>> {
         self.reply(self.find_garbage(ledger))
     }

@@ -7,6 +7,9 @@
 //! A blob is *withdrawn* if a user explicitly removed its last offer or share link. The ledger names these blobs, so
 //! they are looked up directly. All other garbage is found by an hourly listing, which successive leaders coordinate
 //! through `gc.json`.
+//!
+//! The *quarantine timers* record how long each blob has been in quarantine, and advance with each listing. One
+//! collection calls `find_garbage`, then `apply_all` for each planned action, and finally `record_collection`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,8 +31,9 @@ use crate::services::blobs::backend::{GcActions, scaled};
 
 const LISTING_FILE: &str = "gc.json";
 
-/// How long a withdrawn blob stays in quarantine. An offer that found it before the move commits well within this time.
-const WITHDRAWN_TTL: Duration = Duration::from_secs(300);
+/// How long a withdrawn blob stays in quarantine. A new offer may have checked that the blob exists just before the
+/// move. Such an offer commits well within this time, and so saves the blob from deletion.
+const WITHDRAWN_QUARANTINE: Duration = Duration::from_secs(300);
 
 /// The content of `gc.json`. If it is lost, the quarantine periods restart, which is safe.
 #[derive(Default, Serialize, Deserialize)]
@@ -43,9 +47,9 @@ struct Listing {
 pub(super) struct LeaderMemory {
     last_listing: UnixMillis,
     /// The time of the latest withdrawal that a completed collection has handled.
-    last_withdrawal: Option<UnixMillis>,
+    withdrawals_handled_until: Option<UnixMillis>,
     /// The time of the latest withdrawal that the collection in progress handles.
-    next_withdrawal: Option<UnixMillis>,
+    withdrawals_in_progress_until: Option<UnixMillis>,
     /// When the collection in progress started.
     started: MonotonicTime,
     /// Why an action of the collection in progress failed.
@@ -56,12 +60,13 @@ pub(super) struct LeaderMemory {
 }
 
 impl LeaderMemory {
-    /// Corrects `copies` so that a withdrawn blob is deleted only after [`WITHDRAWN_TTL`] in quarantine. Its listed
-    /// quarantined copy is always left out, and the remembered copy is added once that time has passed.
-    fn correct(&self, copies: &mut Vec<BlobCopy>) {
+    /// Hides each withdrawn blob's quarantined copy from the collector until [`WITHDRAWN_QUARANTINE`] has passed. After
+    /// that, `copies` includes it with its original upload time, which makes the collector delete it.
+    fn delay_withdrawn(&self, copies: &mut Vec<BlobCopy>) {
+        // Drop the listed versions of these copies, which have the time of the move instead.
         copies.retain(|copy| copy.location == CopyLocation::Live || !self.withdrawn.contains_key(&copy.blob.hash));
         for (moved_at, copy) in self.withdrawn.values() {
-            if self.started.since(*moved_at) >= scaled(WITHDRAWN_TTL) {
+            if self.started.since(*moved_at) >= scaled(WITHDRAWN_QUARANTINE) {
                 copies.push(*copy);
             }
         }
@@ -75,10 +80,12 @@ impl BucketBackend {
         if self.check_now().await.is_err() {
             return Ok(None);
         }
-        // A new leader also handles the withdrawals that its predecessor may have missed.
-        let recent = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_TTL.as_millis() as u64));
-        let since = *self.memory.lock().last_withdrawal.get_or_insert(recent);
-        let (times, hashes): (Vec<UnixMillis>, Vec<FileHash>) = ledger.withdrawals().after(since).unzip();
+        // Continue after the last handled withdrawal. A new leader has none, and starts a few minutes in the past to
+        // cover the withdrawals that its predecessor may have missed.
+        let new_leader_start = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_QUARANTINE.as_millis() as u64));
+        let since = *self.memory.lock().withdrawals_handled_until.get_or_insert(new_leader_start);
+        let (withdrawal_times, withdrawn_hashes): (Vec<UnixMillis>, Vec<FileHash>) =
+            ledger.withdrawals().after(since).unzip();
 
         let timers = self.load_due_timers().await?;
         let is_listing_due = timers.is_some();
@@ -91,18 +98,19 @@ impl BucketBackend {
             })
             .await?
         } else {
-            self.bucket.find_live(hashes).await?
+            self.bucket.find_live(withdrawn_hashes).await?
         };
         let mut memory = self.memory.lock();
         memory.started = now();
-        memory.next_withdrawal = times.last().copied();
+        memory.withdrawals_in_progress_until = withdrawal_times.last().copied();
         memory.error = None;
-        memory.correct(&mut copies);
+        memory.delay_withdrawn(&mut copies);
         Ok(Some(BlobInventory { copies, timers }))
     }
 
     /// If a listing is due, returns the quarantine timers that the previous listing saved.
     async fn load_due_timers(&self) -> io::Result<Option<BlobQuarantineTracker>> {
+        // With `abs_diff`, a time far in the future, written under a wrong clock, cannot postpone the listing.
         let is_due = |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(TIMER_INTERVAL);
         if !is_due(self.memory.lock().last_listing) {
             return Ok(None);
@@ -117,6 +125,7 @@ impl BucketBackend {
     pub(super) async fn apply_all(&self, actions: GcActions) -> io::Result<()> {
         for (blob, action) in actions {
             match self.bucket.apply(&blob, action).await {
+                // Despite its name, this action only quarantines a live copy. A later collection deletes it.
                 Ok(Some(moved)) if action == BlobGcAction::DeleteWithdrawn => {
                     self.memory.lock().withdrawn.insert(blob.hash, (now(), moved));
                 }
@@ -137,9 +146,10 @@ impl BucketBackend {
     pub(super) async fn record_collection(&self, timers: Option<BlobQuarantineTracker>) -> io::Result<()> {
         let error = {
             let memory = &mut *self.memory.lock();
-            memory.withdrawn.retain(|_, (moved, _)| memory.started.since(*moved) < scaled(WITHDRAWN_TTL));
-            if let Some(handled) = memory.next_withdrawal {
-                memory.last_withdrawal = Some(handled);
+            // Forget the withdrawn blobs whose quarantine had ended, because this collection has handled them.
+            memory.withdrawn.retain(|_, (moved, _)| memory.started.since(*moved) < scaled(WITHDRAWN_QUARANTINE));
+            if let Some(handled) = memory.withdrawals_in_progress_until {
+                memory.withdrawals_handled_until = Some(handled);
             }
             memory.error.take()
         };
@@ -208,10 +218,10 @@ mod tests {
         let correct = |mut copies: Vec<BlobCopy>, age: Duration| {
             let moved = MonotonicTime::from_millis(0);
             let withdrawn = [(blob.hash, (moved, uploaded))].into();
-            LeaderMemory { started: moved + age, withdrawn, ..LeaderMemory::default() }.correct(&mut copies);
+            LeaderMemory { started: moved + age, withdrawn, ..LeaderMemory::default() }.delay_withdrawn(&mut copies);
             copies
         };
         assert_eq!(correct(vec![listed], Duration::ZERO), []);
-        assert_eq!(correct(vec![live, listed], WITHDRAWN_TTL), [live, uploaded]);
+        assert_eq!(correct(vec![live, listed], WITHDRAWN_QUARANTINE), [live, uploaded]);
     }
 }

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
@@ -41,8 +42,15 @@ use super::layout::{OWNER_FILE, ignore_not_found};
 use super::store::{BlobStoreError, QUARANTINE_DIR};
 use super::verify::verify_stream;
 
-/// Number of blobs that decide whether a prefix without an owner is adopted: one page of a listing.
-const MAX_ADOPTION_SAMPLE: usize = 1000;
+/// Number of blobs that decide whether a prefix without an owner may be claimed: one page of a listing.
+const MAX_CLAIM_SAMPLE: usize = 1000;
+
+/// How long that sample is reused: the same hour as between the garbage collector's listings. Tests shorten it through
+/// `scaled`.
+const CLAIM_SAMPLE_TTL: Duration = TIMER_INTERVAL;
+
+/// The `range` that reads all of an object.
+const WHOLE_OBJECT: Option<Range<u64>> = None;
 
 static RUNTIME: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| runtime::Builder::new_multi_thread().worker_threads(2).thread_name("bucket").enable_all().build());
@@ -63,16 +71,16 @@ pub(crate) struct Bucket {
 struct BucketState {
     /// The objects that did not match their hash. They count as absent until they are replaced.
     corrupt: BTreeMap<FileHash, ObjectInfo>,
-    /// The blobs that reads found absent or corrupt since the last survey.
+    /// The blobs that reads found absent or corrupt. The periodic survey (`backend.rs`) takes them for repair.
     damaged: BTreeSet<BlobRef>,
     /// The time and result of the last check of the owner.
     last_check: Option<(MonotonicTime, Result<(), String>)>,
-    adoption_sample: Option<AdoptionSample>,
+    claim_sample: Option<ClaimSample>,
 }
 
 /// The first blobs of a prefix without an owner. They decide whether this cluster may claim the prefix.
 #[derive(Clone)]
-struct AdoptionSample {
+struct ClaimSample {
     listed_at: MonotonicTime,
     copies: Vec<BlobCopy>,
 }
@@ -110,7 +118,8 @@ impl Bucket {
         Ok(Bucket { url: Arc::new(url.clone()), client, runtime, state: Arc::default() })
     }
 
-    /// Adds the bucket's URL to an error.
+    /// Converts an I/O error. `InvalidData` and `OtherFile` both mean that a blob does not match its size and hash. Any
+    /// other error is reported with the bucket's URL.
     pub fn error(&self, source: io::Error) -> BlobStoreError {
         match source.kind() {
             ErrorKind::InvalidData => BlobStoreError::OtherFile,
@@ -120,12 +129,13 @@ impl Bucket {
 
     /// Waits for `work` in synchronous code, even if another runtime called that code.
     pub fn block_on<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
+        // tokio forbids `block_on` on a runtime's own thread, so use a new thread.
         let result = std::thread::scope(|scope| scope.spawn(|| self.runtime.block_on(work)).join());
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     async fn read(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
-        let Some((_, chunks)) = ignore_not_found(self.client.get(key, None).await)? else { return Ok(None) };
+        let Some((_, chunks)) = ignore_not_found(self.client.get(key, WHOLE_OBJECT).await)? else { return Ok(None) };
         spawn(&self.runtime, read_to_end(chunks)).await.map(Some)
     }
 
@@ -143,13 +153,15 @@ impl Bucket {
         referenced: impl FnOnce() -> BTreeSet<BlobRef> + Send + 'static,
     ) -> io::Result<()> {
         let mut owner = self.read(OWNER_FILE).await?;
-        if owner.as_ref().is_none_or(|owner| owner.trim_ascii().is_empty()) {
-            let sample = self.adoption_sample().await?;
-            let is_adoptable = async move {
+        let is_unclaimed = owner.as_ref().is_none_or(|owner| owner.trim_ascii().is_empty());
+        if is_unclaimed {
+            let sample = self.claim_sample().await?;
+            let check_sample = async move {
                 let referenced = referenced();
                 Ok(sample.is_empty() || sample.iter().any(|copy| referenced.contains(&copy.blob)))
             };
-            if !spawn(&self.runtime, is_adoptable).await? {
+            let may_claim = spawn(&self.runtime, check_sample).await?;
+            if !may_claim {
                 return Err(io::Error::other(format!(
                     "the prefix has unknown images and no {OWNER_FILE}; hint: choose another prefix or, if the images \
                      belong to this cluster, write {cluster} to {OWNER_FILE}"
@@ -163,7 +175,7 @@ impl Bucket {
             }
             // Read the owner back, because another cluster may have claimed the prefix first.
             owner = self.read(OWNER_FILE).await?;
-            self.state.lock().adoption_sample = None;
+            self.state.lock().claim_sample = None;
         }
 
         let is_owned = owner.is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes());
@@ -174,15 +186,15 @@ impl Bucket {
     }
 
     /// Returns the first blobs. They are cached, because a node keeps trying to claim a prefix that it cannot use.
-    async fn adoption_sample(&self) -> io::Result<Vec<BlobCopy>> {
-        let cached = self.state.lock().adoption_sample.clone();
+    async fn claim_sample(&self) -> io::Result<Vec<BlobCopy>> {
+        let cached = self.state.lock().claim_sample.clone();
         if let Some(sample) = cached
-            && now().since(sample.listed_at) < scaled(TIMER_INTERVAL)
+            && now().since(sample.listed_at) < scaled(CLAIM_SAMPLE_TTL)
         {
             return Ok(sample.copies);
         }
-        let copies: Vec<BlobCopy> = spawn(&self.runtime, self.copies().take(MAX_ADOPTION_SAMPLE).try_collect()).await?;
-        self.state.lock().adoption_sample = Some(AdoptionSample { listed_at: now(), copies: copies.clone() });
+        let copies: Vec<BlobCopy> = spawn(&self.runtime, self.copies().take(MAX_CLAIM_SAMPLE).try_collect()).await?;
+        self.state.lock().claim_sample = Some(ClaimSample { listed_at: now(), copies: copies.clone() });
         Ok(copies)
     }
 
@@ -236,9 +248,9 @@ impl Bucket {
     /// Starts a download. Returns `None` if the blob is absent or known to be corrupt.
     async fn open(&self, blob: BlobRef) -> io::Result<Option<BucketObject>> {
         let key = blob.hash.to_string();
-        let mut object = ignore_not_found(self.client.get(&key, None).await)?;
+        let mut object = ignore_not_found(self.client.get(&key, WHOLE_OBJECT).await)?;
         if object.is_none() && self.restore(blob).await? {
-            object = Some(self.client.get(&key, None).await?);
+            object = Some(self.client.get(&key, WHOLE_OBJECT).await?);
         }
         let Some((info, chunks)) = object.filter(|(info, _)| self.is_usable(blob, info)) else {
             self.state.lock().damaged.insert(blob);

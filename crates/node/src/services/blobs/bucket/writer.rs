@@ -45,6 +45,7 @@ impl Bucket {
         let state = self.state.clone();
         let upload = self.runtime.spawn(async move {
             put.await?;
+            // The upload has replaced any corrupt object of the same name.
             state.lock().corrupt.remove(&blob.hash);
             Ok(())
         });
@@ -113,7 +114,7 @@ impl io::Write for BucketWriter {
 struct PartReader {
     blob: BlobRef,
     chunks: mpsc::Receiver<Option<Bytes>>,
-    /// The rest of the current chunk, or `None` after the last part.
+    /// The bytes of the current chunk that are not yet in a part, initially empty. `None` after the last part.
     pending: Option<Bytes>,
     hasher: blake3::Hasher,
 }
@@ -129,10 +130,12 @@ impl PartReader {
             let length = pending.len().min(free_bytes);
             part.extend_from_slice(&pending.split_to(length));
             if !pending.is_empty() {
+                // The part is full, and the rest of the chunk starts the next one.
                 self.pending = Some(pending);
                 return Ok(Some(part.into()));
             }
 
+            // A closed channel means that the writer was dropped. A `None` message marks the end of the blob.
             let message = self.chunks.recv().await.ok_or(ErrorKind::ConnectionAborted)?;
             let Some(chunk) = message else { break };
             if self.hasher.count() + chunk.len() as u64 > self.blob.bytes {

@@ -2,6 +2,9 @@
 //!
 //! A blob is *withdrawn* if a user explicitly removed its last offer or share link. Such a blob is deleted directly.
 //! Any other unreferenced blob first spends [`QUARANTINE_PERIOD`] in quarantine, from where it can be restored.
+//!
+//! The *quarantine timers* record how long each blob has been in quarantine. The *root* is the configured blob
+//! directory. A cluster that does not own the root normally uses a subdirectory, but may also have blobs in the root.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,19 +32,25 @@ const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 impl BlobDirectory {
     /// The root directory, unless this cluster owns it.
     fn foreign_root(&self) -> Option<BlobStore> {
-        let is_foreign = !self.is_owned || self.store.directory != self.root;
-        is_foreign.then(|| BlobStore { directory: self.root.clone(), ..self.store.clone() })
+        let owns_root = self.is_owned && self.store.directory == self.root;
+        if owns_root {
+            return None;
+        }
+        Some(BlobStore { directory: self.root.clone(), ..self.store.clone() })
     }
 
     /// Lists the only copies that this cluster may delete from a root directory that it does not own: those that its
     /// users withdrew, and that have not been modified since.
     pub(super) fn withdrawn_in_foreign_root(&self, withdrawals: &WithdrawnBlobTable) -> io::Result<Vec<BlobCopy>> {
         let Some(root) = self.foreign_root() else { return Ok(Vec::new()) };
-        let mut copies = root.list(|_, _| ())?;
+        let ignore_partial_file = |_: &Path, _| ();
+        let mut copies = root.list(ignore_partial_file)?;
         copies.retain(|copy| withdrawals.withdrawn_at(copy.blob.hash).is_some_and(|at| copy.modified <= at));
         Ok(copies)
     }
 
+    /// Applies all actions to this cluster's own directory, and only the deletions of withdrawn blobs to a foreign
+    /// root.
     pub(super) fn apply_all(&self, actions: GcActions) {
         if let Some(root) = self.foreign_root() {
             root.apply_all(actions.iter().copied().filter(|(_, action)| *action == BlobGcAction::DeleteWithdrawn));
@@ -113,6 +122,8 @@ impl BlobStore {
     /// Moves or deletes one file. Fails with `NotFound` if the file has been removed or modified since the scan.
     fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<()> {
         let quarantined = self.quarantine_dir().join(blob.hash.to_string());
+        // A corrupt copy that was set aside also counts as quarantined. The modification time identifies the file that
+        // the action was planned for.
         let candidates = if blob.is_quarantined {
             vec![quarantined.clone(), self.corrupt_path(blob.hash)]
         } else {

@@ -3,6 +3,9 @@
 //! The *root* is the configured directory. If another cluster owns it, this cluster uses a subdirectory (`layout.rs`).
 //! `survey.rs` finds out which blobs are on the disk, `scrub.rs` verifies their hashes in the background, and `gc.rs`
 //! removes unreferenced ones. All disk access runs on blocking threads.
+//!
+//! The *core* (`monitor.core`) is the state machine that tracks which blobs are stored. `blobs/backend.rs` documents
+//! the methods of [`BlobBackend`].
 
 mod gc;
 mod scrub;
@@ -38,12 +41,14 @@ const ACTIONS_PER_READ: usize = 1000;
 
 pub(super) struct DirectoryBackend {
     root: BlobStore,
+    /// Detects that the disk is not mounted.
     guard: Option<BlobDiskGuard>,
     ledger: LedgerService,
     monitor: Arc<BlobMonitor>,
     /// Only blocking threads may take this lock.
     survey: Arc<Mutex<DirectorySurvey>>,
-    /// The quarantine timers. They stay in memory, so that they advance even if a full disk prevents saving them.
+    /// How long each unreferenced blob has been in quarantine, or `None` until the timers first advance. They stay in
+    /// memory, so that they advance even if a full disk prevents saving them.
     timers: Mutex<Option<BlobQuarantineTracker>>,
 }
 
@@ -93,7 +98,9 @@ impl DirectoryBackend {
         };
         let mut directory = self.resolve(cluster).await?;
 
-        // Giving up the root is permanent, so catch up with the leader and check again before doing so.
+        // A directory that is not owned is a root without an owner, none of whose blobs the local ledger references.
+        // The cluster then moves to a subdirectory permanently. The local ledger may be stale, so first catch up with
+        // the leader and resolve the directory again.
         if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
             directory = self.resolve(cluster).await?;
             if !directory.is_owned {
@@ -121,14 +128,15 @@ impl DirectoryBackend {
         self.on_mounted_disk(move || BlobDirectory::resolve(&root, cluster, || ledger.referenced_blobs())).await
     }
 
+    /// Surveys the directory, unless it is unused. Surveying an empty directory would claim it for this cluster.
     async fn check_disk(&self, request: SurveyRequest) -> Result<(), BlobStoreError> {
         let root = self.root.clone();
         let monitor = self.monitor.clone();
         let survey = self.survey.clone();
         let is_unused = self
             .on_mounted_disk(move || {
-                let is_unreferenced = monitor.core.lock().status().referenced == 0;
-                let is_unused = is_unreferenced && root.is_unused()?;
+                let has_no_references = monitor.core.lock().status().referenced == 0;
+                let is_unused = has_no_references && root.is_unused()?;
                 if is_unused {
                     survey.lock().forget_disk(&monitor);
                 }
@@ -159,6 +167,7 @@ impl BlobBackend for DirectoryBackend {
             }
             Ok(directory.store.renew(blob))
         });
+        // A blob on an unusable disk counts as not stored. The survey reports the disk error.
         Box::pin(async move { Ok(touch.await.unwrap_or(false)) })
     }
 
@@ -179,6 +188,7 @@ impl BlobBackend for DirectoryBackend {
         Box::pin(async move {
             match open.await {
                 Ok(Some(file)) => Ok(Some(StoredCopy::File(file))),
+                // After a disk error, too, the caller falls back to a peer.
                 Ok(None) | Err(_) => Ok(None),
             }
         })
@@ -207,6 +217,7 @@ impl BlobBackend for DirectoryBackend {
                 })
                 .await;
             let free_bytes = if has_failed { None } else { measured.ok() };
+            // The counts are current even after an error, because `forget_disk` has marked every blob as missing.
             SurveyResult { error, is_current: true, free_bytes }
         })
     }
@@ -280,6 +291,7 @@ impl BlobBackend for DirectoryBackend {
 fn inspect_copy(monitor: &BlobMonitor, directory: &BlobDirectory, member: MemberId, blob: BlobRef) -> RepairOutcome {
     match monitor.open(directory, blob) {
         Ok(_) => {
+            // There is an intact copy, so a corrupt one that was set aside earlier is no longer needed.
             directory.store.discard_corrupt(blob.hash);
             RepairOutcome::Stored
         }

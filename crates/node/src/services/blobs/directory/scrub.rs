@@ -19,13 +19,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl DirectoryBackend {
     pub(super) async fn scrub_forever(&self) {
-        let mut unsaved = None;
+        let mut unsaved_progress = None;
         loop {
             sleep(POLL_INTERVAL).await;
             if self.monitor.report.borrow().status.stored > 0 {
-                let turn = self.with_directory(move |monitor, directory| Ok(take_turn(monitor, directory, unsaved)));
-                if let Ok(still_unsaved) = turn.await {
-                    unsaved = still_unsaved;
+                let scrub = self.with_directory(move |monitor, directory| {
+                    Ok(scrub_batch_if_due(monitor, directory, unsaved_progress))
+                });
+                if let Ok(still_unsaved) = scrub.await {
+                    unsaved_progress = still_unsaved;
                 }
             }
         }
@@ -33,23 +35,26 @@ impl DirectoryBackend {
 }
 
 /// Verifies one batch if it is due. Returns the progress if it could not be saved, and the caller passes that back as
-/// `unsaved`. This lets the scrub advance on a full or read-only disk.
-fn take_turn(
+/// `unsaved_progress`. This lets the scrub advance on a full or read-only disk.
+fn scrub_batch_if_due(
     monitor: &BlobMonitor,
     directory: &BlobDirectory,
-    unsaved: Option<ScrubProgress>,
+    unsaved_progress: Option<ScrubProgress>,
 ) -> Option<ScrubProgress> {
     let progress_file = match ScrubFile::lock(directory) {
         Ok(Some(file)) => Some(file),
         // Another node that shares the directory is scrubbing.
-        Ok(None) => return unsaved,
+        Ok(None) => return unsaved_progress,
+        // The progress file cannot be used, so scrub without it.
         Err(_) => None,
     };
-    let progress = match unsaved {
+    let progress = match unsaved_progress {
         Some(progress) => progress,
         None => progress_file.as_ref().and_then(ScrubFile::load).unwrap_or_default(),
     };
-    let Some(batch) = monitor.core.lock().next_scrub(UnixMillis(unix_millis()), progress) else { return unsaved };
+    let Some(batch) = monitor.core.lock().next_scrub(UnixMillis(unix_millis()), progress) else {
+        return unsaved_progress;
+    };
 
     let started = now();
     for &blob in &batch.blobs {

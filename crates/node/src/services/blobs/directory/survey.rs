@@ -4,6 +4,9 @@
 //! A *scan* lists the whole directory. A change triggers a scan only as long as scans take at most 1% of the time.
 //! Until a scan is affordable, a sample of the blobs is checked, which detects an emptied disk immediately.
 //! A *thorough* survey, which a status request asks for, always scans a directory that has changed.
+//!
+//! A directory's *stamp* is its identity and modification time, which change when a file is added or removed. A blob is
+//! *lost* if no member has an intact copy.
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +20,7 @@ use crate::services::blobs::backend::SurveyRequest;
 use crate::services::blobs::layout::{BlobDirectory, DirectoryStamp};
 use crate::services::blobs::monitor::BlobMonitor;
 
-/// The pause after a scan is this multiple of its duration.
+/// The pause after a scan is this multiple of its duration, so that scans take 1% of the time.
 const SCAN_PAUSE_FACTOR: u32 = 99;
 
 /// Even an unchanged directory is scanned at this interval, to find truncated blobs and abandoned transfers.
@@ -71,6 +74,7 @@ impl DirectorySurvey {
         }
         let stamp = directory.stamp()?;
         let Some(last_scan) = &self.last_scan else { return self.scan(monitor, directory, stamp) };
+        // There is no stamp if the directory has changed too recently for its modification time to be reliable.
         let has_changed = stamp.is_none() || stamp != last_scan.stamp;
         let age = now().since(last_scan.finished);
         let is_affordable = age >= last_scan.duration.saturating_mul(SCAN_PAUSE_FACTOR);
@@ -93,7 +97,7 @@ impl DirectorySurvey {
         Ok(())
     }
 
-    /// Counts every blob as missing, because the directory cannot be read.
+    /// Counts every blob as missing, because the directory is unreadable or unused.
     pub fn forget_disk(&mut self, monitor: &BlobMonitor) {
         if self.has_scanned() {
             self.last_scan = None;

@@ -29,6 +29,7 @@ impl HttpService for ListingFilter {
         Self: 'f,
     {
         Box::pin(async move {
+            // `list-type=2` selects the S3 operation `ListObjectsV2`.
             let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
             let response = self.0.execute(request).await?;
             if !is_listing || !response.status().is_success() {
@@ -67,6 +68,7 @@ fn entry_key(entry: &str) -> Option<&str> {
 }
 
 fn is_foreign(key: &str) -> bool {
+    // The key is still XML-escaped, and an escape could hide an invalid character. Blob names need no escapes.
     let has_xml_escape = key.contains('&');
     let parses_unchanged = Path::parse(key).is_ok_and(|path| path.as_ref() == key);
     has_xml_escape || !parses_unchanged

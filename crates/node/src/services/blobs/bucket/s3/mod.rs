@@ -30,7 +30,8 @@ use super::{Chunks, ObjectClient, ObjectInfo, Response, spawn};
 
 #[derive(Clone, Copy)]
 struct Timeouts {
-    /// For the response to a read, including retries.
+    /// For the response to a request that stores no data, including retries. Uploads and copies can take longer, so
+    /// only `transfer` limits them.
     response: Duration,
     /// For one attempt to upload a part, and for a pause in a download.
     transfer: Duration,
@@ -71,9 +72,9 @@ impl ObjectClient for S3Client {
     fn head(&self, key: &str) -> Response<ObjectInfo> {
         let store = self.store.clone();
         let path = Path::from(key);
-        let limit = self.response_timeout;
+        let response_timeout = self.response_timeout;
         spawn(&self.runtime, async move {
-            let meta = with_timeout(limit, store.head(&path)).await?;
+            let meta = with_timeout(response_timeout, store.head(&path)).await?;
             Ok(object_info(&meta))
         })
     }
@@ -81,33 +82,35 @@ impl ObjectClient for S3Client {
     fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<(ObjectInfo, Chunks)> {
         let store = self.store.clone();
         let path = Path::from(key);
-        let limit = self.response_timeout;
+        let response_timeout = self.response_timeout;
         spawn(&self.runtime, async move {
-            let object = with_timeout(limit, store.get_opts(&path, GetOptions::new().with_range(range))).await?;
-            Ok((object_info(&object.meta), object.into_stream().map_err(describe).boxed()))
+            let object =
+                with_timeout(response_timeout, store.get_opts(&path, GetOptions::new().with_range(range))).await?;
+            Ok((object_info(&object.meta), object.into_stream().map_err(to_io_error).boxed()))
         })
     }
 
     fn put(&self, key: &str, mut parts: Chunks, is_multipart: bool) -> Response<()> {
         let store = self.store.clone();
         let path = Path::from(key);
-        let limit = self.response_timeout;
+        let response_timeout = self.response_timeout;
         spawn(&self.runtime, async move {
             if !is_multipart {
                 let content = parts.try_next().await?.unwrap_or_default();
-                return store.put(&path, content.into()).await.map(drop).map_err(describe);
+                return store.put(&path, content.into()).await.map(drop).map_err(to_io_error);
             }
-            let mut upload = store.put_multipart(&path).await.map_err(describe)?;
+            let mut upload = store.put_multipart(&path).await.map_err(to_io_error)?;
             let send = async {
                 while let Some(part) = parts.try_next().await? {
-                    upload.put_part(part.into()).await.map_err(describe)?;
+                    upload.put_part(part.into()).await.map_err(to_io_error)?;
                 }
-                upload.complete().await.map(drop).map_err(describe)
+                upload.complete().await.map(drop).map_err(to_io_error)
             };
             let result = send.await;
             if result.is_err() {
-                // Best effort: a store that is down needs a lifecycle rule to discard the parts.
-                let _ = with_timeout(limit, upload.abort()).await;
+                // Try to discard the uploaded parts. If that fails too, only a lifecycle rule on the bucket removes
+                // them.
+                let _ = with_timeout(response_timeout, upload.abort()).await;
             }
             result
         })
@@ -116,19 +119,20 @@ impl ObjectClient for S3Client {
     fn create(&self, key: &str, content: Bytes) -> Response<()> {
         let store = self.store.clone();
         let path = Path::from(key);
-        let limit = self.response_timeout;
+        let response_timeout = self.response_timeout;
         spawn(&self.runtime, async move {
             let error = match store.put_opts(&path, content.clone().into(), PutMode::Create.into()).await {
                 Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => return Ok(()),
-                Err(error) => describe(error),
+                Err(error) => to_io_error(error),
             };
             if error.kind() != ErrorKind::Unsupported {
                 return Err(error);
             }
-            // Some stores, such as Backblaze B2, do not implement `If-None-Match`.
-            match with_timeout(limit, store.head(&path)).await {
+            // Some stores, such as Backblaze B2, do not implement the conditional write (`If-None-Match`). Check and
+            // write in two steps instead.
+            match with_timeout(response_timeout, store.head(&path)).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    store.put(&path, content.into()).await.map(drop).map_err(describe)
+                    store.put(&path, content.into()).await.map(drop).map_err(to_io_error)
                 }
                 Err(error) => Err(error),
                 Ok(_) => Ok(()),
@@ -140,18 +144,22 @@ impl ObjectClient for S3Client {
         let store = self.store.clone();
         let from = Path::from(from);
         let to = Path::from(to);
-        spawn(&self.runtime, async move { store.copy(&from, &to).await.map_err(describe) })
+        spawn(&self.runtime, async move { store.copy(&from, &to).await.map_err(to_io_error) })
     }
 
     fn delete(&self, key: &str) -> Response<()> {
         let store = self.store.clone();
         let path = Path::from(key);
-        let limit = self.response_timeout;
-        spawn(&self.runtime, async move { with_timeout(limit, store.delete(&path)).await })
+        let response_timeout = self.response_timeout;
+        spawn(&self.runtime, async move { with_timeout(response_timeout, store.delete(&path)).await })
     }
 
     fn list(&self) -> BoxStream<'static, io::Result<(String, ObjectInfo)>> {
-        self.store.list(None).map_ok(|meta| (meta.location.to_string(), object_info(&meta))).map_err(describe).boxed()
+        self.store
+            .list(None)
+            .map_ok(|meta| (meta.location.to_string(), object_info(&meta)))
+            .map_err(to_io_error)
+            .boxed()
     }
 }
 
@@ -165,7 +173,8 @@ fn configure(variable: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> R
     if !is_plain(&region, b"-_") {
         return Err("the region is invalid; hint: set AWS_REGION to a name such as us-east-1".to_owned());
     }
-    // This limit counts from the start of the first attempt, so it must outlast one that times out.
+    // `object_store` stops retrying this long after the first attempt started. The value exceeds `transfer`, so that an
+    // attempt that times out is still retried.
     let retry_timeout = timeouts.transfer + timeouts.response;
     let mut builder = AmazonS3Builder::new()
         .with_access_key_id(credential(&variable, "AWS_ACCESS_KEY_ID")?)
@@ -258,9 +267,11 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Converts an error to one with a hint. Omits the response body, which can repeat the request's credentials.
-fn describe(error: object_store::Error) -> io::Error {
+fn to_io_error(error: object_store::Error) -> io::Error {
     let is_not_found = matches!(error, object_store::Error::NotFound { .. });
     let cause = root_cause(&error);
+    // The status and body of a response are parsed from `object_store`'s message. A message without this prefix
+    // describes another failure, such as a refused connection.
     let Some(response) = cause.strip_prefix("Server returned ") else {
         let kind = if is_not_found { ErrorKind::NotFound } else { ErrorKind::Other };
         return io::Error::new(kind, format!("{cause}; hint: {STORE_HINT}"));
@@ -314,7 +325,7 @@ fn error_hint(status: &str, code: Option<&str>, kind: ErrorKind) -> &'static str
 
 async fn with_timeout<T>(limit: Duration, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
     let timed_out = |_| io::Error::other(format!("the store did not respond in time; hint: {STORE_HINT}"));
-    timeout(limit, request).await.map_err(timed_out)?.map_err(describe)
+    timeout(limit, request).await.map_err(timed_out)?.map_err(to_io_error)
 }
 
 fn object_info(meta: &ObjectMeta) -> ObjectInfo {
