@@ -31,7 +31,8 @@ pub struct BackupDownload {
 impl Cluster {
     /// Starts downloading a backup that includes everything committed so far.
     pub async fn backup(&self) -> Result<BackupDownload, ClientError> {
-        self.request_backup("").await
+        let no_query = "";
+        self.request_backup(no_query).await
     }
 
     /// Like [`backup`](Self::backup), but also returns the blobs that the backup references.
@@ -66,6 +67,7 @@ impl BackupDownload {
         let mut blobs = Vec::new();
         let mut buffer = BytesMut::new();
         while (blobs.len() as u64) < count {
+            // Parsing fails until the buffer holds a whole entry.
             if let Ok(blob) = read_blob_ref(&mut &buffer[..]) {
                 blobs.push(blob);
                 buffer.advance(BLOB_REF_BYTES);

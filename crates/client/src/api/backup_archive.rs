@@ -66,7 +66,8 @@ impl Cluster {
         blob: BlobRef,
         write: &mut impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<bool, E> {
-        let mut response = match self.request_backup_blob(blob, 0).await {
+        let start_offset = 0;
+        let mut response = match self.request_backup_blob(blob, start_offset).await {
             Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => return Ok(false),
             result => result?,
         };
@@ -118,6 +119,7 @@ impl BackupArchiveDownload {
         let BackupArchiveDownload { cluster, mut state, blobs } = self;
         write(&MAGIC)?;
         while let Some(chunk) = state.next().await? {
+            // Skip empty chunks, because an empty record would end the state.
             if !chunk.is_empty() {
                 write(&ArchiveRecord::State { bytes: chunk.len() as u64 }.encode())?;
                 write(&chunk)?;

@@ -30,7 +30,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 const MIN_UPLOAD_BYTES_PER_SEC: u64 = 32 << 10;
 
 impl Cluster {
-    /// Uploads a blob, which must already have both layers of encryption. Tries each node until one succeeds.
+    /// Uploads a blob, trying each node until one succeeds. The caller must already have encrypted the blob with a key
+    /// that the nodes do not have, on top of the image's own encryption.
     ///
     /// # Errors
     /// Fails with [`ProblemCode::StorageFull`] if the nodes' disks are full.
@@ -46,10 +47,13 @@ impl Cluster {
             let request = driver.with_upload(request, attempt, blob.clone());
             async move {
                 let stored = http::send_for_json(request).await?;
+                // The response tells the driver that the whole upload has arrived. Its details matter only for image
+                // jobs.
                 driver.step(ClientInput::Progress(attempt, Progress::Response(ResponseHead::default())));
                 Ok(stored)
             }
         };
+        // Before the node responds, it replicates the blob, which may take as long as the upload.
         let kind = CallKind::Upload { bytes: blob.len() as u64, processing_time: transfer_time };
         self.call_blob_store(self.blob_upload_rules(transfer_time), kind, put).await
     }
@@ -81,6 +85,7 @@ impl Cluster {
         item_number: u64,
         offset: u64,
     ) -> Result<Response, ClientError> {
+        // The offer is an inbox item, which the protocol calls a "letter".
         let path = format!("{}?letter={item_number}&from={offset}", route::BLOBS);
         let id = new_request_id();
         let get = |Attempt { url, .. }| {

@@ -46,7 +46,7 @@ impl Cluster {
             return Err(ClientError::NoNodes);
         }
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| ClientError::NoRuntime)?;
-        let nodes = settings.nodes.iter().map(|node| check_address(&settings, node)).collect::<Result<_, _>>()?;
+        let nodes = settings.nodes.iter().map(|node| canonical_address(&settings, node)).collect::<Result<_, _>>()?;
         let settings = Arc::new(ClientSettings { nodes, ..settings });
         let shared = ClusterClientState {
             upload_permits: Semaphore::new(settings.upload_limit.clamp(1, Semaphore::MAX_PERMITS)),
@@ -65,7 +65,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the address is invalid, or if it uses TLS but no CA is configured.
     pub fn add_node(&self, address: &NodeAddress) -> Result<(), ClientError> {
-        let address = check_address(&self.shared.settings, address)?;
+        let address = canonical_address(&self.shared.settings, address)?;
         self.shared.driver.core().add_node(&address);
         Ok(())
     }
@@ -122,8 +122,8 @@ impl ClusterClientState {
     }
 }
 
-/// Returns the address in its canonical form.
-fn check_address(settings: &ClientSettings, address: &NodeAddress) -> Result<NodeAddress, ClientError> {
+/// Returns the address in its canonical form. Fails if it is invalid, or uses TLS although no CA is configured.
+fn canonical_address(settings: &ClientSettings, address: &NodeAddress) -> Result<NodeAddress, ClientError> {
     let NodeAddress { url, .. } = address.url.parse()?;
     if url.starts_with("https:") && settings.credentials.authorities.is_empty() {
         return Err(ClientError::NoAuthority { address: url });

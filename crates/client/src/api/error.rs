@@ -31,7 +31,7 @@ const CONNECTION_REFUSED: &str = "Connection refused";
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
 pub enum NodeRequestError {
-    /// No node that accepts jobs responded to the announcement.
+    /// No node that accepts jobs responded when the client announced an image job.
     #[error("no node is currently accepting jobs (see `client status`)")]
     NoNode,
     /// The node rejected the request.
@@ -223,7 +223,7 @@ pub enum ClientError {
          or pass the cluster's ca.pem with --ca or CLOUD_CA, and its admin token if needed"
     )]
     NoAuthority { address: String },
-    /// `Cluster::new` was called outside a tokio runtime, which its announcers need.
+    /// `Cluster::new` was called outside a tokio runtime, which its background tasks need.
     #[error("the client must be created inside a tokio runtime")]
     NoRuntime,
     #[error("cannot set up the HTTP client: {0}")]

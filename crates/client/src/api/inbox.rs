@@ -1,4 +1,4 @@
-//! Inbox API: view requests and image offers.
+//! Inbox API. An inbox item is a request for views or an offer of an image. The protocol calls the items "letters".
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::{
@@ -41,11 +41,13 @@ impl Cluster {
 
     /// Returns the signer's inbox item with the given number, if any.
     pub async fn inbox_item(&self, signer: &UserRequestSigner, number: u64) -> Result<Option<InboxItem>, ClientError> {
-        let page = self.inbox_page(signer, number.saturating_sub(1), 1).await?;
+        let after = number.saturating_sub(1);
+        let limit = 1;
+        let page = self.inbox_page(signer, after, limit).await?;
         Ok(page.letters.into_iter().next().filter(|item| item.number == number))
     }
 
-    /// Returns up to `limit` items with numbers above `after`. The protocol calls inbox items "letters".
+    /// Returns up to `limit` items with numbers above `after`.
     async fn inbox_page(&self, signer: &UserRequestSigner, after: u64, limit: usize) -> Result<InboxPage, ClientError> {
         let path = format!("{}?after={after}&limit={limit}", route::INBOX);
         self.send_signed(signer, new_request_id(), Method::GET, &path, Vec::new()).await

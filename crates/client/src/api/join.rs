@@ -56,6 +56,7 @@ impl Cluster {
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ClientError> {
         let build = |base: &str| self.unsigned_request(Method::DELETE, &format!("{base}{}", route::JOIN_CODE));
+        // Do not send concurrent copies of the request (hedging), because a delayed copy could revoke a newer code.
         self.call_leader_with(Hedging::Never, build, async |_| Ok(())).await.map_err(|failure| failure.error)
     }
 

@@ -92,16 +92,19 @@ impl Cluster {
         let has_writes = requests.iter().any(|request| matches!(request, KvBulkRequestItem::Write { .. }));
         let guard = has_writes.then(WriteGuard::default);
         let body = http::to_json(&KvBulkRequest { requests })?;
-        match self.post_to_leader::<KvBulkResponse>(guard.as_ref(), route::BULK, None, body).await {
+        // Each write carries its own ID, so the request as a whole has none.
+        let request_id = None;
+        match self.post_to_leader::<KvBulkResponse>(guard.as_ref(), route::BULK, request_id, body).await {
             Ok(response) => Ok(response.answers),
             Err(failure) => match guard {
-                Some(guard) => Err(failure.into_write_error(&guard.advice(None))),
+                Some(guard) => Err(failure.into_write_error(&guard.advice(request_id))),
                 None => Err(failure.error),
             },
         }
     }
 
-    /// Posts a JSON body to the leader and decodes the response.
+    /// Posts a JSON body to the leader and decodes the response. A write needs a `guard`, which stops the retries
+    /// before the cluster can forget its request ID and apply it twice.
     async fn post_to_leader<T: DeserializeOwned + Send>(
         &self,
         guard: Option<&WriteGuard>,
@@ -156,7 +159,9 @@ impl Cluster {
     /// Looks up a key that cannot be expressed as a URL path ([`route::key_to_path`]) with a prefix scan, in which the
     /// key itself sorts first.
     async fn look_up_in_list(&self, key: &str, consistency: ReadConsistency) -> Result<KvLookupResult, ClientError> {
-        let KvListResponse { commit, revision, items, .. } = self.list_keys(key, None, 1, consistency).await?;
+        let after = None;
+        let limit = 1;
+        let KvListResponse { commit, revision, items, .. } = self.list_keys(key, after, limit, consistency).await?;
         let value = match items.into_iter().find(|item| item.key == key) {
             None => None,
             Some(item) => Some(VersionedValue {
@@ -204,8 +209,8 @@ impl Cluster {
         self.inspect(report, route::HASH).await
     }
 
-    /// Returns each node's address and a description of its most recent log entries. Queries the same nodes as
-    /// [`status`](Self::status).
+    /// Returns each node's address and a description of its most recent log entries. Entries that only advance the
+    /// ledger's time are omitted unless `include_all` is set. Queries the same nodes as [`status`](Self::status).
     pub async fn log_tails(&self, limit: usize, include_all: bool) -> Vec<(String, Result<LogTail, String>)> {
         let reports = self.status().await;
         let tails = join_all(reports.iter().map(|report| self.log_tail(report, limit, include_all))).await;

@@ -41,7 +41,7 @@ pub struct KvWatchStream {
     response: Option<Response>,
     /// When the last connection was opened.
     connected_at: Option<MonotonicTime>,
-    /// Whether `on_wait` has been called for the current outage.
+    /// Whether the user has been told about the current outage.
     has_reported_outage: bool,
     /// Received bytes that do not yet form a complete event.
     buffer: Vec<u8>,
@@ -84,9 +84,10 @@ impl KvWatchStream {
                 return Ok(change);
             }
             if self.response.is_none() {
+                let has_connected_before = self.connected_at.is_some();
                 match self.connect().await {
                     // All nodes may be restarting. Resume from the last revision once one is back.
-                    Err(error @ ClientError::NobodyAnswers { .. }) if self.connected_at.is_some() => {
+                    Err(error @ ClientError::NobodyAnswers { .. }) if has_connected_before => {
                         self.report_outage(&error.to_string());
                         tokio::time::sleep(MIN_RECONNECT_INTERVAL).await;
                         continue;
@@ -192,6 +193,7 @@ impl KvWatchStream {
             self.pending.push(change);
         }
 
+        // A line that starts with a colon is a comment, in which the node reports its state.
         let comment = field(": ");
         match comment {
             Some(route::WATCH_WITHOUT_QUORUM) => {

@@ -17,7 +17,7 @@ use super::http;
 use super::write_guard::WriteGuard;
 
 /// How long a request waits at a live node before it is also sent to another one. A leader that is cut off from its
-/// peers still responds to probes, so it looks live. After this delay, its peers have elected another leader.
+/// peers still responds to liveness checks, so it looks live. After this delay, its peers have elected another leader.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// The start of the error message for a redirect to another scheme.
@@ -44,11 +44,12 @@ impl Cluster {
         build: impl Fn(&str) -> RequestBuilder + Sync,
         read: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, RetriesExhausted> {
-        self.call_guarded(None, hedging, build, read).await
+        let no_guard = None;
+        self.call_guarded(no_guard, hedging, build, read).await
     }
 
-    /// Like [`call_leader_with`](Self::call_leader_with). A write that the ledger deduplicates only for a limited time
-    /// needs a `guard`, which ends the call before a retry could apply it again.
+    /// Like [`call_leader_with`](Self::call_leader_with). The cluster remembers most writes' request IDs only for a
+    /// limited time. Such a write needs a `guard`, which ends the call before a retry could apply it again.
     pub(super) async fn call_guarded<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
         guard: Option<&WriteGuard>,
@@ -172,6 +173,7 @@ fn recovery(error: &NodeRequestError) -> Recovery {
     if !error.is_retryable() {
         return Recovery::Fail;
     }
+    // `on_leader_error` turns an unsafe redirect into this error, which would otherwise be retried.
     if let NodeRequestError::BadAnswer(detail) = error
         && detail.starts_with(UNSAFE_REDIRECT)
     {

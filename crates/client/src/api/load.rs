@@ -46,7 +46,7 @@ impl Cluster {
         self.add_load(target, NodeLoad::default(), Duration::ZERO).await
     }
 
-    /// Returns the cluster's election history, oldest first, with the load parts that each winner reports.
+    /// Returns the cluster's election history, oldest first, with a breakdown of the candidates' loads where available.
     ///
     /// # Errors
     /// Fails if no node responds.
@@ -60,7 +60,7 @@ impl Cluster {
         histories.sort_by_key(|history| history.last().map(|details| details.result.coordinator.term));
         let mut latest = histories.pop().ok_or_else(|| self.unavailable_error())?;
 
-        // The breakdown of a winner's load comes from that winner, so copy it from the other nodes' histories.
+        // Only the winner of an election has the breakdown of the loads, so copy it from the other nodes' histories.
         for other in histories.into_iter().flatten().filter(|other| !other.load_parts.is_empty()) {
             if let Some(details) = latest.iter_mut().find(|details| details.result == other.result) {
                 details.load_parts = other.load_parts;

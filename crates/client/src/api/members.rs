@@ -1,7 +1,7 @@
 //! Cluster membership API.
 //!
 //! A change adds, removes or replaces one node. A new node first becomes a learner, which receives the log but does not
-//! vote. A replacement keeps the node ID, but has another incarnation.
+//! vote. A replacement keeps the node ID, but has another incarnation, which identifies its data directory.
 //!
 //! Each request has a precondition: it applies only to the membership with a given commit index. A delayed copy of a
 //! request therefore changes nothing.
@@ -25,8 +25,8 @@ use super::leader::RetriesExhausted;
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The maximum number of preconditions that a change tries. After the first attempt, the membership may change twice
-/// without a conflict: when the change adds its own learner, and when another command changes a different node.
+/// How often a change is sent, each time with the latest commit index as its precondition. The two retries allow for
+/// two harmless changes of that index: the change adds its own learner, and another command changes a different node.
 const MAX_PRECONDITION_ATTEMPTS: usize = 3;
 
 impl Cluster {
@@ -64,7 +64,7 @@ impl Cluster {
     /// Like [`change_members`](Self::change_members), provided that the affected node is still as in `seen`.
     ///
     /// If a response is lost, the retry fails its precondition although the change may have been applied. After a
-    /// rejection, this therefore reads the membership to check whether the change is complete or can continue.
+    /// rejection, this method therefore reads the membership to check whether the change is complete or can continue.
     ///
     /// # Errors
     /// Also fails with [`ProblemCode::Conflict`] if another command has changed that node.

@@ -117,6 +117,7 @@ impl Cluster {
             }
         }
 
+        // Query the addresses that only the peers know.
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
         let untried = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
         let extra_reports = join_all(untried.map(|(node, address)| self.query_advertised_node(node, address))).await;
@@ -268,7 +269,8 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is unknown or no node responds.
     pub async fn for_node(&self, node: NodeId) -> Result<Cluster, ClientError> {
-        // The probe finds the node's new address if it has moved. If the probe fails, use the last known address.
+        // `call_node` finds the node's new address if it has moved. If the node does not respond, use the last known
+        // address.
         let probe = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
         let url = match self.call_node(node, probe).await {
             Ok(url) => url,
@@ -530,7 +532,8 @@ fn has_moved(report: &NodeStatusResult, extra_reports: &[NodeStatusResult]) -> b
     report.result.is_err() && extra_reports.iter().any(|other| other.node == Some(node))
 }
 
-/// Whether `peers` includes `node`, and shows no recent heartbeat from it.
+/// Whether at least one other node reports on `node`, and none has had a recent heartbeat from it. `peers` holds the
+/// peer lists of all nodes that have responded.
 fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
     let address = node.url.split_once("://").map(|(_, address)| address);
     let reports = peers.iter().filter(|peer| Some(peer.node) == node.node || peer.address.as_deref() == address);
@@ -543,6 +546,7 @@ fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
 fn is_final(error: &NodeRequestError) -> bool {
     match error {
         NodeRequestError::Refused(problem) => !problem.code.is_retryable(),
-        _ => error.is_diagnostic(),
+        NodeRequestError::Certificate(_) => true,
+        _ => false,
     }
 }

@@ -63,7 +63,8 @@ pub async fn fetch_new_events(
             return Ok(new_events);
         }
     }
-    cluster.events_at(address, 1).await
+    let first_seq = 1;
+    cluster.events_at(address, first_seq).await
 }
 
 /// Returns the events after `last`, given the node's `events` from that sequence number onward. Returns `None` if a

@@ -26,7 +26,9 @@ impl Cluster {
     pub async fn pick_relay_node(&self, signer: &UserRequestSigner) -> Option<NodeId> {
         let shared = &self.shared;
         // Reading a node's status requires the admin token, but the relay handshake also returns the node ID.
-        let open = move |url: NodeUrl| async move { self.open_relay_at(&url, signer, None).await };
+        // The connection itself is discarded.
+        let item_number = None;
+        let open = move |url: NodeUrl| async move { self.open_relay_at(&url, signer, item_number).await };
         let rules = RetryRules::new(&shared.settings, |_| Recovery::NextNode);
         let (url, (node, _)) = shared.driver.request(rules, shared.random_url(), open).await.ok()?;
         shared.set_id(&url, node);
@@ -68,6 +70,7 @@ impl Cluster {
         signer: &UserRequestSigner,
         item_number: Option<u64>,
     ) -> Result<(NodeId, Upgraded), NodeRequestError> {
+        // The protocol calls an inbox item a "letter".
         let query = item_number.map_or_else(String::new, |item_number| format!("?letter={item_number}"));
         let path = format!("{}{query}", route::RELAY);
         let id = new_request_id();

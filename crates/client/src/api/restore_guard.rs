@@ -56,7 +56,8 @@ impl Cluster {
                 let identity = self.get_patiently::<ClusterIdentityResponse>(address, sharing_api::route::IDENTITY);
                 let may_hold_data = match identity.await {
                     Ok(identity) => identity.cluster_id == cluster,
-                    // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
+                    // A node that also rejects this request, e.g. because it is busy, may belong to the cluster. The
+                    // exception is a node without a cluster ID, which belongs to none yet.
                     Err(NodeRequestError::Refused(problem)) => problem.code != ProblemCode::NoClusterId,
                     Err(_) => false,
                 };

@@ -49,6 +49,7 @@ impl FromStr for NodeAddress {
         if has_username || !ends_after_port {
             return Err(invalid("expected only a host and port".into()));
         }
+        // `http` was only assumed above in order to parse the host. A remote host defaults to `https`.
         if !has_scheme && !is_loopback(&url) {
             url = Url::parse(&full_url.replacen("http", "https", 1)).map_err(|error| invalid(error.to_string()))?;
         }

@@ -27,7 +27,8 @@ impl Cluster {
         self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
     }
 
-    /// Like [`list_share_links`](Self::list_share_links), with the details that an edit needs.
+    /// Like [`list_share_links`](Self::list_share_links), but decodes more of the same response: the details that an
+    /// edit needs.
     pub(crate) async fn describe_share_links(
         &self,
         signer: &UserRequestSigner,

@@ -33,7 +33,7 @@ impl Cluster {
         self.call_leader(build, http::read_json).await
     }
 
-    /// Returns all users, ordered by ID.
+    /// Returns all users, ordered by ID. Without a signer, the request uses the admin token.
     pub async fn users(&self, signer: Option<&UserRequestSigner>, id: RequestId) -> Result<Vec<User>, ClientError> {
         let mut users: Vec<User> = Vec::new();
         loop {
@@ -120,7 +120,8 @@ impl Cluster {
             let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::INVITATIONS));
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
-        // Nodes before 0.3.0 do not deduplicate invitations, so each attempt that arrives creates another one.
+        // Nodes before 0.3.0 do not deduplicate invitations, so each attempt that arrives creates another one. A second
+        // node is therefore tried only if the first one is silent, and not if it is merely slow.
         self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
     }
 
@@ -142,7 +143,7 @@ impl Cluster {
         self.call_leader(build, http::read_json).await
     }
 
-    /// Performs an action on an image's rights, such as a view, a grant or a lease.
+    /// Performs an action on an image's rights, such as a view, a grant or a lease (views reserved for offline use).
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Denied`] if the signer lacks permission.
@@ -232,7 +233,7 @@ impl Cluster {
         }
     }
 
-    /// Requests the header for an image that the client seals locally.
+    /// Requests the header for an image that the client seals (encrypts) locally.
     pub async fn header(
         &self,
         signer: &UserRequestSigner,
@@ -266,8 +267,8 @@ impl Cluster {
         Ok(response)
     }
 
-    /// Sends a signed request. Retries reuse the request ID but get a fresh signature, so they never expire. For a
-    /// write, a [`WriteGuard`] stops them before the cluster can forget the ID.
+    /// Sends a signed request. Retries reuse the request ID, but are signed again because signatures expire. For a
+    /// write, a [`WriteGuard`] stops the retries before the cluster can forget the ID.
     pub(super) async fn send_signed<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,

@@ -86,8 +86,8 @@ impl Cluster {
         Ok(RemainingVoters { taking_part, majority, voters: voters.len() })
     }
 
-    /// Returns whether `voters` lack a quorum without those that have been shut down in the meantime. Unresponsive
-    /// voters do not count as shut down.
+    /// Returns whether so many of `voters` have been shut down since they were counted that the rest lack a quorum.
+    /// Unresponsive voters do not count as shut down.
     pub async fn has_lost_quorum_since(&self, voters: &RemainingVoters) -> bool {
         let RemainingVoters { taking_part, majority, .. } = voters;
         let reports = self.status().await;

@@ -25,7 +25,7 @@ const CHECK_FIRST: &str = "check whether it was applied before you send it again
 pub(super) struct WriteGuard {
     window: Mutex<RetryWindow>,
     /// The URL of the first attempt that was stopped because the window had closed.
-    stopped_at: SetOnce<String>,
+    stopped_url: SetOnce<String>,
 }
 
 impl WriteGuard {
@@ -40,7 +40,7 @@ impl WriteGuard {
                 return response.as_mut().poll(context);
             }
             // Another attempt may have been stopped already.
-            let _ = self.stopped_at.set(url.to_owned());
+            let _ = self.stopped_url.set(url.to_owned());
             Poll::Pending
         });
         let result = guarded.await;
@@ -53,7 +53,7 @@ impl WriteGuard {
 
     /// Resolves with the write's error once an attempt has been stopped because the window had closed.
     pub async fn stopped(&self) -> ClientError {
-        let address = self.stopped_at.wait().await.clone();
+        let address = self.stopped_url.wait().await.clone();
         let detail = format!(
             "no result arrived while retries were safe, but the request may have been applied; hint: {CHECK_FIRST}"
         );
@@ -62,8 +62,8 @@ impl WriteGuard {
     }
 
     /// Returns the next step after an unknown outcome. `id` is `None` for a bulk request, which has several.
-    ///
-    /// The text always contains `id`, because the `client` command adds its own advice to an error without it.
+    /// Both variants of the text name the ID. The `client` command looks for the ID in an error message, and would
+    /// append its own advice if it were missing.
     pub fn advice(&self, id: Option<RequestId>) -> String {
         if !self.window.lock().is_open(now_with_sleep()) {
             let ids = id.map_or("its request IDs".to_owned(), |id| format!("request ID {id}"));

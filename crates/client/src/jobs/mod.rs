@@ -14,12 +14,12 @@
 //! 1. The client announces the request (ID, operation, size) to **all** nodes, with its measurements of the links.
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
 //!    (`image_cloud_core::job_placement`). If waiting for the placement would cost too much, or it is late, the client
-//!    chooses with the same estimate. The round-robin and single-node policies skip steps 1 and 2.
+//!    picks the node in the same way. The round-robin and single-node policies skip steps 1 and 2.
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
 //!    delay (`image_cloud_core::job_admission`). Clients take turns in its queue (`image_cloud_core::job_scheduler`).
-//! 5. A low-priority worker thread seals or labels the image ([`image`](image_cloud_image)). A decoder panic fails only
-//!    that request.
+//! 5. A low-priority worker thread seals (encrypts) or labels the image ([`image`](image_cloud_image)). A decoder panic
+//!    fails only that request.
 //! 6. The response body is the output PNG. Nodes serve duplicate IDs from a small bounded cache.
 //!
 //! If another attempt would finish much sooner, the client sends the job again with the same ID, and takes the first

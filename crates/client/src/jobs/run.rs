@@ -35,6 +35,7 @@ impl Cluster {
 
         // One permit covers all attempts. Otherwise, uploads to a hung node could hold all permits, and block the
         // attempts that should replace them.
+        // A stall timeout limits only the time without progress, so it does not limit the wait for a permit.
         let permit_timeout = if self.has_stall_timeout { Duration::MAX } else { rules.deadline };
         let Ok(Ok(_permit)) = timeout(permit_timeout, shared.upload_permits.acquire()).await else {
             return Err(job_error(Vec::new(), NodeRequestError::Timeout(rules.deadline)));
@@ -85,6 +86,7 @@ fn break_down_time(
 ) -> Option<JobTimes> {
     let (queue, work) = queue_and_work?;
     let successful = attempts.last()?;
+    // `announce` is the part of the attempt that was spent choosing a node.
     let request_time = successful.took.saturating_sub(successful.announce);
     let on_link_or_node = (request_time + link_wait).min(total);
     let placement = total - on_link_or_node;

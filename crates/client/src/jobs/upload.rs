@@ -18,7 +18,7 @@ use crate::api::cluster_client::ClusterClientState;
 use crate::api::driver::parse_node_report;
 use crate::api::{NodeRequestError, UserRequestSigner, http};
 
-/// The owner and access terms of a sealed image.
+/// The owner and access terms of a sealed (encrypted) image.
 #[derive(Clone, Debug)]
 pub struct ImageOwnershipTerms {
     /// The owner's signer.
@@ -27,7 +27,7 @@ pub struct ImageOwnershipTerms {
     pub to: Vec<(String, u64)>,
     /// When the rights expire.
     pub expires: Option<UnixMillis>,
-    /// Whether recipients may return leased views.
+    /// Whether recipients may give back views that they have leased (reserved for offline use).
     pub leases_returnable: bool,
     /// The hash of the original image, which the owner signs.
     pub body: BodyHash,
@@ -62,6 +62,7 @@ pub(super) async fn upload(
     let content_length = response.content_length();
 
     let report_progress = |progress| shared.driver.step(ClientInput::Progress(attempt.id, progress));
+    // Without a length, assume that the output is as large as the input.
     let expected_bytes = content_length.unwrap_or(job.image.len() as u64);
     let head = ResponseHead { bytes: expected_bytes, node, report: parse_node_report(headers), queue_and_work };
     report_progress(Progress::Response(head));

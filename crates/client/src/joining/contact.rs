@@ -29,9 +29,10 @@ pub async fn contact(code: &JoinCode) -> Result<(Cluster, Option<IpAddr>), JoinE
     let (cluster, member_address) = match Cluster::for_join_code(code, &recorded).await {
         Ok(reached) => reached,
         Err(_) => {
-            // Make the node that responded move to the address at which it did.
+            // Only a temporary address is reachable. Redeem the code there, which makes that node move to it.
             let (node, _) = Cluster::for_join_code(code, std::slice::from_ref(&responding)).await?;
-            node.redeem(code, None).await?;
+            let joining_node = None;
+            node.redeem(code, joining_node).await?;
             let Ok(new_addresses) = timeout(MOVE_TIMEOUT, wait_until_recorded(&node, &responding)).await else {
                 return Err(JoinError::Network(format!(
                     "a node responds at {responding}, but the cluster uses {}, which this computer cannot reach; hint: \

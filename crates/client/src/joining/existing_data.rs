@@ -112,6 +112,7 @@ pub(super) fn is_same_cluster(directory: &Path, code: &JoinCode) -> bool {
 
 /// Returns the secrets directories of this computer's earlier nodes of the same cluster, latest first.
 fn earlier_secrets(config: &ClusterConfig, code: &JoinCode) -> impl Iterator<Item = PathBuf> {
+    // The current secrets count as earlier ones too, because they are about to be moved aside.
     let mut directories = vec![config.secrets_directory()];
     for number in old_directory_numbers(&config.data).into_iter().rev() {
         directories.push(config.data.join(format!("old-{number}")).join("cluster"));

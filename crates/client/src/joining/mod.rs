@@ -74,6 +74,7 @@ impl JoinError {
 /// Fails if the cluster is unreachable or rejects the code.
 pub async fn join_as_administrator(code: &JoinCode, store: &KeyStore) -> Result<ClusterConnectionDetails, JoinError> {
     let (cluster, _) = contact::contact(code).await?;
+    // Redeeming the code without a node returns the secrets for an administrator's client.
     let response = cluster.redeem(code, None).await?;
     let identity = cluster.identity().await?;
     store.save_admin_files(identity.cluster_id, &response.secrets)?;
@@ -107,6 +108,7 @@ pub async fn revoke_code(selected: &SelectedCluster) -> Result<(), JoinError> {
 
 /// Creates a client that uses the admin token of this computer's node.
 fn connect(selected: &SelectedCluster) -> Result<Cluster, JoinError> {
+    // Without explicit paths, the token and the CA come from the node's secrets directory.
     let credentials = ClientCredentials::load(&selected.config, None, None)?;
     if credentials.token.is_none() {
         return Err(JoinError::Usage(format!(

@@ -2,6 +2,10 @@
 //!
 //! The node's record, a [`JoinedNode`], holds its addresses and the stage that its join has reached. If the directory
 //! already has a record, repeating the command resumes that node: it keeps its ID, and only its addresses are updated.
+//!
+//! The stage is `Create`, `Add` or `Replace` until the node is a voter, and then `Done`. The directory's old contents
+//! may be moved aside (`can_move`), e.g. with `--start-over`. *Redeeming* a join code returns the cluster's secrets and
+//! members, and also assigns a node ID if the request describes a joining node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -41,8 +45,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Number of consecutive failed attempts after which [`finish_joining`] reports the error. The first few may precede
-/// the node's start, or collide with another join.
+/// Number of failed attempts after which [`finish_joining`] reports the error. The first few may precede the node's
+/// start, or collide with another join.
 const QUIET_ATTEMPTS: u32 = 15;
 
 /// Where a new node listens.
@@ -79,7 +83,10 @@ pub fn prepare_first_node(
     match existing {
         Some(joined) if joined.stage == JoinStage::Create || can_repeat_create(config, &joined, location) => {
             data.require_lock()?;
-            return resume(config, joined, location, None, &[]);
+            // `create` has no join code, and contacts no cluster.
+            let detected_host = None;
+            let code_addresses = &[];
+            return resume(config, joined, location, detected_host, code_addresses);
         }
         Some(joined) => {
             return Err(JoinError::Usage(format!(
@@ -92,7 +99,8 @@ pub fn prepare_first_node(
         None => data.require_room(config)?,
     }
 
-    let (addresses, _sockets) = bind(config, location, &[])?;
+    let other_members = &[];
+    let (addresses, _sockets) = bind(config, location, other_members)?;
     let node = configured_node(NodeId(1), addresses);
     let joined = JoinedNode {
         has_one_address: Some(location.is_explicit),
@@ -143,6 +151,7 @@ pub async fn prepare_node(
             }
             return resume(config, joined.clone(), location, detected_host, &code.nodes);
         }
+        // The node cannot be resumed, so it joins again below, in the same directory.
         Some(_) => data.require_lock()?,
     }
 
@@ -274,6 +283,7 @@ fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<Node
             "{data} holds node {id}, not node {other}; hint: omit --replace, or run this command in another directory"
         ))),
         None => Ok(!has_lost_data),
+        // `--replace` names this node. That resumes an unfinished join, but makes a voter join again.
         Some(_) => Ok(joined.stage != JoinStage::Done),
     }
 }
@@ -292,7 +302,9 @@ fn resume(
     if location.port.is_none() {
         location.port = Some(joined.preferred.http.port());
     }
-    let (addresses, _) = bind(config, location, &[])?;
+    // Bind only to check that the ports are available. The sockets close immediately.
+    let members_to_avoid = &[];
+    let (addresses, _) = bind(config, location, members_to_avoid)?;
 
     joined.has_one_address = Some(location.is_explicit);
     joined.preferred = configured_node(joined.id(), addresses);

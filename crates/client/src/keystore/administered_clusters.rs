@@ -112,7 +112,8 @@ pub(crate) fn query_identity(
 ) -> Option<(String, ClusterIdentityResponse)> {
     let nodes = urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect();
     let credentials = ClientCredentials { authorities, ..ClientCredentials::default() };
-    let settings = ClientSettings { credentials, query_timeout: REFRESH_TIMEOUT, ..ClientSettings::new(nodes, 0) };
+    let seed = 0;
+    let settings = ClientSettings { credentials, query_timeout: REFRESH_TIMEOUT, ..ClientSettings::new(nodes, seed) };
     let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let response = runtime.block_on(async { Cluster::new(settings).ok()?.first_identity().await });

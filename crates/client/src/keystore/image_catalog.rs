@@ -14,7 +14,8 @@ use super::{KeyStore, UserIdentity};
 
 /// The subdirectory of the user's key directory that holds the catalog.
 const CATALOG_DIRECTORY: &str = "pictures";
-/// The subdirectory for entries that are retained only to revoke a share link's image.
+/// The subdirectory for retired entries: images that have left their share link. Commands no longer see them, but their
+/// headers may be needed to repeat a revocation.
 const RETIRED_DIRECTORY: &str = "retired";
 
 /// The record of an image that was sealed on this machine.
@@ -31,7 +32,8 @@ pub struct CatalogEntry {
     /// The hash of the original, if known. Used to detect that an original is being shared again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<OriginalImageHash>,
-    /// The ID and recipient of the share link that the image was sealed for. Such an image has no sealed file.
+    /// The ID and recipient name of the share link that the image was sealed for. The cluster treats a link like a
+    /// user, so its ID is a [`UserId`]. Such an image has no sealed file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<(UserId, String)>,
 }
@@ -122,7 +124,8 @@ impl UserIdentity {
     /// Returns the entries that can be read, along with the first error.
     #[doc(hidden)]
     pub fn readable_catalog_entries(&self) -> Records<CatalogEntry> {
-        match read_entries_with_prefix("", &self.directory) {
+        let any_id = "";
+        match read_entries_with_prefix(any_id, &self.directory) {
             Ok(records) => records,
             Err(error) => Records { readable: Vec::new(), error: Some(error) },
         }

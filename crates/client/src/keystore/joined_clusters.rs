@@ -84,7 +84,8 @@ impl KeyStore {
         let _lock = self.0.lock()?;
         let mut latest = 0;
         for other in self.clusters().unwrap_or_default().iter().map(|joined| joined.cluster) {
-            // Save the fallback time of a cluster without a recorded time. Adding a user would otherwise advance it.
+            // A cluster without a recorded time is dated by its directory's modification time. Save that time now,
+            // because adding a user later would make that cluster look like the most recent one.
             if other != cluster && !self.0.has(&invited_at_name(other)) {
                 self.0.write(&invited_at_name(other), &self.invited_at(other).to_string())?;
             }
@@ -113,7 +114,8 @@ impl KeyStore {
 
         let saved = self.find_cluster(identity.cluster_id)?;
         let mut ca_certs = settings.credentials.authorities.clone();
-        // The settings may include the CAs of other clusters. If they include a saved CA, keep only the saved CAs.
+        // The settings may also trust the CAs of other clusters, which must not enter this record. As long as one of
+        // the saved CAs is still trusted, leave the saved CAs unchanged.
         if let Some(saved_cas) = saved.as_ref().map(ClusterConnectionDetails::authorities)
             && saved_cas.iter().any(|ca_cert| ca_certs.contains(ca_cert))
         {

@@ -60,14 +60,14 @@ pub struct OfflineViewLease {
     pub left: u64,
     /// The expiration time.
     pub until: UnixMillis,
-    /// The request ID and view count of a pending return.
+    /// The request ID and view count of a pending return, which gives unused views back to the cluster.
     pub returning: Option<(RequestId, u64)>,
 }
 
 /// The leases of one image.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredViewLeases {
-    /// The image key and the other data released by a view.
+    /// What the cluster releases for a view: the image key and the other data needed to open the image.
     pub released: ViewKey,
     /// The leases, oldest first.
     pub leases: Vec<OfflineViewLease>,
@@ -189,7 +189,7 @@ impl<'a> ViewLeaseStore<'a> {
         let lock = self.directory.lock()?;
         for image in self.directory.names()?.iter().filter_map(|name| name.parse().ok()) {
             match self.read(image) {
-                Ok(Some(stored)) => self.write_to(image, &stored, recipient_key)?,
+                Ok(Some(stored)) => self.write_sealed_to(image, &stored, recipient_key)?,
                 Ok(None) => {}
                 // An unreadable lease is already unusable and must not block the rotation of compromised keys.
                 Err(error @ ViewLeaseError::Unreadable { .. }) => log::warn!("{error}"),
@@ -199,6 +199,7 @@ impl<'a> ViewLeaseStore<'a> {
         Ok(lock)
     }
 
+    /// Returns the context that ties a sealed file to this cluster, image and user.
     fn seal_context(&self, image: ImageId) -> HpkeBinding {
         let signer = self.identity.signer();
         HpkeBinding::Lease { cluster: signer.cluster, image, user: signer.user }
@@ -230,10 +231,11 @@ impl<'a> ViewLeaseStore<'a> {
 
     fn write(&self, image: ImageId, stored: &StoredViewLeases) -> Result<(), ViewLeaseError> {
         self.check_keys()?;
-        self.write_to(image, stored, &self.identity.signer().keys().agreement)
+        let encryption_key = self.identity.signer().keys().agreement;
+        self.write_sealed_to(image, stored, &encryption_key)
     }
 
-    fn write_to(
+    fn write_sealed_to(
         &self,
         image: ImageId,
         stored: &StoredViewLeases,

@@ -311,8 +311,9 @@ impl UserIdentity {
         if self.directory.has(IDENTITY_FILE) {
             return Err(SecretsError::KeysExist { path: self.directory.path(IDENTITY_FILE) });
         }
+        // The ID was derived from the new keys. If the name was registered before, the cluster keeps its original ID,
+        // so rewrite the file with that ID.
         if user != self.user() {
-            // New keys for an existing name keep the original user ID.
             let cluster = self.signer.cluster;
             let secret = self.signer.secret().clone();
             let bytes = zeroize::Zeroizing::new(secret.to_bytes());

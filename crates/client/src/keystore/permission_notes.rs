@@ -2,6 +2,8 @@
 //! such changes, and albums use the notes to repeat them.
 //!
 //! Each note is a file of its own that is replaced as a whole, so writing one needs no lock and no other record.
+//!
+//! The cluster treats a share link like a user, so both are identified by a [`UserId`].
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::{ImageId, UserId};

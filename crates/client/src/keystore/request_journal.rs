@@ -54,6 +54,7 @@ impl RequestJournalEntry {
         let directory = identity.directory.child("journal")?;
         let name = entry_name(image, action);
         let mut file = directory.open_locked(&name)?;
+        // A new attempt makes the request pending again, so clear any earlier denial.
         let marker = denial_marker(&name);
         if directory.has(&marker) {
             directory.remove(&marker)?;
@@ -93,6 +94,7 @@ impl RequestJournalEntry {
         id: RequestId,
     ) -> Result<(), SecretsError> {
         let path = identity.directory.child("journal")?.path(&entry_name(image, action));
+        // Check without the lock first, because `acquire` would create an entry if there is none.
         let record = File::open(path).and_then(|mut file| read_record(&mut file));
         if !matches!(record, Ok(Some(record)) if record.id == id) {
             return Ok(());

@@ -44,7 +44,7 @@ pub fn update_caddyfile(config: &ClusterConfig, address: &LinkAddress) -> Result
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(source) => return Err(NodeRunnerError::File { path, source }),
     };
-    // An edited file that still has this header was generated from the same settings.
+    // A file with this header was generated from the same settings, so it is up to date even if it was edited.
     if existing.as_ref().is_some_and(|existing| existing.contains(&header)) {
         return Ok(CaddyfileUpdate::Unchanged);
     }
@@ -74,7 +74,8 @@ fn is_unedited(text: &str) -> bool {
 
 fn render(config: &ClusterConfig, address: &LinkAddress) -> String {
     let upstreams: Vec<String> = config.nodes.iter().filter_map(|node| upstream_address(config, node)).collect();
-    // The page uses relative URLs, so its own URL must end with a slash.
+    // If the address has a path, redirect `/path` to `/path/`, because the share page uses relative URLs. Requests
+    // outside the path get a 404.
     let handle = match address.path() {
         "" => "handle".to_owned(),
         path => format!("redir {path} {path}/ 308\n\thandle {{\n\t\trespond 404\n\t}}\n\thandle_path {path}/*"),

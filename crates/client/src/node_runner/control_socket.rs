@@ -1,5 +1,5 @@
-//! The runner's control socket. Each connection carries one request, and the response is a stream of text lines
-//! followed by a success flag.
+//! The control socket of the runner, the process that supervises local nodes. Each connection carries one request, and
+//! the response is a stream of text lines followed by a success flag.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -30,6 +30,9 @@ const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum length of a request or response line.
 const MAX_LINE_BYTES: usize = 64 << 10;
+
+/// The number of progress lines that can wait to be sent to a client.
+const MAX_QUEUED_LINES: usize = 64;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -136,9 +139,9 @@ impl ControlServer {
 async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<NodeRunner>) -> io::Result<()> {
     let (reader, mut writer) = tokio::io::split(stream);
     let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
-    let (progress, mut lines) = channel::<String>(64);
-    // The runner does not exit while this function holds the `Arc`. `execute` only borrows it, so that it lives until
-    // the response is written.
+    let (progress, mut lines) = channel::<String>(MAX_QUEUED_LINES);
+    // The runner's process waits for this `Arc` to be dropped before it exits. Move only a reference into `execute`, so
+    // that the process stays alive until the final response is written.
     let runner = &runner;
     let execute = async move {
         let success = match serde_json::from_str(&line) {

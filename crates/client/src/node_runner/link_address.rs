@@ -97,7 +97,9 @@ impl LinkAddress {
             return Ok(false);
         }
         write_file(&address_path(config), &format!("{self}\n"))?;
-        Ok(config.links.address.is_none())
+        // If the configuration has an address, it equals this one, so the nodes already use it.
+        let changes_address = config.links.address.is_none();
+        Ok(changes_address)
     }
 
     /// Returns the address to run a proxy for, or `None` if none was saved. `links.address` takes precedence.
@@ -129,7 +131,8 @@ impl LinkAddress {
 
     fn saved(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
         let path = address_path(config);
-        // An inaccessible data directory gets a better error when the node opens it.
+        // An inaccessible data directory also counts as having no address. The node reports that problem more clearly
+        // when it opens the directory.
         if !path.exists() {
             return Ok(None);
         }
@@ -165,7 +168,8 @@ pub(super) fn write_file(path: &Path, text: &str) -> Result<(), NodeRunnerError>
     if let Some(directory) = path.parent() {
         create_directory(directory).map_err(file_error)?;
     }
-    // `Staging::Shared` keeps the temporary file from being named `Caddyfile.new`, which is a file for the user.
+    // This function also writes the proxy's `Caddyfile`. `Staging::Shared` avoids the temporary name `Caddyfile.new`,
+    // under which `caddyfile.rs` saves an update for the user to merge.
     replace_file(path, Staging::Shared, text.as_bytes()).map_err(file_error)
 }
 

@@ -30,8 +30,7 @@ const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a node to become ready before reporting a failure.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node may remain outside the cluster before this is reported. Every node is briefly outside after it
-/// starts.
+/// How long a starting node gets to join the cluster before the runner asks the nodes why it has not joined.
 const JOIN_GRACE_WINDOW: Duration = Duration::from_secs(3);
 /// How long a runner with no nodes waits for its first request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,7 +130,7 @@ impl NodeRunnerState {
 #[derive(Default)]
 struct SupervisedNode {
     phase: NodeProcessPhase,
-    restarts: RestartPolicy,
+    restart_policy: RestartPolicy,
     /// Whether the node exited unexpectedly or failed to start.
     has_failed: bool,
     /// Whether the node exited because it is no longer a member, which is not a failure while other nodes run.
@@ -186,7 +185,8 @@ impl NodeRunner {
         self.state().nodes.get(&node).map_or(NodeProcessPhase::Down, |supervised| supervised.phase)
     }
 
-    /// Whether the node has an identity or a log. If only one of them is lost, the node itself reports the damage.
+    /// Whether the node has its identity file or its Raft log. One is enough, because a node that has lost only the
+    /// other reports the damage itself.
     fn has_data(&self, node: NodeId) -> bool {
         let directory = self.options.config.node_directory(node);
         directory.join("node.toml").exists() || directory.join("raft").exists()
@@ -228,7 +228,7 @@ impl NodeRunner {
             return;
         }
         supervised.phase = NodeProcessPhase::Ready;
-        supervised.restarts.on_ready();
+        supervised.restart_policy.on_ready();
         supervised.had_data = self.has_data(node);
         if supervised.has_failed {
             supervised.has_failed = false;
@@ -249,7 +249,7 @@ impl NodeRunner {
         }
 
         for node in state.nodes_due_for_restart() {
-            // Only the user may decide that a node starts empty.
+            // Do not restart a node whose data has disappeared. Only the user may decide that it starts empty.
             if let Some(supervised) = state.nodes.get_mut(&node)
                 && supervised.had_data
                 && !self.has_data(node)
@@ -271,7 +271,7 @@ impl NodeRunner {
     fn phase_after_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) -> NodeProcessPhase {
         supervised.is_removed = status.code() == Some(REMOVED_EXIT_CODE);
         supervised.has_failed = !supervised.is_removed;
-        let (action, phase) = match supervised.restarts.on_exit(status.code()) {
+        let (action, phase) = match supervised.restart_policy.on_exit(status.code()) {
             RestartDecision::RestartAfter(delay) if self.options.restarts => {
                 ("restarting".to_owned(), NodeProcessPhase::Backoff(now() + delay))
             }
@@ -306,7 +306,8 @@ impl NodeRunner {
     }
 
     /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
-    /// and returns whether all succeeded. Removed nodes are skipped, unless no other node was requested.
+    /// and returns whether all succeeded. A node that was removed from the cluster exits again, which is a failure
+    /// only if all of `nodes` were removed.
     pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
         self.wait_for_addresses(nodes).await;
         let mut pending = Vec::new();
@@ -373,6 +374,7 @@ impl NodeRunner {
             return Ok(NodeStart::AlreadyRunning { message });
         }
 
+        // Another process has the node's address. It is either the same node, started elsewhere, or an unrelated one.
         if is_listening(&node_config.http) {
             let address = &node_config.http;
             let reports = self.client.status().await;
@@ -414,8 +416,8 @@ impl NodeRunner {
             let mut still_pending = Vec::new();
             for node in pending {
                 let mut statuses = reports.iter().flatten().filter_map(|report| report.result.as_ref().ok());
-                let is_unformed = statuses.any(|status| status.node == node && status.cluster_id.is_none());
-                match self.startup_outcome(node, overview.as_ref(), is_unformed, elapsed) {
+                let lacks_cluster_id = statuses.any(|status| status.node == node && status.cluster_id.is_none());
+                match self.startup_outcome(node, overview.as_ref(), lacks_cluster_id, elapsed) {
                     StartupOutcome::Pending => still_pending.push(node),
                     StartupOutcome::Succeeded(line) => lines.push(split_hints(&line)),
                     StartupOutcome::Failed(line) => {
@@ -432,12 +434,12 @@ impl NodeRunner {
         success
     }
 
-    /// Judges a node that was spawned `elapsed` ago. `is_unformed` means that the node reports no cluster ID yet.
+    /// Judges a node that was spawned `elapsed` ago. A node lacks a cluster ID until it has formed or joined a cluster.
     fn startup_outcome(
         &self,
         node: NodeId,
         overview: Option<&ClusterOverview>,
-        is_unformed: bool,
+        lacks_cluster_id: bool,
         elapsed: Duration,
     ) -> StartupOutcome {
         match self.phase(node) {
@@ -462,7 +464,7 @@ impl NodeRunner {
                 StartupOutcome::Failed(format!("node {node} failed to start; last log lines:\n{tail}"))
             }
             NodeProcessPhase::Starting | NodeProcessPhase::Backoff(_) => {
-                self.outcome_while_not_ready(node, overview, is_unformed, elapsed)
+                self.outcome_while_not_ready(node, overview, lacks_cluster_id, elapsed)
             }
         }
     }
@@ -472,13 +474,13 @@ impl NodeRunner {
         &self,
         node: NodeId,
         overview: Option<&ClusterOverview>,
-        is_unformed: bool,
+        lacks_cluster_id: bool,
         elapsed: Duration,
     ) -> StartupOutcome {
         // A new cluster needs all of its nodes, and the user may start the others next.
         let has_unstarted_nodes = self.options.config.nodes.len() > self.state().nodes.len();
         let lacks_coordinator = overview.is_some_and(|overview| overview.coordinator.is_none());
-        if has_unstarted_nodes && is_unformed && lacks_coordinator {
+        if has_unstarted_nodes && lacks_cluster_id && lacks_coordinator {
             let line = format!("node {node} has started, and is waiting for the other nodes of the new cluster");
             return StartupOutcome::Succeeded(line);
         }
@@ -504,6 +506,7 @@ impl NodeRunner {
     }
 
     /// Gracefully stops the given nodes, or all nodes. Each node first transfers leadership and drains its jobs.
+    /// Returns `false` if one of the nodes is not managed by this runner.
     pub async fn stop(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
         let stop_all = nodes.is_none();
         let mut stopping = Vec::new();
@@ -562,7 +565,8 @@ impl NodeRunner {
         self.state().has_failed = true;
         let running = self.state().processes.running();
         for node in running {
-            // Without data, a graceful shutdown would only keep the next cluster from using the address.
+            // Kill a node whose data is gone. It has nothing to save, and a graceful shutdown would only delay the
+            // release of its address.
             if !self.has_data(node) {
                 let _ = self.state().processes.start_kill(node);
             }
@@ -578,7 +582,7 @@ impl NodeRunner {
         }
     }
 
-    /// Kills a node, simulating a crash. The usual restart policy applies.
+    /// Kills a node, simulating a crash. The usual restart policy applies. Returns whether the node was killed.
     pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
         let killed = self.state().processes.start_kill(node).is_ok();
         let action = if self.options.restarts { "will be restarted" } else { "will not be restarted" };
@@ -592,7 +596,7 @@ impl NodeRunner {
     }
 
     /// Performs a rolling restart, waiting for each node to become ready. The coordinator goes last, so that leadership
-    /// is transferred only once.
+    /// is transferred only once. Returns `false` as soon as a node cannot be restarted.
     pub async fn restart(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
         let running = self.state().processes.running();
         let restart_all = nodes.is_none();

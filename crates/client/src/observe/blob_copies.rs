@@ -3,6 +3,9 @@
 //!
 //! Each stored image is a blob. A blob is *missing* on a node that has yet to copy it, and *lost* if no member has an
 //! intact copy.
+//!
+//! A node's status is *current* if the node has just caught up with the cluster and checked its disk. Otherwise, it
+//! holds the last known counts.
 
 use std::time::Duration;
 
@@ -65,7 +68,7 @@ pub async fn wait_for_other_copies(
     let is_member = members.iter().any(|member| member.node == leaving);
     let has_other_members = members.iter().any(|member| member.node != leaving);
     if !is_member || !has_other_members {
-        // There is nothing to wait for: either the leader rejects the change, or the change moves the only member.
+        // Waiting cannot help: a non-member has no copies to pass on, and a sole member has nobody to pass them to.
         return Ok(());
     }
 
@@ -74,19 +77,19 @@ pub async fn wait_for_other_copies(
     loop {
         let overview = ClusterOverview::from_reports(&cluster.status().await);
         let queries = active_members(&overview).into_iter().map(async |node| (node, cluster.blob_status(node).await));
-        let mut own = None;
+        let mut leaving_status = None;
         let mut others = Vec::new();
         for (node, response) in join_all(queries).await {
             let Ok(status) = response else { continue };
             if node != leaving {
                 others.push((node, status));
-            } else if own.is_none() {
-                own = status;
+            } else if leaving_status.is_none() {
+                leaving_status = status;
             }
         }
 
         let has_coordinator = overview.coordinator.is_some();
-        if is_safe_to_leave(own.as_ref(), &others, has_coordinator) {
+        if is_safe_to_leave(leaving_status.as_ref(), &others, has_coordinator) {
             return Ok(());
         }
         if has_coordinator {
@@ -99,7 +102,8 @@ pub async fn wait_for_other_copies(
             Some((node, status)) => (format!("node {node} is {}", describe_blob_progress(status)), status.stored),
             None => ("no other member is reachable".to_owned(), 0),
         };
-        if timer.has_stalled(now(), stored) {
+        let has_stalled = timer.record_and_check(now(), stored);
+        if has_stalled {
             return Err(BlobWaitError::Stalled(state));
         }
         on_progress(&state);
@@ -119,9 +123,13 @@ fn closest_to_complete(members: &[(NodeId, Option<BlobStatus>)]) -> Option<(Node
     known.min_by_key(|(_, status)| (!status.is_current, status.missing))
 }
 
-/// Decides whether a member can leave, given its `own` status and those of the other reachable members. A status is
+/// Decides whether a member can leave, given its status and those of the other reachable members. A status is
 /// `None` if the node does not report it.
-fn is_safe_to_leave(own: Option<&BlobStatus>, others: &[(NodeId, Option<BlobStatus>)], has_coordinator: bool) -> bool {
+fn is_safe_to_leave(
+    leaving: Option<&BlobStatus>,
+    others: &[(NodeId, Option<BlobStatus>)],
+    has_coordinator: bool,
+) -> bool {
     let reported: Vec<&BlobStatus> = others.iter().filter_map(|(_, status)| status.as_ref()).collect();
     if !others.is_empty() && reported.is_empty() {
         // The other members run an older release, so their copies cannot be checked.
@@ -132,13 +140,14 @@ fn is_safe_to_leave(own: Option<&BlobStatus>, others: &[(NodeId, Option<BlobStat
         // reject the change, which gives a clearer error than a timeout.
         return true;
     }
-    reported.iter().any(|other| other.is_complete() && !lacks_recovered_blobs(other, own))
+    reported.iter().any(|other| other.is_complete() && !lacks_recovered_blobs(other, leaving))
 }
 
-/// Whether `other` still counts blobs as lost that the leaving member has recovered. It takes a few seconds to notice
-/// a recovery, and reports itself as complete until then.
+/// Whether the leaving member has a blob that `other` still counts as lost. A node does not wait for lost blobs, so
+/// `other` reports itself as complete for the few seconds until it notices the recovery.
 fn lacks_recovered_blobs(other: &BlobStatus, leaving: Option<&BlobStatus>) -> bool {
     let Some(leaving) = leaving.filter(|status| status.is_current) else { return false };
+    // If `other` counts more blobs as lost than the leaving member lacks, the leaving member has some of them.
     let absent_on_leaving = leaving.lost + leaving.missing;
     if other.lost > absent_on_leaving {
         return true;
@@ -169,7 +178,8 @@ pub async fn wait_for_own_copies(
             Ok(Some(status)) if !status.is_complete() => {
                 seen_at = now();
                 let state = format!("node {node} is {}", describe_blob_progress(&status));
-                if timer.has_stalled(seen_at, status.stored) {
+                let has_stalled = timer.record_and_check(seen_at, status.stored);
+                if has_stalled {
                     return Err(BlobWaitError::Stalled(state));
                 }
                 on_progress(&state);
@@ -195,7 +205,7 @@ impl StallTimer {
     }
 
     /// Records the number of `stored` blobs, and returns whether the timeout has passed since it last grew.
-    fn has_stalled(&mut self, now: MonotonicTime, stored: u64) -> bool {
+    fn record_and_check(&mut self, now: MonotonicTime, stored: u64) -> bool {
         if stored > self.max_stored {
             self.max_stored = stored;
             self.progressed_at = now;
@@ -254,6 +264,9 @@ mod tests {
         let at = |seconds: u64| MonotonicTime::from_millis(seconds * 1000);
         let mut timer = StallTimer::new(at(0), Duration::from_secs(60));
         let polls = [(50, 1), (100, 2), (150, 2), (160, 2)];
-        assert_eq!(polls.map(|(seconds, stored)| timer.has_stalled(at(seconds), stored)), [false, false, false, true]);
+        assert_eq!(
+            polls.map(|(seconds, stored)| timer.record_and_check(at(seconds), stored)),
+            [false, false, false, true]
+        );
     }
 }

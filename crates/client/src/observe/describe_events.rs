@@ -17,9 +17,8 @@ pub fn describe_coordinator(result: &ElectionResult) -> String {
 /// Describes the cause of the election and why the winner won. The text continues a sentence such as "Node 3 became
 /// coordinator in term 4".
 pub fn describe_election_reason(result: &ElectionResult) -> String {
-    let ElectionResult { coordinator, vacancy, cause, .. } = result;
-    // `vacancy` is the previous coordinator.
-    let is_same_node = vacancy.is_some_and(|previous| previous.node == coordinator.node);
+    let ElectionResult { coordinator, vacancy: previous_coordinator, cause, .. } = result;
+    let is_same_node = previous_coordinator.is_some_and(|previous| previous.node == coordinator.node);
     if is_same_node && !cause.is_leadership_transfer() {
         return ": it was briefly unreachable and was re-elected".to_owned();
     }
@@ -27,7 +26,7 @@ pub fn describe_election_reason(result: &ElectionResult) -> String {
         Some(reason) => format!("; node {} {reason}", coordinator.node),
         None => String::new(),
     };
-    let previous = match vacancy {
+    let previous = match previous_coordinator {
         Some(previous) => format!("node {}", previous.node),
         None => "the previous coordinator".to_owned(),
     };

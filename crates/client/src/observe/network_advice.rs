@@ -21,10 +21,11 @@ pub(super) fn network_advice(statuses: &[&NodeStatus], has_coordinator: bool) ->
     if statuses.iter().any(|status| !status.faults.is_empty()) {
         return Vec::new();
     }
+    // Nodes on standby and outsiders (nodes that are not voting members) are not expected to have contact.
     let members: Vec<&NodeStatus> =
         statuses.iter().copied().filter(|status| !status.stands_by && !status.is_outsider).collect();
-    let mut advice: Vec<String> = members.iter().filter_map(|member| blocked_port(member, statuses)).collect();
-    if !has_coordinator && let Some(line) = members.into_iter().find_map(moved_peers) {
+    let mut advice: Vec<String> = members.iter().filter_map(|member| blocked_port_advice(member, statuses)).collect();
+    if !has_coordinator && let Some(line) = members.into_iter().find_map(moved_peers_advice) {
         advice.push(line);
     }
     advice
@@ -37,7 +38,7 @@ fn network_address(peer: &PeerStatus) -> Option<HostAndPort> {
 }
 
 /// Describes a node that responds to this client, but to none of its peers, although they have its address.
-fn blocked_port(node: &NodeStatus, statuses: &[&NodeStatus]) -> Option<String> {
+fn blocked_port_advice(node: &NodeStatus, statuses: &[&NodeStatus]) -> Option<String> {
     let listening: SocketAddr = node.address.parse().ok()?;
     let reports = statuses.iter().flat_map(|status| &status.peers).filter(|peer| peer.node == node.node);
     let mut last_error = None;
@@ -68,7 +69,7 @@ fn connect_error(report: &PeerStatus, listening: SocketAddr) -> Option<&str> {
 }
 
 /// Describes how to reconnect a member that has lost contact with a majority, which may have moved.
-fn moved_peers(node: &NodeStatus) -> Option<String> {
+fn moved_peers_advice(node: &NodeStatus) -> Option<String> {
     let is_silent = |peer: &&PeerStatus| peer.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS);
     let silent: Vec<&PeerStatus> = node.peers.iter().filter(is_silent).collect();
     let cluster_size = node.peers.len() + 1;

@@ -3,6 +3,9 @@
 //! The overview has one row per node. A reachable node describes itself, and an unreachable one is described by its
 //! peers. An *incarnation* is one lifetime of a node's data directory. An *outsider* is a running node whose current
 //! incarnation is not a voting member, e.g. because the node is new or has lost its data.
+//!
+//! The *coordinator* is the elected leader. A node on *standby* (`stands_by`) was shut down by a command, but its
+//! process still responds. `old_copy` is set for an outsider whose data is stale, e.g. because it came from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -139,7 +142,9 @@ impl ClusterOverview {
         let status = self.statuses().find(|status| status.node == node)?;
         let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
         let seconds = remaining_ms.div_ceil(1000);
-        Some(if status.added_load.is_some_and(|added| added.remaining_ms < remaining_ms) {
+        // An administrator can add temporary load to a node, which may be the reason for the transfer.
+        let added_load_expires_first = status.added_load.is_some_and(|added| added.remaining_ms < remaining_ms);
+        Some(if added_load_expires_first {
             format!("{node} would transfer leadership to node {to} in {seconds} s, but its added load expires first")
         } else {
             format!("{node} transfers leadership to node {to} in {seconds} s unless the loads change")
@@ -297,9 +302,9 @@ impl ClusterOverview {
 
     /// Whether `node` is waiting to join and none of its incarnations is a member.
     pub fn is_new(&self, node: NodeId) -> bool {
-        let is_outsider =
+        let is_waiting_to_join =
             self.statuses().any(|status| status.node == node && status.is_outsider && status.old_copy.is_none());
-        is_outsider && self.coordinator.is_some() && !self.is_member(node)
+        is_waiting_to_join && self.coordinator.is_some() && !self.is_member(node)
     }
 
     /// Whether any incarnation of `node` is a member, i.e. other members list it as a peer.
@@ -309,8 +314,9 @@ impl ClusterOverview {
     }
 
     fn outsider_advice_for(&self, row: &NodeOverview) -> Option<String> {
-        let NodeStatus { node, address, old_copy: stale_data, role, .. } =
-            row.status.as_ref().filter(|status| status.is_outsider)?;
+        let outsider = row.status.as_ref().filter(|status| status.is_outsider)?;
+        let NodeStatus { node, address, old_copy: stale_data, role, .. } = outsider;
+
         // A node bound to a wildcard address cannot report the address at which peers reach it.
         let is_unspecified_address = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
         let queried_address = row.address.as_ref().and_then(|url| url.split("://").last());

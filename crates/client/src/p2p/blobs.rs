@@ -15,7 +15,7 @@ use crate::api::NodeRequestError;
 use crate::sharing::{PreviewMetadata, UserSession, metadata_offset};
 
 /// The maximum number of times a download fails without progress. Each attempt may use a different node.
-const MAX_ATTEMPTS: usize = 6;
+const MAX_FAILURES: usize = 6;
 
 /// For this long after the last progress, a timeout does not count as a failure.
 const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(90);
@@ -34,7 +34,7 @@ impl From<P2pTransferError> for BlobFetchError {
     }
 }
 
-/// Downloads the offer's blob and unseals it with the blob key. A partial download is retained for the next call.
+/// Downloads the offer's blob and decrypts it with the blob key. A partial download is retained for the next call.
 pub async fn fetch_from_cluster(
     session: &UserSession,
     offer: &IncomingOffer,
@@ -61,7 +61,7 @@ pub async fn fetch_from_cluster(
                 partial.delete();
             }
             match result {
-                // Every node has been tried, and none has the blob.
+                // The request has already tried every node. If none sent a single byte, do not retry.
                 Err(error) if is_empty => return Err(error),
                 Err(error) => last_error = error,
                 Ok(DownloadEnd::Interrupted(cause)) => {
@@ -75,6 +75,8 @@ pub async fn fetch_from_cluster(
         // A blob with the wrong hash is treated as empty, which fails to decrypt below.
         let mut content = if partial.has_hash(blob.file.hash) { partial.read_contents()? } else { Vec::new() };
         partial.delete();
+
+        // Split the blob into the file and its metadata. A blob that is too short yields empty metadata.
         let metadata_start = usize::try_from(metadata_offset(offer.bytes)).unwrap_or(usize::MAX);
         let encrypted_metadata = content.split_off(metadata_start.min(content.len()));
         let metadata = PreviewMetadata::open(&encrypted_metadata, &key);
@@ -95,6 +97,7 @@ fn save_image(
     image: &[u8],
     metadata: Option<PreviewMetadata>,
 ) -> Result<PathBuf, BlobFetchError> {
+    // Write through a partial file, which hashes the data. Discard what an earlier download from the owner left in it.
     let mut output = PartialDownload::open(path, offer.hash, offer.bytes)?;
     output.reset()?;
     output.append(image)?;
@@ -136,7 +139,7 @@ impl ResumeLimit {
     }
 
     fn allows_attempt(&self) -> bool {
-        self.failures < MAX_ATTEMPTS
+        self.failures < MAX_FAILURES
     }
 }
 

@@ -74,6 +74,7 @@ pub async fn fetch(
             Err(BlobFetchError::Fatal(error)) => return Err(error),
             Err(BlobFetchError::Unavailable(reason)) => {
                 match fetch_from_owner(session, clients, offer, &path, progress).await {
+                    // The owner is offline. If the cluster should have had a copy, also say why that failed.
                     Err(P2pTransferError::Away { owner, until }) if offer.blob.is_some() => {
                         return Err(P2pTransferError::NoCopy { owner, why: reason, until });
                     }
@@ -103,7 +104,9 @@ async fn fetch_from_owner(
         result = Err(offer.bad_response("sent a file that does not match the offer"));
     }
     if let Err(error) = result {
-        if partial.received() == 0 || matches!(error, P2pTransferError::Wrong { .. }) {
+        // Keep the partial file for a later attempt, unless it is empty or cannot be trusted.
+        let has_owner_misbehaved = matches!(error, P2pTransferError::Wrong { .. });
+        if partial.received() == 0 || has_owner_misbehaved {
             partial.delete();
         }
         return Err(error);
@@ -117,9 +120,10 @@ enum P2pDownloadAttemptError {
     Connection(String),
     /// The peer did not present the owner's key.
     KeyMismatch,
-    /// The owner's server misbehaved, as described by the text.
+    /// The response stalled or was not valid HTTP, as described by the text. Another route may still work. A valid
+    /// response with the wrong contents is `Fatal` instead.
     BadResponse(&'static str),
-    /// This machine does not have the file, but another of the owner's machines might.
+    /// The machine that responded does not have the file, but another of the owner's machines might.
     FileMissing,
     /// A non-retryable error.
     Fatal(P2pTransferError),

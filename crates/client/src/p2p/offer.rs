@@ -27,7 +27,7 @@ pub struct IncomingOffer {
     /// The offer's inbox item number.
     pub number: u64,
     pub owner: User,
-    /// The size of the sealed file in bytes.
+    /// The size of the sealed (encrypted) file in bytes.
     pub bytes: u64,
     /// The local file name for the sealed file.
     pub name: String,
@@ -47,6 +47,7 @@ impl IncomingOffer {
     /// # Errors
     /// Fails if the item is not an offer to `recipient`, or if the offer is closed.
     pub fn from_inbox_item(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, P2pTransferError> {
+        // `letter` is the item as the cluster stores it, and `picture` is the decrypted name of its image.
         let InboxItem { number, from, to, image, matter: kind, state, until, presence, kept: blob, .. } =
             item.letter.clone();
         let InboxItemKind::Offer { bytes, hash } = kind else { return Err(P2pTransferError::NoOffer { number }) };
@@ -59,8 +60,10 @@ impl IncomingOffer {
             InboxItemState::Refused => return closed("you declined it"),
             _ => return closed(&format!("{} withdrew it", from.name)),
         }
-        let original = item.picture.clone().unwrap_or_else(|| image.to_string()[..ID_PREFIX_LEN].to_owned());
-        let stem = Path::new(&original).file_stem().unwrap_or_default().to_string_lossy();
+
+        // The owner chose the image's name, so use only a sanitized stem of it for the local file.
+        let original_name = item.picture.clone().unwrap_or_else(|| image.to_string()[..ID_PREFIX_LEN].to_owned());
+        let stem = Path::new(&original_name).file_stem().unwrap_or_default().to_string_lossy();
         let name = default_sealed_name(Path::new(&format!("{}.png", safe_stem(&stem))));
         Ok(IncomingOffer {
             number,

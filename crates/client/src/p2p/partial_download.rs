@@ -112,7 +112,7 @@ impl PartialDownload {
     }
 
     pub fn delete(self) {
-        // Best effort: the caller is already reporting another error.
+        // Best effort: a leftover file must not fail the download or hide its error.
         let _ = remove_file(&self.path);
     }
 }

@@ -1,5 +1,8 @@
 //! Both endpoints of a relayed connection. Each is bridged to a local socket, so the relay is transparent to the HTTP
 //! client and server.
+//!
+//! A relay is a connection through a cluster node, for a recipient who cannot reach an image's owner directly. The
+//! owner waits in [`accept_relayed`], and the recipient calls [`dial`].
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -27,6 +30,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// the node becomes unreachable.
 pub async fn accept_relayed(node: Option<NodeId>, session: &UserSession, server_address: SocketAddr) {
     let Some(node) = node else { return };
+    // A relay that is opened without an offer number waits for any recipient.
     while let Ok(mut relay) = session.cluster.open_relay(session.signer(), node, None).await {
         let mut initial_bytes = vec![0; BUFFER_BYTES];
         match timeout(Duration::from_millis(RELAY_WAIT_TIMEOUT_MS), relay.read(&mut initial_bytes)).await {

@@ -1,5 +1,8 @@
 //! The owner's side of a transfer: serves offered images to their recipients and announces its addresses to the cluster
 //! every minute.
+//!
+//! An *offer* is an inbox item (`letter`) that lets one recipient download one image. The owner's *presence* lists
+//! their addresses and their *relay node*, which forwards the connections of recipients who cannot connect directly.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -139,9 +142,11 @@ impl P2pServer {
             items.into_iter().filter(|item| item.letter.from.id == user).filter_map(|item| item.letter.presence);
         if presences.all(|presence| presence.addresses == addresses) {
             // Best effort: the last announcement expires within three minutes.
-            let _ = self.session.send_inbox_request(&InboxRequest::Appear(UserPresence::default())).await;
+            let offline = UserPresence::default();
+            let _ = self.session.send_inbox_request(&InboxRequest::Appear(offline)).await;
         }
-        self.server.stop(false).await;
+        let graceful = false;
+        self.server.stop(graceful).await;
     }
 }
 
@@ -163,8 +168,10 @@ fn start_http_server(owner: Arc<UserSession>, listener: TcpListener, tls: Server
 
 impl Drop for P2pServer {
     fn drop(&mut self) {
-        // Stop the server without waiting, in case `close` was not called.
-        drop(self.server.stop(false));
+        // Stop the server in case `close` was not called. `stop` sends its command immediately, and the returned future
+        // only waits for completion.
+        let graceful = false;
+        drop(self.server.stop(graceful));
     }
 }
 

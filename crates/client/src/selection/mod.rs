@@ -107,8 +107,8 @@ struct KnownCluster {
     selected_at: Option<u64>,
     /// When it was last joined with an invitation.
     invited_at: Option<u64>,
-    /// The cluster ID in its ledger (the replicated state), if a record has it.
-    ledger: Option<ClusterId>,
+    /// The cluster ID, if a record in the key store has it.
+    id: Option<ClusterId>,
 }
 
 /// The selected cluster.
@@ -120,6 +120,7 @@ pub struct Selection {
     pub secrets: Option<PathBuf>,
     /// Says which cluster this is, if there was a choice.
     pub note: Option<String>,
+    /// The other clusters that the user may have meant.
     others: Vec<KnownCluster>,
 }
 
@@ -177,14 +178,15 @@ impl ClusterOptions {
         let config = &selected.config;
         let local = local_cluster(&selected, &given)?;
 
-        let is_remote = !JoinedNode::exists(config) && config.nodes.iter().any(|node| !node.http.is_loopback());
+        let lists_remote_nodes =
+            !JoinedNode::exists(config) && config.nodes.iter().any(|node| !node.http.is_loopback());
         let (mut cluster, others) = if self.cluster.is_some() {
             (self.find_by_id(&local, &given)?, Vec::new())
         } else if !given.is_empty() {
             self.find_owner(local, &given)?
         } else if self.config.is_some() {
             (local, Vec::new())
-        } else if is_remote {
+        } else if lists_remote_nodes {
             self.choose(KnownCluster { selected_at: Some(CONFIGURED), ..local })?
         } else {
             self.choose(local)?
@@ -193,10 +195,12 @@ impl ClusterOptions {
 
         let mut credentials = self.credentials(config, &cluster)?;
         if !given.is_empty() {
+            // The given addresses may belong to another cluster than this directory's, so expect no cluster name.
             credentials.cluster = None;
             let has_ca = !credentials.authorities.is_empty();
             let has_explicit_scheme = self.nodes.iter().any(|text| text.contains("://"));
             if has_ca && !has_explicit_scheme {
+                // Find out whether the nodes use HTTP or HTTPS.
                 find_scheme(&mut cluster.nodes);
             }
         }
@@ -206,7 +210,7 @@ impl ClusterOptions {
         }
 
         let description =
-            if is_remote && cluster.joined.is_none() { "the configured cluster" } else { cluster.description() };
+            if lists_remote_nodes && cluster.is_local() { "the configured cluster" } else { cluster.description() };
         let note = if others.is_empty() {
             None
         } else {
@@ -252,7 +256,7 @@ impl ClusterOptions {
         // Only invitations are left. The latest one wins, provided that the others share addresses with it.
         let invitations = known.iter().filter_map(|cluster| cluster.joined.clone()).collect();
         if require_single_cluster(invitations).is_err() {
-            return Err(SelectionError::SeveralInvitations(choices(&known, store.as_ref())));
+            return Err(SelectionError::SeveralInvitations(format_choices(&known, store.as_ref())));
         }
         let latest = known.remove(0);
         Ok((latest, known))
@@ -265,9 +269,9 @@ impl ClusterOptions {
         let (mut matches, others): (Vec<_>, Vec<_>) =
             known.into_iter().partition(|cluster| cluster.has_id_prefix(&prefix));
         let mut cluster = match matches.len() {
-            0 => return Err(SelectionError::UnknownId { prefix, choices: choices(&others, store.as_ref()) }),
+            0 => return Err(SelectionError::UnknownId { prefix, choices: format_choices(&others, store.as_ref()) }),
             1 => matches.remove(0),
-            _ => return Err(SelectionError::AmbiguousId { prefix, choices: choices(&matches, store.as_ref()) }),
+            _ => return Err(SelectionError::AmbiguousId { prefix, choices: format_choices(&matches, store.as_ref()) }),
         };
         if let Some(ca) = &self.ca
             && !cluster.authorities.is_empty()
@@ -289,6 +293,7 @@ impl ClusterOptions {
         given: &[NodeAddress],
     ) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
         let uses_tls = given.iter().any(|node| node.url.starts_with("https:"));
+        // The key store records only TLS clusters, so none of its clusters can own plaintext addresses.
         if !uses_tls {
             return Ok((local.with_nodes(given), Vec::new()));
         }
@@ -306,27 +311,28 @@ impl ClusterOptions {
 
         let owners = owner_indices(&known, given);
         // If no cluster owns the addresses, assume that they belong to the preferred one.
-        let first = owners.first().copied().unwrap_or(0);
-        if owners.iter().any(|&index| known[index].authorities != known[first].authorities) {
-            let choices = owners.iter().map(|&index| known[index].choice(store.as_ref()));
+        let chosen = owners.first().copied().unwrap_or(0);
+        if owners.iter().any(|&index| known[index].authorities != known[chosen].authorities) {
+            let choices = owners.iter().map(|&index| known[index].format_choice(store.as_ref()));
             return Err(SelectionError::SeveralOwners(choices.collect()));
         }
-        let mut owner = known.remove(first);
-        known.retain(|other| other.has_any_node(given));
+        let mut owner = known.remove(chosen);
+        let mut others = known;
+        others.retain(|other| other.has_any_node(given));
 
         let uses_stored_secrets = owner.is_administered() && self.ca.is_none() && self.admin_token_file.is_none();
         if uses_stored_secrets {
             let has_responded = owner.refresh(store.as_ref(), given);
             if has_responded {
-                return Ok((owner.with_nodes(given), known));
+                return Ok((owner.with_nodes(given), others));
             }
         }
         // If the given nodes of a joined cluster are all down, fall back to all of its recorded addresses.
         let are_joined_nodes = owner.has_any_node(given) && !local.has_any_node(given);
         if are_joined_nodes && given.iter().all(|node| !is_reachable(&node.url)) {
-            return Ok((owner, known));
+            return Ok((owner, others));
         }
-        Ok((owner.with_nodes(given), known))
+        Ok((owner.with_nodes(given), others))
     }
 
     /// Drops the clusters that the specified CA certificate rules out.
@@ -376,17 +382,17 @@ impl ClusterOptions {
         let Some(store) = self.key_store()? else { return Ok((None, known)) };
         for record in store.clusters()? {
             let mut joined = joined_cluster(&store, record);
-            let is_local_cluster = local.has_any_ca(&joined.authorities);
-            if !is_local_cluster {
+            let is_same_as_local = local.has_any_ca(&joined.authorities);
+            if !is_same_as_local {
                 known.push(joined);
             } else if is_later(joined.selected_at, local.selected_at) {
                 // The join is more recent, so its record replaces the local one.
                 joined.merge_local(local);
-                known.retain(|cluster| cluster.joined.is_some());
+                known.retain(|cluster| !cluster.is_local());
                 known.push(joined);
-            } else if let Some(local_entry) = known.iter_mut().find(|cluster| cluster.joined.is_none()) {
+            } else if let Some(local_entry) = known.iter_mut().find(|cluster| cluster.is_local()) {
                 // The local record stays, and only gains the cluster ID.
-                local_entry.ledger = joined.ledger;
+                local_entry.id = joined.id;
             }
         }
         // Invitations have no `selected_at`, which puts them last. The ID breaks ties.
@@ -396,13 +402,14 @@ impl ClusterOptions {
 
     /// Loads the credentials for `cluster`. The token of another cluster is sent only if the user has specified it.
     fn credentials(&self, config: &ClusterConfig, cluster: &KnownCluster) -> Result<ClientCredentials, SecretsError> {
-        if cluster.joined.is_none() {
+        if cluster.is_local() {
             return ClientCredentials::load(config, self.admin_token_file.as_deref(), self.ca.as_deref());
         }
         let authorities = match &self.ca {
             Some(path) => read_certificates(path)?,
             None => cluster.authorities.clone(),
         };
+        // `--ca` may trust another cluster, which must not receive the stored token.
         let token = if let Some(path) = &self.admin_token_file {
             Some(AdminToken::read(path)?)
         } else if self.ca.is_none()
@@ -424,6 +431,12 @@ impl ClusterOptions {
 }
 
 impl KnownCluster {
+    /// Whether the record comes from this directory, and not from the key store.
+    fn is_local(&self) -> bool {
+        self.joined.is_none()
+    }
+
+    /// Whether this directory's configuration lists its nodes on other computers (rule 2).
     fn is_configured(&self) -> bool {
         self.selected_at == Some(CONFIGURED)
     }
@@ -436,9 +449,10 @@ impl KnownCluster {
         KnownCluster { nodes: nodes.to_vec(), ..self }
     }
 
-    /// Returns the IDs that select it. A cluster that was only started here is known by the name in its CA.
+    /// Returns the IDs that `--cluster` accepts for this cluster: its cluster ID, and the name in its CA. A cluster
+    /// that was only started here has just the latter.
     fn ids(&self) -> impl Iterator<Item = String> {
-        self.ledger.map(|id| id.to_string()).into_iter().chain(self.ca_name())
+        self.id.map(|id| id.to_string()).into_iter().chain(self.ca_name())
     }
 
     fn ca_name(&self) -> Option<String> {
@@ -456,14 +470,15 @@ impl KnownCluster {
         if prefix.is_empty() {
             return false;
         }
+        // The short ID adds the placeholder "local", which selects a cluster without any ID.
         self.ids().any(|id| id.starts_with(prefix)) || self.short_id().starts_with(prefix)
     }
 
     /// Formats the `--cluster` option that selects this cluster, followed by its address and its local users.
-    fn choice(&self, store: Option<&KeyStore>) -> String {
+    fn format_choice(&self, store: Option<&KeyStore>) -> String {
         let mut users = String::new();
         if let Some(store) = store
-            && let Some(id) = self.ledger
+            && let Some(id) = self.id
             && let Ok(names) = store.names(id)
             && !names.is_empty()
         {
@@ -479,7 +494,7 @@ impl KnownCluster {
     }
 
     fn description(&self) -> &'static str {
-        if self.joined.is_none() {
+        if self.is_local() {
             "the cluster started here"
         } else if self.is_administered() {
             "the joined cluster"
@@ -534,7 +549,7 @@ impl KnownCluster {
     }
 }
 
-/// Describes the cluster of this directory. Its node records may be damaged if the user has `given` addresses.
+/// Describes the cluster of this directory. Damaged node records are ignored if the user has `given` addresses.
 fn local_cluster(selected: &SelectedCluster, given: &[NodeAddress]) -> Result<KnownCluster, NodeRunnerError> {
     let secrets = credentials_directory(&selected.config);
     let nodes = match selected.addresses() {
@@ -560,7 +575,7 @@ fn joined_cluster(store: &KeyStore, joined: ClusterConnectionDetails) -> KnownCl
         selected_at: secrets.as_deref().map(recency::selected_at),
         secrets,
         invited_at: Some(store.invited_at(joined.cluster)),
-        ledger: Some(joined.cluster),
+        id: Some(joined.cluster),
         joined: Some(joined),
     }
 }
@@ -616,8 +631,8 @@ fn to_urls(nodes: &[NodeAddress]) -> Vec<String> {
     nodes.iter().map(|node| node.url.clone()).collect()
 }
 
-fn choices(clusters: &[KnownCluster], store: Option<&KeyStore>) -> Vec<String> {
-    clusters.iter().map(|cluster| cluster.choice(store)).collect()
+fn format_choices(clusters: &[KnownCluster], store: Option<&KeyStore>) -> Vec<String> {
+    clusters.iter().map(|cluster| cluster.format_choice(store)).collect()
 }
 
 fn to_addresses(urls: &[String]) -> Vec<NodeAddress> {

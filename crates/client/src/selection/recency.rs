@@ -28,18 +28,18 @@ pub fn selected_at(directory: &Path) -> u64 {
 /// Makes the cluster in this data directory the most recent one.
 pub fn record_start(config: &ClusterConfig, store: Option<&KeyStore>) -> Result<(), SecretsError> {
     let directory = config.secrets_directory();
-    let last_join = store.map_or(0, last_join);
-    // A secrets bundle from `cloud-node init` may be read-only.
+    let last_joined_at = store.map_or(0, last_join);
+    // Record nothing if the configuration names a secrets bundle from `cloud-node init`, which may be read-only.
     if config.secrets.is_some() {
         return Ok(());
     }
     // The first start creates the secrets, whose modification time serves as the timestamp. That is enough unless a
     // join is dated in the future.
     let is_first_start = !directory.exists();
-    if is_first_start && last_join <= unix_millis() {
+    if is_first_start && last_joined_at <= unix_millis() {
         return Ok(());
     }
-    record(&directory, last_join)
+    record(&directory, last_joined_at)
 }
 
 /// Makes a joined cluster the most recent one, or the most recent invitation if this computer does not administer it.

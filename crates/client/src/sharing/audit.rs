@@ -5,6 +5,9 @@
 //! Applying every entry to them must yield the rights that the cluster reports.
 //!
 //! The ledger's rules are deliberately reimplemented here, so that verification does not share the ledger's bugs.
+//!
+//! A user's *right* is their set of view counters ([`ViewBalance`]). A user can spend a view, *lease* views for offline
+//! use, or *burn* (give up) the remaining ones. The *ledger* is the cluster's replicated state.
 
 use std::collections::BTreeMap;
 
@@ -62,24 +65,25 @@ pub enum AuditError {
 /// Returns the first inconsistency found.
 pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
     let mut replay = AuditedImageRights::new(&report.terms);
-    let mut link = genesis_hash(report.image, &report.terms);
+    let mut last_hash = genesis_hash(report.image, &report.terms);
     let mut previous_log_index = 0;
     for (index, entry) in report.audit.iter().enumerate() {
         let number = index as u64 + 1;
         if entry.number != number {
             return Err(AuditError::LeftOut { wanted: number, found: entry.number });
         }
-        if entry.link != entry.compute_hash(link) {
+        if entry.link != entry.compute_hash(last_hash) {
             return Err(AuditError::Broken { number });
         }
-        link = entry.link;
-        if entry.commit < previous_log_index {
+        last_hash = entry.link;
+        let log_index = entry.commit;
+        if log_index < previous_log_index {
             return Err(AuditError::NotAllowed {
                 number,
                 why: "its log index is lower than that of the previous entry",
             });
         }
-        previous_log_index = entry.commit;
+        previous_log_index = log_index;
         let right = replay.apply(entry).map_err(|reason| AuditError::NotAllowed { number, why: reason })?;
         if right != entry.right {
             return Err(AuditError::WrongRight { number });
@@ -90,7 +94,7 @@ pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
     if entry_count != report.entries {
         return Err(AuditError::Entries { found: entry_count, told: report.entries });
     }
-    if link != report.link {
+    if last_hash != report.link {
         return Err(AuditError::WrongLink);
     }
     verify_final_rights(&replay, report)
@@ -235,6 +239,7 @@ impl AuditedImageRights {
         record.outstanding -= views;
         let right = self.right_mut(entry.by)?;
         right.leased = right.leased.checked_sub(views).ok_or("not enough views were leased")?;
+        // Returning a lease must not give views back to a user whose access was revoked in the meantime.
         if right.is_revoked {
             right.revoked = right.revoked.saturating_add(views);
         } else {

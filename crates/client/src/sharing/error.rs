@@ -109,6 +109,7 @@ pub enum SharingError {
          limits.kept_user_mib"
     )]
     KeepsNone,
+    /// `have` is the number of images that the link would have.
     #[error("too many images for one share link: {have} {}", format_link_limit(*.have))]
     LargeLink { have: usize },
     #[error(
@@ -157,6 +158,7 @@ fn format_link_limit(image_count: usize) -> String {
     )
 }
 
+/// Describes whether the Access Denied image was saved, for the end of a denial's message.
 fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> String {
     match cover {
         Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),

@@ -49,9 +49,11 @@ impl From<io::Error> for ConversionError {
 pub(super) fn convert(heif: &HeifFile<'_>) -> Result<Vec<u8>, ConversionError> {
     let (format, output) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
     // libheif 1.18 renamed `heif-convert` to `heif-dec`.
+    let libheif_programs = ["heif-dec", "heif-convert"];
     let arguments = ["-q", JPEG_QUALITY, INPUT_FILE, output];
-    match run(&["heif-dec", "heif-convert"], &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT) {
-        // macOS includes `sips`.
+    // libheif's programs would convert every image in the file, so give them only the primary one.
+    match run(&libheif_programs, &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT) {
+        // Fall back to `sips`, which comes with macOS.
         Err(ConversionError::NotInstalled) => {
             let arguments = ["-s", "format", format, INPUT_FILE, "--out", output];
             run(&["sips"], &arguments, heif.bytes(), output, CONVERSION_TIMEOUT)
@@ -160,6 +162,7 @@ impl TemporaryDirectory {
 
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
+        // Close the lock file before deleting its directory.
         self.lock = None;
         let _ = remove_dir_all(&self.path);
     }

@@ -1,5 +1,8 @@
 //! The client side of the inbox: view requests and image offers. The image name in an item is sealed so that only its
 //! recipient can read it.
+//!
+//! To *seal* is to encrypt. The protocol uses older names: a `letter` is an inbox item, a `picture` is an image, `kept`
+//! refers to an image that the cluster stores as a blob, and the `SecondKey` is the key of that blob.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -57,7 +60,8 @@ impl UserSession {
 
     /// Offers a sealed image to another user, who fetches it from this machine.
     pub async fn offer(&self, file: &SealedImageFile, recipient: UserId) -> Result<InboxResponse, SharingError> {
-        self.send_offer(file, recipient, None).await
+        let offer_blob = None;
+        self.send_offer(file, recipient, offer_blob).await
     }
 
     /// Like [`offer`](Self::offer), but the recipient fetches the uploaded blob if there is one.
@@ -74,7 +78,7 @@ impl UserSession {
     /// Returns the blob's reference together with its key, encrypted so that only `recipient` can read the key.
     fn seal_blob_key(&self, image: ImageId, blob: &UploadedBlob, recipient: &User) -> Option<OfferBlob> {
         let context = HpkeBinding::SecondKey { cluster: self.about.cluster_id, image, user: recipient.id };
-        // Sealing cannot fail here, because nodes reject invalid public keys at registration.
+        // `seal` returns `None` only for an invalid public key, and nodes reject those at registration.
         let sealed = seal(&blob.key.0, &recipient.keys.agreement, &context)?;
         Some(OfferBlob { file: blob.blob_ref, key: BASE64_STANDARD.encode(sealed) })
     }
@@ -124,6 +128,7 @@ impl UserSession {
         Ok(self.decrypt_item(item))
     }
 
+    /// The sender of an offer cannot decrypt the name in it, so this falls back to the local list of sealed images.
     fn decrypt_item(&self, item: InboxItem) -> DecryptedInboxItem {
         let image_name = self.decrypt_name(&item).or_else(|| self.name_in_catalog(item.image));
         DecryptedInboxItem { letter: item, picture: image_name }

@@ -56,6 +56,7 @@ impl UserSession {
         let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let action = ImageRightsAction::Lease { views, for_ms };
         let entry = RequestJournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
+        // `acquire` returns the entry of a pending request if there is one, and that request may have other terms.
         if entry.action != action
             && let ImageRightsAction::Lease { views: pending_views, for_ms: pending_ms } = entry.action
         {
@@ -102,8 +103,8 @@ impl UserSession {
                 Ok((returned, response))
             }
             Err(error) => {
-                // Only a conflict proves that no earlier attempt returned the views, so that the lease can have them
-                // back. After any other error, the return stays pending.
+                // A conflict proves that the cluster has not credited the views, so put them back into the local lease.
+                // After any other error, an earlier attempt may have succeeded, so the return stays pending.
                 if error.problem_code() == Some(ProblemCode::Conflict) {
                     let is_accepted = false;
                     store.finish_return(file.image, id, is_accepted)?;
@@ -120,6 +121,7 @@ pub struct LeaseBatch<'a> {
     inputs: &'a BatchInputs,
     views: u64,
     duration: Duration,
+    /// The progress file. It lists the finished leases, so that a repeat of the command does not pay for them again.
     record: BatchRecord<RecordedLease>,
 }
 
@@ -140,7 +142,8 @@ impl<'a> LeaseBatch<'a> {
         duration: Duration,
     ) -> Result<LeaseBatch<'a>, SharingError> {
         let command = format!("lease {views} {duration:?}");
-        let record = BatchRecord::open(&session.identity.directory, &command, inputs, None)?;
+        let outputs = None;
+        let record = BatchRecord::open(&session.identity.directory, &command, inputs, outputs)?;
         Ok(LeaseBatch { session, inputs, views, duration, record })
     }
 
@@ -155,8 +158,8 @@ impl<'a> LeaseBatch<'a> {
 
     async fn lease_or_reuse(&self, image: &PlannedImage) -> Result<ViewLeaseReceipt, BatchError> {
         let file = self.inputs.header(image)?;
-        let key = file.image.to_string();
-        if let Some(earlier) = self.record.earlier_result(&key) {
+        let record_key = file.image.to_string();
+        if let Some(earlier) = self.record.earlier_result(&record_key) {
             // The earlier run may have stopped between recording the lease and closing its journal entry.
             RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
             if earlier.until.0 > unix_millis() {
@@ -166,7 +169,7 @@ impl<'a> LeaseBatch<'a> {
         let (receipt, entry) = self.store_usable_lease(&file).await?;
         let response = ImageRightsActionResponse { key: None, ..receipt.answer };
         let recorded = RecordedLease { id: entry.id, action: entry.action, until: receipt.until, response };
-        self.record.note_durably(&key, &recorded)?;
+        self.record.note_durably(&record_key, &recorded)?;
         entry.close()?;
         Ok(receipt)
     }
@@ -187,7 +190,8 @@ impl<'a> LeaseBatch<'a> {
     }
 }
 
-/// Whether the ledger rejected the request, as opposed to a node that may be lagging or missing a key.
+/// Whether the cluster has decided against the request, so that nothing was charged. Other errors prove nothing,
+/// because they may come from a single node that is lagging or missing a key.
 fn is_definitive_rejection(error: &ClientError) -> bool {
     use ProblemCode::{BadRequest, Conflict, Denied, NotFound};
     matches!(error.problem_code(), Some(BadRequest | Conflict | Denied | NotFound))

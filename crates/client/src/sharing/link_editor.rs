@@ -6,6 +6,12 @@
 //!
 //! From cluster version 9, links are *editable*: one write can remove images and change the link's *terms*, which are
 //! its expiry and views. Before that version, a removed image is revoked, and its manifest entry is *erased* (blanked).
+//!
+//! The ledger counts a link's views as it does a user's, so a link's ID is a `UserId`. Unlimited views are stored as
+//! `MAX_VIEWS`. The protocol calls a link's images its `pictures`.
+//!
+//! The *catalog* is the owner's local list of their images. A *retired* catalog record is hidden from commands, but
+//! still allows its image to be revoked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,7 +60,7 @@ pub struct ShareLinkEditor<'a> {
     until: UnixMillis,
     /// The view quota of the added images.
     views: Option<u64>,
-    /// Whether `views` also applies to the other images.
+    /// Whether the commit also sets the remaining views of the link's existing images to `views`.
     resets_views: bool,
 }
 
@@ -79,7 +85,7 @@ struct AddedImage {
 #[non_exhaustive]
 pub struct ShareLinkLimits {
     pub max_images: usize,
-    /// Whether a link's expiry can change, and its views can change between limited and unlimited.
+    /// Whether links are editable: their expiry can change, and their views can change between limited and unlimited.
     pub can_change_terms: bool,
 }
 
@@ -172,6 +178,7 @@ impl UserSession {
 
         let current_hash = listing.lists.get(&link.number).copied();
         let (published_manifest, manifest_hash) = match current_hash {
+            // Only an editable link can start from an empty manifest. Other links must keep their erased entries.
             Some(hash) if replaces_list && listing.is_editable => (None, hash),
             _ => {
                 let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
@@ -243,8 +250,10 @@ impl UserSession {
         secret: &ShareLinkSecret,
         current_hash: Option<FileHash>,
     ) -> Result<(ShareLinkManifest, FileHash), SharingError> {
+        let offset = 0;
         for _ in 0..MAX_MANIFEST_ATTEMPTS {
-            let response = self.cluster.download_blob(self.signer(), link.number, 0).await?;
+            let response = self.cluster.download_blob(self.signer(), link.number, offset).await?;
+            // A failed read yields no bytes, which fail to decrypt and so cause a retry.
             let sealed = self.cluster.read_blob(response).await.unwrap_or_default();
             let hash = FileHash(*blake3::hash(&sealed).as_bytes());
             if let Some(json) = secret.list_key().open_with_nonce(&sealed)
@@ -278,6 +287,11 @@ impl ShareLinkEditor<'_> {
         self.limits
     }
 
+    /// Whether the cluster is at version 9 or later.
+    fn is_editable(&self) -> bool {
+        self.limits.can_change_terms
+    }
+
     /// Returns the ID and name of each image that the link has after the commit.
     pub fn images(&self) -> Vec<(ImageId, String)> {
         let added = self.added.lock();
@@ -287,11 +301,8 @@ impl ShareLinkEditor<'_> {
 
     /// Checks that the link has room for more images. Before cluster version 9, removed images still count.
     pub fn check_room(&self, additional: usize) -> Result<(), SharingError> {
-        let existing = if self.limits.can_change_terms {
-            self.manifest.listed_images().count()
-        } else {
-            self.manifest.images.len()
-        };
+        let existing =
+            if self.is_editable() { self.manifest.listed_images().count() } else { self.manifest.images.len() };
         let count = existing + self.added.lock().len();
         self.limits.check_image_count(count.saturating_add(additional))
     }
@@ -300,7 +311,7 @@ impl ShareLinkEditor<'_> {
         self.manifest.title = title.map(str::to_owned);
     }
 
-    /// Sets the thumbnails that images with limited views show. Other images always show sharp ones.
+    /// Sets the kind of thumbnail for images with limited views. Images with unlimited views always have sharp ones.
     pub fn set_preview(&mut self, preview: Option<PreviewKind>) {
         self.manifest.preview = preview;
     }
@@ -352,9 +363,13 @@ impl ShareLinkEditor<'_> {
     pub async fn add(&self, copy: &ShareLinkImageCopy, limits: &ImageSizeLimits) -> Result<ImageId, SharingError> {
         self.check_room(1)?;
         let session = self.session;
-        let terms = ShareOptions { expires: Some(self.until), ..ShareOptions::default() };
+        let options = ShareOptions { expires: Some(self.until), ..ShareOptions::default() };
         // Nodes can unseal the header, so the name is stored in the manifest instead.
-        let (header, data_key) = session.request_header("", copy.bytes(), &BTreeMap::new(), &terms, limits).await?;
+        let no_name = "";
+        // The link gets its views when it is committed.
+        let no_recipients = BTreeMap::new();
+        let (header, data_key) =
+            session.request_header(no_name, copy.bytes(), &no_recipients, &options, limits).await?;
         let image = header.image_id();
         let mut contents = image_cloud_image::seal::seal_without_cover(copy.bytes(), &header, &data_key);
         let mut thumbnails = Vec::new();
@@ -368,7 +383,7 @@ impl ShareLinkEditor<'_> {
         let contents_hash = FileHash(*blake3::hash(&contents).as_bytes());
         let key = BlobKey::derive(session.signer().secret(), &contents_hash);
         let blob = session.cluster.upload_blob(session.signer(), key.seal(contents).into()).await?;
-        // There is no local sealed file from which the gallery could generate a preview later.
+        // Save the owner's preview now, because there is no local file from which the gallery could generate it later.
         let preview = PreviewMetadata::default().with_thumbnail(copy.thumbnail(PreviewKind::Sharp));
         session.identity.save_owner_preview(image, &preview)?;
 
@@ -403,8 +418,9 @@ impl ShareLinkEditor<'_> {
     pub async fn commit(mut self) -> Result<CommittedShareLink, SharingError> {
         let identity = &self.session.identity;
         self.revoke_removed_images().await?;
+        // Concurrent calls of `add` may together have exceeded the limit, so check the images that are already added.
         self.check_room(0)?;
-        self.prepare_reset().await?;
+        self.prepare_view_reset().await?;
         let removed = self.removed_images();
         let (uploads, records) = self.finish_manifest();
 
@@ -412,8 +428,8 @@ impl ShareLinkEditor<'_> {
             if !self.differs_from(published) {
                 return Ok(self.unchanged(published));
             }
-            // Retired records are hidden from commands. If this call is interrupted right after publishing, they still
-            // allow the added images to be revoked.
+            // The recipient of an existing link can open the added images as soon as they are published. Save their
+            // records as retired first, so that the images can be revoked even if this call is interrupted then.
             for record in &records {
                 identity.save_retired_record(record)?;
             }
@@ -426,7 +442,7 @@ impl ShareLinkEditor<'_> {
             Ok(response) => response,
             Err(error) => {
                 // Release 0.2.0 rejects a request that adds no images.
-                let may_be_unsupported = records.is_empty() && !self.limits.can_change_terms;
+                let may_be_unsupported = records.is_empty() && !self.is_editable();
                 if may_be_unsupported
                     && error.problem_code() == Some(ProblemCode::BadRequest)
                     && let Some(published) = &self.published
@@ -445,16 +461,17 @@ impl ShareLinkEditor<'_> {
 
     /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.
     fn finish_manifest(&mut self) -> (Vec<ShareLinkImage>, Vec<CatalogEntry>) {
-        if self.limits.can_change_terms {
+        if self.is_editable() {
             self.manifest.images.retain(|entry| !entry.is_erased());
         }
         let mut added = std::mem::take(self.added.get_mut());
-        // Concurrent uploads finish in any order.
+        // Concurrent uploads finish in any order, so sort the images by name.
         added.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
 
         let mut uploads = Vec::new();
         let mut records = Vec::new();
         for AddedImage { entry, upload, record } in added {
+            // `set_views` may have changed the views since the image was added.
             self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..entry });
             uploads.push(upload);
             records.push(record);
@@ -467,8 +484,8 @@ impl ShareLinkEditor<'_> {
     fn differs_from(&self, published: &PublishedLink) -> bool {
         let has_new_manifest = published.manifest.as_ref() != Some(&self.manifest);
         let has_new_expiry = self.until != published.link.until;
-        // Before cluster version 9, `prepare_reset` has already set the views.
-        let has_new_views = self.resets_views && self.limits.can_change_terms;
+        // Before cluster version 9, `prepare_view_reset` has already set the views.
+        let has_new_views = self.resets_views && self.is_editable();
         has_new_manifest || has_new_expiry || has_new_views
     }
 
@@ -494,7 +511,8 @@ impl ShareLinkEditor<'_> {
             views: self.views.unwrap_or(MAX_VIEWS),
             note: session.seal_note(&self.secret, &manifest)?,
         };
-        if !self.limits.can_change_terms {
+        if !self.is_editable() {
+            // On an older cluster, the request that creates a link also extends an existing one.
             return Ok(session.cluster.create_share_link(signer, new_request_id(), &link).await?);
         }
         let previous_list = self.published.as_ref().map(|published| published.manifest_hash);
@@ -528,11 +546,7 @@ impl ShareLinkEditor<'_> {
 
     /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if no image's views would
     /// change.
-    ///
-    /// The ledger resets every image in the link, which would reopen revoked images, so this removes them from the
-    /// link. Before cluster version 9, the ledger cannot reset a link, so this sets the views of each unrevoked image
-    /// instead.
-    async fn prepare_reset(&mut self) -> Result<(), SharingError> {
+    async fn prepare_view_reset(&mut self) -> Result<(), SharingError> {
         let session = self.session;
         let id = self.id();
         if !self.resets_views || self.is_new() {
@@ -557,13 +571,21 @@ impl ShareLinkEditor<'_> {
             }
         }
 
-        self.resets_views = !changed.is_empty();
-        if self.limits.can_change_terms && self.resets_views {
+        if changed.is_empty() {
+            self.resets_views = false;
+            return Ok(());
+        }
+
+        if self.is_editable() {
+            // Publishing resets every image in the link, which would make revoked images viewable again. Record their
+            // revocations locally, and remove them from the link.
             for (image, right) in &revoked {
                 session.identity.note_permission(*image, id, *right)?;
             }
             self.retain(|image| !revoked.contains_key(&image));
         } else if let Some(left) = self.views {
+            // An older cluster cannot reset a whole link, so set the views of each image now. Unlimited views need no
+            // reset, because such a cluster allows them only if they were unlimited before.
             let action = ImageRightsAction::SetQuota { user: id, left };
             let limits = ImageSizeLimits::default();
             for image in changed {
@@ -575,7 +597,8 @@ impl ShareLinkEditor<'_> {
 
     /// Returns the result of a commit that published nothing.
     fn unchanged(&self, published: &PublishedLink) -> CommittedShareLink {
-        // The listing does not say whether the address is configured, but the default one is always on loopback.
+        // Only the response to publishing says whether the link is public, so infer it. A node without a configured
+        // public address uses a loopback URL.
         let is_public = !published.base_url.starts_with("http://127.0.0.1:");
         self.committed(CreateShareLinkResponse {
             number: published.link.number,

@@ -22,8 +22,7 @@ pub struct ShareLinkImageCopy {
     pub(super) name: String,
     pub(super) bytes: Bytes,
     pub(super) original: OriginalImageHash,
-    /// Whether the image was converted to a screen-sized JPEG without metadata. If not, it has a location only if the
-    /// original was requested or [`warnings`](Self::warnings) says so.
+    /// Whether the image was converted to a screen-sized JPEG without metadata.
     pub is_smaller: bool,
     dimensions: Option<(u32, u32)>,
     sharp_thumbnail: Option<Bytes>,
@@ -76,6 +75,7 @@ impl ShareLinkImageCopy {
         if !keep_original {
             match decoded {
                 DecodedPhoto::Still(image) => copy.convert_to_jpeg(&image),
+                // An animation, or an image that could not be decoded, keeps its format.
                 other => copy.remove_location(format, other)?,
             }
         }
@@ -111,14 +111,14 @@ impl ShareLinkImageCopy {
             self.warn(WarningKind::LocationRetained);
         }
 
-        // A JPEG keeps its format only if it is an unusual variant that could not be decoded.
+        // JPEG is listed because ordinary JPEGs are converted. Only a variant that could not be decoded gets here.
         let may_not_display = matches!(format, ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg);
         if format == ImageFileFormat::Heic
             && let DecodedPhoto::Unconverted(error) = decoded
         {
             self.warn(WarningKind::Unconverted(error));
         } else if is_stripped && may_not_display {
-            // For a file that is not stripped, the location warning already says this.
+            // Only a stripped file needs this warning. `LocationRetained` already mentions the display problem.
             self.warn(WarningKind::MayNotDisplay);
         }
         Ok(())

@@ -5,10 +5,13 @@
 //! ```
 //!
 //! Thumbnails are part of their image's blob, so they need no ledger state, are deleted with the image, and are ignored
-//! by the page of release 0.2.0. To load one, the page downloads only the end of the blob and removes the outer
-//! encryption with AES-CTR, which is why each thumbnail starts at a block boundary. Each thumbnail is encrypted and
-//! authenticated with a key of its own. The keys derive from a secret that only the owner can read, and the manifest
-//! discloses only those that the link's terms allow. Changing the terms therefore needs no new upload.
+//! by the page of release 0.2.0. (The ledger is the cluster's replicated state.) To load a thumbnail, the page
+//! downloads only the end of the blob and decrypts it with AES-CTR, which is why each thumbnail starts at a block
+//! boundary.
+//!
+//! Inside the blob, each thumbnail is also encrypted and authenticated with a key of its own. These keys derive from a
+//! seed that only the owner can read, and the manifest discloses only the keys that the recipient may use. The owner
+//! can therefore change which thumbnails are shown without uploading the images again.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -105,12 +108,13 @@ impl ShareLinkManifest {
     }
 
     /// Discloses the key of the one thumbnail that each image may show, and withholds the other keys.
-    pub fn disclose_thumbnails(&mut self, secret: &ThumbnailSeed) {
+    pub fn disclose_thumbnails(&mut self, seed: &ThumbnailSeed) {
         for entry in &mut self.images {
+            // With unlimited views, a sharp thumbnail reveals nothing that the recipient cannot open anyway.
             let allowed = if entry.is_counted { self.preview } else { Some(PreviewKind::Sharp) };
             for thumbnail in &mut entry.thumbnails {
                 thumbnail.key = if allowed == Some(thumbnail.kind) {
-                    let key = secret.key(entry.image, thumbnail.kind);
+                    let key = seed.key(entry.image, thumbnail.kind);
                     Some(BASE64_STANDARD.encode(key.0))
                 } else {
                     None

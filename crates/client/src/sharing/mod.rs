@@ -127,9 +127,10 @@ impl UserSession {
         Ok(session)
     }
 
-    /// Falls back to replaced keys if the cluster was restored from a backup that predates the current ones.
+    /// Switches back to the user's older keys if the cluster was restored from a backup that predates a key rotation.
     async fn revert_keys_if_restored(&mut self) -> Result<(), SharingError> {
-        if !self.identity.has_replaced() || self.is_registered_key(self.signer()).await? {
+        let has_older_keys = self.identity.has_replaced();
+        if !has_older_keys || self.is_registered_key(self.signer()).await? {
             return Ok(());
         }
         for secret in self.identity.replaced().to_vec() {
@@ -220,8 +221,8 @@ impl UserSession {
             }
         }
 
-        // An ID that is not a user's may be a share link's. Look in the local catalog, which also has expired links, and
-        // then ask the cluster.
+        // The remaining IDs may belong to share links. Look in the catalog (the local list of the user's images) first,
+        // because it also has expired links. Then ask the cluster.
         if !unknown.is_empty() {
             for entry in self.identity.readable_catalog_entries().readable {
                 if let Some((id, name)) = entry.link
@@ -232,6 +233,7 @@ impl UserSession {
             }
             unknown.retain(|id| !names.contains_key(id));
         }
+        // Only a cluster that stores images has share links.
         if !unknown.is_empty() && self.about.keeps_pictures {
             for link in self.share_links().await? {
                 if unknown.contains(&link.id)

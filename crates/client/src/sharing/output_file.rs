@@ -89,8 +89,7 @@ impl OutputDestination {
         if path == Path::new("-") || path == Path::new(STDOUT_PATH) {
             return Ok(OutputDestination::Stdout);
         }
-        // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it requires
-        // `OverwritePolicy::Replace`.
+        // Writing to a pipe or terminal overwrites nothing, so it is always allowed.
         if is_stream(path) {
             return Ok(OutputDestination::Stream(path.to_owned()));
         }
@@ -102,6 +101,7 @@ impl OutputDestination {
             Err(error) if error.kind() == ErrorKind::NotFound && !has_parent_directory(path) => {
                 return Err(write_error(path, error));
             }
+            // Writing to a block device destroys its contents, so it requires `OverwritePolicy::Replace`.
             Ok(file_type) if !file_type.is_file() && overwrite == OverwritePolicy::Replace => {
                 return Ok(OutputDestination::Stream(path.to_owned()));
             }
@@ -196,7 +196,8 @@ impl OutputDestination {
     }
 }
 
-/// An open destination that has not been completely written yet.
+/// An open destination that has not been completely written yet. The methods take the destination again, because the
+/// caller may learn the final name only after opening it.
 pub enum PendingOutputWriter {
     /// Standard output.
     Stdout,
@@ -268,7 +269,8 @@ impl TempFile {
             };
             let file = file.map_err(|error| write_error(path, error))?;
             // The lock marks the file as in use. Just before it was locked, another process may have deleted the file
-            // as abandoned. In that case, try again with a new file.
+            // as abandoned. In that case, try again with a new file. Where locks are unsupported, no process deletes
+            // abandoned files.
             let is_locked = file.lock().is_ok();
             let was_deleted = is_locked && !temp_path.exists();
             if !was_deleted {
@@ -277,6 +279,7 @@ impl TempFile {
         }
     }
 
+    /// Completes the file. `requested` is the path of `destination`, before symbolic links are resolved.
     fn finish(
         mut self,
         bytes: &[u8],
@@ -289,8 +292,8 @@ impl TempFile {
             _ => requested.to_owned(),
         };
         if target.parent() != self.path.parent() {
-            // The default name is a symlink into another directory, so copy the partial contents to a temporary file
-            // there.
+            // The final name was chosen after this file was created, and is a symlink into another directory. A rename
+            // cannot cross file systems, so continue with a copy of the temporary file in that directory.
             let mut relocated = TempFile::create_next_to(&target, self.permissions)?;
             self.file.rewind().map_err(|error| write_error(requested, error))?;
             io::copy(&mut self.file, &mut relocated.file).map_err(|error| write_error(requested, error))?;

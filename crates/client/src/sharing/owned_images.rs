@@ -1,4 +1,8 @@
-//! Lists and opens a user's own images, including those that have never been opened and so have no ledger record.
+//! Lists and opens a user's own images.
+//!
+//! The list has two sources. The *ledger*, the cluster's replicated state, learns of an image only when it is first
+//! used. Until then, the image is only in the *catalog*, the list of images that were sealed (encrypted) on this
+//! machine.
 
 use std::collections::BTreeSet;
 
@@ -38,10 +42,12 @@ impl UserSession {
         images: &mut [OwnedImage],
         catalog: &[CatalogEntry],
     ) -> Result<(), SharingError> {
-        // Start with every link in the local catalog, then remove those that the cluster still has.
+        // Start with every link in the local catalog, then remove those that the cluster still has. A link holds
+        // rights like a user, so its ID is a `UserId`.
         let catalog_links = catalog.iter().filter_map(|entry| entry.link.as_ref());
         let mut closed: BTreeSet<UserId> = catalog_links.map(|(id, _name)| *id).collect();
-        if closed.is_empty() || !self.about.keeps_pictures {
+        let supports_links = self.about.keeps_pictures;
+        if closed.is_empty() || !supports_links {
             return Ok(());
         }
         for link in self.cluster.list_share_links(self.signer()).await?.links {

@@ -1,7 +1,8 @@
 //! Changes permissions in the cluster, and keeps local notes of the changes (`keystore/permission_notes.rs`).
 //!
-//! A cluster that is restored from a backup forgets later changes, and albums use the notes to repeat them. A note is
-//! written after its change, so that a failure to write it cannot prevent a revocation.
+//! A *note* is a local copy of one user's view balance for one image. A cluster that is restored from a backup forgets
+//! the changes since that backup, and album commands use the notes to repeat them. A note is written after its change,
+//! so that a failure to write it cannot prevent a revocation.
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::{ImageId, RequestId};
@@ -41,6 +42,7 @@ impl UserSession {
         id: RequestId,
         limits: &ImageSizeLimits,
     ) -> ActionResult {
+        // Prefer the header from a local record, with which the cluster also accepts an image that it has not seen yet.
         if let Some(entry) = self.identity.current_or_retired_entry(image)
             && let Some(file) = SealedImageFile::from_catalog_entry(&entry, limits.clone())
         {
@@ -76,6 +78,7 @@ impl UserSession {
             // The permission may have been lost in a restore. Note the revocation anyway, so that no album grants the
             // permission again.
             Err(error) if is_revocation && error.problem_code() == Some(ProblemCode::NotFound) => {
+                // The error has no balance, so the new note builds on the previous one, which must be readable.
                 let Ok(noted) = &previous_note else { return };
                 ViewBalance { left: 0, is_revoked: true, ..noted.unwrap_or_default() }
             }
@@ -84,6 +87,7 @@ impl UserSession {
 
         let needs_note = match previous_note {
             // A permission gets its first note when access is taken away, so sharing new images writes no notes.
+            // `is_revoked` means that all access is revoked, and `revoked` counts the views that were taken away.
             Ok(None) => balance.is_revoked || balance.revoked > 0,
             Ok(Some(noted)) => noted != balance,
             // Replace an unreadable note.

@@ -1,7 +1,8 @@
 //! Preview metadata for an unopened image: its name, its album, and a thumbnail if the owner allows one.
 //!
-//! The metadata follows the image in the blob and is sealed with a key derived from the image's blob key. Any user who
-//! can fetch the image can read it, but nodes cannot. Reading it does not spend a view.
+//! The cluster stores an offered image as an encrypted *blob*. The metadata follows the image in that blob, and is
+//! sealed (encrypted) with a key derived from the blob's key. Any user who can fetch the image can read the metadata,
+//! but nodes cannot. Reading the metadata does not spend a view.
 
 use std::fs;
 use std::time::Duration;
@@ -21,8 +22,9 @@ use super::photo_decoder::{DecodedPhoto, decode_photo};
 use super::{MAX_NAME_CHARS, SharingError, UserSession, heif_converter};
 use crate::keystore::UserIdentity;
 
-/// Subdirectories of the user's key directory that cache preview metadata.
+/// The subdirectory of the user's key directory that caches the metadata that recipients see.
 const METADATA_DIRECTORY: &str = "glimpses";
+/// The subdirectory that caches the previews that only the owner sees.
 const OWNER_PREVIEWS_DIRECTORY: &str = "previews";
 
 /// The size limit for received metadata. A sharp thumbnail is about 40 KB.
@@ -48,7 +50,7 @@ pub struct PreviewMetadata {
 }
 
 impl PreviewMetadata {
-    /// Adds a thumbnail of `original`, without its metadata. Corrupt images and unsupported formats get none.
+    /// Adds a thumbnail of `original`, without EXIF data. Corrupt images and unsupported formats get none.
     ///
     /// Blocks while decoding, and runs an installed converter for HEIC and AVIF files.
     #[must_use]
@@ -66,17 +68,17 @@ impl PreviewMetadata {
     }
 
     /// Seals the metadata for appending to the blob.
-    pub(super) fn seal(&self, image_key: &BlobKey) -> Vec<u8> {
+    pub(super) fn seal(&self, blob_key: &BlobKey) -> Vec<u8> {
         let json = serde_json::to_vec(self).expect("preview metadata should serialize to JSON");
-        image_key.metadata_key().seal_with_nonce(&json)
+        blob_key.metadata_key().seal_with_nonce(&json)
     }
 
     /// Unseals the metadata from a blob, truncating or dropping oversized fields.
-    pub fn open(sealed: &[u8], image_key: &BlobKey) -> Option<PreviewMetadata> {
+    pub fn open(sealed: &[u8], blob_key: &BlobKey) -> Option<PreviewMetadata> {
         if sealed.len() as u64 > MAX_METADATA_BYTES {
             return None;
         }
-        let json = image_key.metadata_key().open_with_nonce(sealed)?;
+        let json = blob_key.metadata_key().open_with_nonce(sealed)?;
         let PreviewMetadata { name, album, preview } = serde_json::from_slice(&json).ok()?;
         Some(PreviewMetadata {
             name: name.as_deref().map(sanitize_name),
@@ -119,6 +121,7 @@ impl UserIdentity {
     }
 
     fn write_metadata(&self, directory: &str, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
+        // Each image gets its own key. The image's ID stands in for the file hash from which a key is usually derived.
         let key = BlobKey::derive(self.signer().secret(), &FileHash(image.0));
         let sealed = metadata.seal(&key);
         self.directory.child(directory)?.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))

@@ -32,11 +32,14 @@ pub async fn check_registration(
         return Err(SharingError::NeedsInvitation);
     }
     let Some(name) = find_local_name(cluster_identity, store, options.name)? else { return Ok(()) };
-    match cluster.user(None, new_request_id(), &name).await {
+    // This machine already has keys for the name. They may be registered again only if the cluster has lost the user.
+    let no_signer = None;
+    match cluster.user(no_signer, new_request_id(), &name).await {
         Ok(Some(user)) if user.is_expelled => Err(SharingError::Expelled { name }),
         // The cluster was restored from a backup that predates this user.
         Ok(None) => Ok(()),
-        _ => Err(SharingError::Registered { name }),
+        // If the lookup fails, assume that the local keys are still registered.
+        Ok(Some(_)) | Err(_) => Err(SharingError::Registered { name }),
     }
 }
 
@@ -58,9 +61,10 @@ pub async fn join(
         let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
         // Test the keys by requesting an arbitrary inbox item. Unlike the user list, the inbox always checks the
         // signature, so it rejects keys that were reset.
-        match cluster.inbox_item(identity.signer(), 1).await {
+        let any_item_number = 1;
+        match cluster.inbox_item(identity.signer(), any_item_number).await {
             Ok(_) => return Ok(identity),
-            // The cluster may have been restored from a backup that predates this user.
+            // The cluster may have been restored from a backup that predates this user, so register the keys again.
             Err(error) if error.problem_code() == Some(ProblemCode::SignatureRefused) => {}
             Err(error) => return Err(error.into()),
         }
@@ -111,8 +115,8 @@ pub async fn register(
         Err(error) => error,
     };
 
-    // An earlier attempt may have succeeded, so delete the keys only if the name or invitation is taken and no user is
-    // registered with these keys.
+    // If the name or the invitation is taken, a retry cannot succeed, so the new keys should be deleted. But an earlier
+    // attempt with these keys may be what took it, so first check that the keys are not registered.
     if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
         let lookup = cluster.user(Some(&signer), new_request_id(), &identity.user().to_string()).await;
         let is_unregistered = match &lookup {

@@ -72,6 +72,7 @@ pub async fn seal_on_node(
             Ok(output) => return Ok(output),
             Err(error) => error,
         };
+        // A node reports an unknown recipient as not found, and refuses the signature of an unknown owner.
         let is_unknown_user = match &error.last {
             NodeRequestError::Refused(problem) => {
                 matches!(problem.code, ProblemCode::NotFound | ProblemCode::SignatureRefused)
@@ -101,7 +102,9 @@ impl UserSession {
         let limits = limits.clone();
         // Use a blocking thread, so that images are sealed in parallel and overlap with uploads.
         let task = spawn_blocking(move || {
-            let mut buffers = BufferPool::new(0);
+            // The pool serves only this image, so it need not keep any buffers.
+            let max_pooled_bytes = 0;
+            let mut buffers = BufferPool::new(max_pooled_bytes);
             image_cloud_image::seal_with_header(&original, &header, &data_key, &seal_options, &limits, &mut buffers)
         });
         let sealed = task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()));

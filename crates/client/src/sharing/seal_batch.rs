@@ -101,6 +101,7 @@ impl<'a> SealBatch<'a> {
             }
         };
         self.record = BatchRecord::open(key_directory, &command, self.inputs, Some(self.outputs))?;
+        // Keep this run from overwriting the results of the earlier one.
         for (file, _) in self.record.earlier_results() {
             file.protect(self.outputs);
         }
@@ -147,7 +148,8 @@ impl<'a> SealBatch<'a> {
         Some((sealed.into(), output, *details))
     }
 
-    /// Adds the result to the record, and then writes the sealed file.
+    /// Adds the result to the record, and then writes the sealed file. In this order, no crash leaves an unrecorded
+    /// file.
     fn save(
         &self,
         record_key: &str,
@@ -198,7 +200,7 @@ impl Sealer<'_> {
                 let sealed = session.seal_locally((&name, &original), recipients, options, inputs.limits()).await?;
                 (sealed, None)
             }
-            Sealer::Owned(OwnerTerms { session, options, .. }) => {
+            Sealer::Owned(OwnerTerms { session, options, is_local: false, .. }) => {
                 let signer = Arc::new(session.signer().clone());
                 let output = seal_on_node(&session.cluster, &signer, (&name, original), options, id).await?;
                 (output.image, Some(output.node))

@@ -19,13 +19,13 @@ use super::audit::ImageAuditReport;
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
 use crate::keystore::CatalogEntry;
 
-/// A sealed file, or just its header from the catalog.
+/// A sealed file, or just its header from the catalog (the owner's local list of their images).
 #[derive(Clone, Debug)]
 pub struct SealedImageFile {
     /// The file contents. Empty if only the header is available.
     pub bytes: Bytes,
     pub header: SealedImageHeader,
-    /// The header hash, which identifies the image in the ledger.
+    /// The header hash, which identifies the image in the cluster.
     pub image: ImageId,
     /// The size limits for reading the file.
     pub limits: ImageSizeLimits,
@@ -130,6 +130,7 @@ impl Cluster {
                     leases_returnable: details.leases_returnable,
                     audit,
                     entries: details.entries,
+                    // The latest hash in the audit chain.
                     link: details.link,
                 }));
             }

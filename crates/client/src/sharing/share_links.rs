@@ -2,7 +2,7 @@
 //! cluster stores, and `link_editor.rs` for how a link is published.
 //!
 //! With each link, the cluster stores a note that is sealed (encrypted) to the owner's keys. The note holds the link's
-//! secret and recipient name, so that only the owner can list them. A rendition is the copy of an image in a link.
+//! secret and recipient name, so that only the owner can list them.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +47,7 @@ pub struct DecryptedShareLink {
     pub rights: BTreeMap<ImageId, ViewBalance>,
     /// When an image was last opened.
     pub opened: Option<UnixMillis>,
+    /// The cluster counts a link's views as it does a user's, so the link has a user ID.
     #[serde(skip)]
     pub id: UserId,
 }
@@ -58,7 +59,8 @@ impl DecryptedShareLink {
         right.left > MAX_VIEWS / 2
     }
 
-    /// Extracts the link's secret from the fragment of its URL.
+    /// Extracts the link's secret from the fragment of its URL. Without the secret, the link's image list cannot be
+    /// decrypted, which is what the error reports.
     pub(super) fn secret(&self) -> Result<ShareLinkSecret, SharingError> {
         let url_parts = self.url.as_ref().and_then(|url| url.split_once('#'));
         let secret = url_parts.and_then(|(_address, fragment)| ShareLinkSecret::parse(fragment));
@@ -77,7 +79,7 @@ pub struct CreatedShareLink {
 
 /// A share link's note: its private details, replicated on every node but sealed to the owner.
 #[derive(Serialize, Deserialize)]
-struct ShareLinkSecrets {
+struct ShareLinkNote {
     secret: String,
     name: String,
     #[serde(rename = "pictures")]
@@ -90,10 +92,10 @@ impl UserSession {
     pub async fn create_share_link(
         &self,
         options: &ShareLinkOptions,
-        renditions: &[ShareLinkImageCopy],
+        copies: &[ShareLinkImageCopy],
         limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
-        add_and_commit(self.new_share_link(options).await?, renditions, limits).await
+        add_and_commit(self.new_share_link(options).await?, copies, limits).await
     }
 
     /// Adds images to an existing share link without changing its URL.
@@ -101,10 +103,10 @@ impl UserSession {
         &self,
         link: &DecryptedShareLink,
         views: Option<u64>,
-        renditions: &[ShareLinkImageCopy],
+        copies: &[ShareLinkImageCopy],
         limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
-        add_and_commit(self.edit_share_link(link, views).await?, renditions, limits).await
+        add_and_commit(self.edit_share_link(link, views).await?, copies, limits).await
     }
 
     /// Builds a link's note, and seals it to the user's own keys.
@@ -119,13 +121,15 @@ impl UserSession {
             [only] => (*only).to_owned(),
             [first, others @ ..] => format!("{first} and {}", pluralize(others.len() as u64, "other", "others")),
         };
-        let note = ShareLinkSecrets { secret: secret.encode(), name: manifest.recipient.clone(), description: summary };
+        let note = ShareLinkNote { secret: secret.encode(), name: manifest.recipient.clone(), description: summary };
         self.seal_own_secret(&serde_json::to_vec(&note).expect("note should serialize to JSON"))
     }
 
     /// Seals data about a share link to the user's own keys, and encodes it as base64.
     pub(super) fn seal_own_secret(&self, secret: &[u8]) -> Result<String, SharingError> {
         let sealed = seal(secret, &self.signer().keys().agreement, &self.note_context());
+        // Sealing fails only for an invalid public key. `NoClusterKey` is the closest error, though the key is the
+        // user's.
         Ok(BASE64_STANDARD.encode(sealed.ok_or(SharingError::NoClusterKey)?))
     }
 
@@ -136,7 +140,7 @@ impl UserSession {
     }
 
     /// Returns `None` if the note is invalid, or was sealed to keys that are not on this machine.
-    fn open_note(&self, sealed: &str) -> Option<ShareLinkSecrets> {
+    fn open_note(&self, sealed: &str) -> Option<ShareLinkNote> {
         let json = self.open_own_secret(sealed)?;
         serde_json::from_slice(&json).ok()
     }
@@ -150,6 +154,7 @@ impl UserSession {
         let response = self.cluster.list_share_links(self.signer()).await?;
         let mut links = Vec::new();
         for link in response.links {
+            // Start with what is known without the note. The protocol's `pictures` holds the views of each image.
             let mut decrypted = DecryptedShareLink {
                 number: link.number,
                 name: None,
@@ -173,12 +178,12 @@ impl UserSession {
 
 async fn add_and_commit(
     editor: ShareLinkEditor<'_>,
-    renditions: &[ShareLinkImageCopy],
+    copies: &[ShareLinkImageCopy],
     limits: &ImageSizeLimits,
 ) -> Result<CreatedShareLink, SharingError> {
-    editor.check_room(renditions.len())?;
-    for rendition in renditions {
-        editor.add(rendition, limits).await?;
+    editor.check_room(copies.len())?;
+    for copy in copies {
+        editor.add(copy, limits).await?;
     }
     Ok(editor.commit().await?.link)
 }

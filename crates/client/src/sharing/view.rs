@@ -2,6 +2,9 @@
 //!
 //! The cluster charges each request ID only once. The request journal keeps the ID on disk until the image has been
 //! saved or displayed, so that an interrupted view can be retried for free.
+//!
+//! The ID is also kept after a denial. The network may delay a duplicate of the denied request until the owner has
+//! granted more views. That duplicate then spends a view, and only a retry with the same ID can use it.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId};
 use image_cloud_base::identity::{UserPrivateKeys, ViewKey};
@@ -28,7 +31,7 @@ pub enum ImageViewOutcome {
 /// Requests and spends a view. Also returns the nodes that were tried, ending with the one that responded.
 ///
 /// The view may have been spent even if this fails. Retry with the same ID to avoid being charged again. Also
-/// reuse the ID after a denial, because a late copy of the request can spend a view that is granted afterwards.
+/// reuse the ID after a denial.
 pub async fn request_view<'a>(
     cluster: &Cluster,
     signer: &UserRequestSigner,
@@ -108,14 +111,13 @@ impl UserSession {
     /// Like [`open_image`](Self::open_image), with a caller-supplied request ID for idempotent retries. A pending or
     /// denied request for the image is resumed with its original ID. [`OpenedImage::id`] returns the ID that was used.
     pub async fn open_image_with_id(&self, file: &SealedImageFile, id: RequestId) -> Result<OpenedImage, SharingError> {
-        let denied = |reason: String| SharingError::Denied { why: reason, cover: Ok(None) };
         let image_cluster = file.header.public.cluster_id;
         if image_cluster != self.signer().cluster {
             return Err(denied(format!("the image belongs to a different cluster ({image_cluster})")));
         }
         let entry = RequestJournalEntry::acquire(&self.identity, file.image, ImageRightsAction::View, id)?;
-        // Retain the journal entry on error: the request may have committed with its response lost, and if the file is
-        // corrupt, an intact copy can be opened without another view.
+        // The errors below leave the journal entry open, because the view may already be spent: the response may be
+        // lost, or the file may turn out to be corrupt. A retry is then free.
         let (_, outcome) = request_view(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
         match outcome? {
             ImageViewOutcome::Released(response, view_key) => {
@@ -142,6 +144,7 @@ impl UserSession {
     /// Records that an opened image was displayed or saved. Opening it again spends another view.
     pub fn mark_seen(&self, image: ImageId) -> Result<(), SharingError> {
         if self.has_pending_view(image)? {
+            // `acquire` returns the pending entry, so the new ID goes unused.
             let entry = RequestJournalEntry::acquire(&self.identity, image, ImageRightsAction::View, new_request_id())?;
             entry.close()?;
         }
@@ -153,7 +156,7 @@ impl UserSession {
     /// # Errors
     /// Returns [`SharingError::Denied`], with the path of the saved cover, if access is denied.
     pub async fn view(&self, prepared: PreparedImageView<'_>) -> Result<SavedImageView, SharingError> {
-        let PreparedImageView { output, file, pending } = prepared;
+        let PreparedImageView { output, file, pending: writer } = prepared;
         let opened = match self.open_image(file).await {
             Err(SharingError::Denied { why, .. }) => {
                 let cover = output.write_cover(&file.bytes);
@@ -162,7 +165,7 @@ impl UserSession {
             Err(error) => return Err(error),
             Ok(opened) => opened,
         };
-        let written = output.write(pending, &opened.original, &opened.released, &file.bytes);
+        let written = output.write(writer, &opened.original, &opened.released, &file.bytes);
         let destination = written.map_err(SharingError::NotKept)?;
         let viewed = SavedImageView { place: destination, bytes: opened.original.len(), right: opened.right };
         opened.close()?;
@@ -170,13 +173,18 @@ impl UserSession {
     }
 }
 
+/// Builds the error for a denied view for which no Access Denied image (`cover`) was saved.
+fn denied(reason: String) -> SharingError {
+    SharingError::Denied { why: reason, cover: Ok(None) }
+}
+
 /// Opens and saves an image using a leased view, without contacting the cluster.
 pub fn view_offline(
     identity: &UserIdentity,
     prepared: PreparedImageView<'_>,
 ) -> Result<SavedOfflineView, SharingError> {
-    let PreparedImageView { output, file, pending } = prepared;
-    spend_leased_view(identity, file, |original, key| Ok(output.write(pending, original, key, &file.bytes)?))
+    let PreparedImageView { output, file, pending: writer } = prepared;
+    spend_leased_view(identity, file, |original, key| Ok(output.write(writer, original, key, &file.bytes)?))
 }
 
 /// Unseals an image with its leased key and passes it to `save`. The view is spent only after that, so that a full disk
@@ -187,6 +195,7 @@ pub(super) fn spend_leased_view(
     save: impl FnOnce(&[u8], &ViewKey) -> Result<OutputDestination, SharingError>,
 ) -> Result<SavedOfflineView, SharingError> {
     let leases = ViewLeaseStore::open(identity)?;
+    // `spend` discards the closure's result if it fails afterwards, so remember the file for the rollback.
     let mut written = None;
     let result = leases.spend(file.image, UnixMillis(unix_millis()), |key| {
         let original = file.open(key)?;

@@ -105,6 +105,7 @@ impl<'a> ViewBatch<'a> {
             Viewer::Offline(_) => "view --offline",
         };
         let record = BatchRecord::<RecordedView>::open(&viewer.identity().directory, command, inputs, Some(outputs))?;
+        // Keep this run from overwriting the results of the earlier one.
         for earlier in record.earlier_results() {
             earlier.file.protect(outputs);
         }
@@ -119,13 +120,16 @@ impl<'a> ViewBatch<'a> {
         self.record.has_pending_images()
     }
 
-    /// Opens and saves one image.
+    /// Opens and saves one image. Waiting for its `turn` saves the images in input order, so that every run picks the
+    /// same file names.
     pub async fn view(&self, image: &PlannedImage, turn: Turn) -> Result<FromFile<ViewedImage>, BatchError> {
         let view_file = async |_: &Path, file: SealedImageFile| Ok(self.view_file(&file, &turn).await?);
         let result = self.inputs.try_files(image, view_file).await;
         self.record.settle(result)
     }
 
+    /// Reuses an earlier run's output if it is intact, or else its view if that was collected. Otherwise, spends a
+    /// view.
     async fn view_file(&self, file: &SealedImageFile, turn: &Turn) -> Result<ViewedImage, SharingError> {
         let earlier = self.record.earlier_result(&file.image.to_string());
         if let Some(earlier) = earlier
@@ -167,6 +171,8 @@ impl<'a> ViewBatch<'a> {
         Ok(viewed)
     }
 
+    /// Takes no `Turn`, because an offline view has no request to wait for, during which a later image could overtake
+    /// it.
     fn spend_lease(
         &self,
         identity: &UserIdentity,
@@ -180,6 +186,7 @@ impl<'a> ViewBatch<'a> {
             saved_entry = Some(recorded);
             Ok(output)
         })?;
+        // The leased view is spent only after the closure returns, so it cannot be collected earlier.
         if let Some(recorded) = saved_entry {
             self.collect(file.image, recorded)?;
         }
@@ -243,6 +250,7 @@ impl<'a> ViewBatch<'a> {
     ) -> Result<(OutputDestination, RecordedView), SharingError> {
         let Unsealed { image, original, key, payment } = *unsealed;
         let record_key = image.to_string();
+        // A view that an earlier run collected stays collected when its image is saved again.
         let is_collected = self.record.earlier_result(&record_key).is_some_and(|earlier| earlier.is_collected);
         let mut recorded = RecordedView { file: SavedFile::of(original), payment, is_collected };
         let name = PathBuf::from(safe_file_name(&key.name, original));

@@ -103,23 +103,30 @@ impl ViewOutputTarget {
         }
     }
 
-    /// Returns the [`BatchOutputs`] that decides whether `path` may be overwritten. It protects the sealed input.
-    fn outputs(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
-        // A cover from an earlier denial may always be replaced. But if the input is a pipe, what looks like a cover
-        // may be the only copy of the sealed image.
+    /// Like [`outputs`](Self::outputs) with the user's overwrite policy, but also replaces an earlier cover at `path`.
+    fn outputs_replacing_cover(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
+        // A cover from an earlier denial may always be replaced. It is recognized as a second file with the contents of
+        // the input. If the input is a pipe, a file with those contents may be the only copy, so it does not count.
         let is_earlier_cover = self.sealed_path.is_file() && has_contents(path, sealed) && !self.is_sealed_input(path);
         let overwrite = if is_earlier_cover { OverwritePolicy::Replace } else { self.overwrite };
-        BatchOutputs::new(Path::new(""), overwrite, [self.sealed_path.as_path()])
+        self.outputs(overwrite)
+    }
+
+    /// Returns a [`BatchOutputs`] that never overwrites the sealed input.
+    fn outputs(&self, overwrite: OverwritePolicy) -> BatchOutputs {
+        let current_directory = Path::new("");
+        BatchOutputs::new(current_directory, overwrite, [self.sealed_path.as_path()])
     }
 
     fn is_sealed_input(&self, path: &Path) -> bool {
         file_id(&self.sealed_path).ok() == file_id(path).ok()
     }
 
+    /// Opens the output, which proves that it is writable. A file gets its final name later, in [`write`](Self::write).
     fn open_pending(&self, sealed: &[u8]) -> Result<PendingOutputWriter, OutputWriteError> {
         let path = &self.base_path;
         match self.naming {
-            OutputFileNaming::Explicit => self.outputs(path, sealed).check_named(path)?.open(),
+            OutputFileNaming::Explicit => self.outputs_replacing_cover(path, sealed).check_named(path)?.open(),
             _ => OutputDestination::Numbered(path.clone()).open(),
         }
     }
@@ -135,7 +142,7 @@ impl ViewOutputTarget {
         let publish = |destination: &OutputDestination| pending.publish(original, destination);
         match self.naming {
             OutputFileNaming::Explicit => {
-                let destination = self.outputs(&self.base_path, sealed).check_named(&self.base_path)?;
+                let destination = self.outputs_replacing_cover(&self.base_path, sealed).check_named(&self.base_path)?;
                 publish(&destination)
             }
             OutputFileNaming::Default => {
@@ -144,18 +151,18 @@ impl ViewOutputTarget {
                     None => "bin",
                 };
                 let path = self.path(extension);
-                self.outputs(&path, sealed).save_with(&path, publish)
+                self.outputs_replacing_cover(&path, sealed).save_with(&path, publish)
             }
             OutputFileNaming::Original | OutputFileNaming::OriginalOrCover => {
                 let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
-                let outputs = BatchOutputs::new(Path::new(""), self.overwrite, [self.sealed_path.as_path()]);
-                outputs.save_with(&path, publish)
+                // Covers are not saved under the original name, so there is none to replace.
+                self.outputs(self.overwrite).save_with(&path, publish)
             }
         }
     }
 
     /// Saves the Access Denied image (the sealed file itself) as a `.png`. Skipped for stdout and pipes, where it could
-    /// be mistaken for the original, and for original-name outputs, because the name is unknown.
+    /// be mistaken for the original, and for [`OutputFileNaming::Original`].
     pub(super) fn write_cover(&self, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
         if self.naming == OutputFileNaming::Original {
             return Ok(None);
@@ -168,6 +175,7 @@ impl ViewOutputTarget {
 /// if that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already
 /// there.
 pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
+    // This check only tells a file from a pipe, so it passes `Replace` to accept an existing file.
     let is_stream = OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none();
     if is_stream {
         return Ok(None);

@@ -80,6 +80,7 @@ impl WebPageServer {
         let code = data_encoding::HEXLOWER.encode(&bytes);
         let access = web::Data::new(PageAccessGuard { port: local_address.port(), code: code.clone() });
 
+        // The server requires an app factory that is `Clone` and `Send`, but the boxed routes are only `Send`.
         let api = Arc::new(Mutex::new(api));
         let app = move || {
             let api_scope = web::scope("/api").configure(&*api.lock());
@@ -108,8 +109,9 @@ impl WebPageServer {
 
 impl Drop for WebPageServer {
     fn drop(&mut self) {
-        // Signal the server to stop, without waiting.
-        drop(self.handle.stop(false));
+        // `stop` signals the server immediately. Its future only waits for the shutdown, so it can be dropped.
+        let is_graceful = false;
+        drop(self.handle.stop(is_graceful));
     }
 }
 

@@ -5,6 +5,8 @@
 //!
 //! Each node has its own queue, and at most one announcement in flight. Fifty concurrent jobs thus need only a few
 //! requests, and a hung node does not delay the others.
+//!
+//! All nodes' responses to one job are collected in that job's [`Round`], from which `placement.rs` picks the node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,8 +25,8 @@ use super::nodes::NodeIndex;
 use super::{ClientCore, earliest};
 use crate::api::error::NodeRequestError;
 
-/// Minimum interval between announcements while they carry several jobs. The delay costs little: those jobs would queue
-/// anyway, and a worker takes jobs for twice this time in advance.
+/// Minimum interval between announcements while they carry several jobs. The delay rarely leaves a worker idle, because
+/// so many jobs would queue at the nodes anyway.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An announcement to a live node is given up after the nodes' own request timeout.
@@ -41,21 +43,22 @@ type AnnouncementResult = Result<(Vec<EncryptionResponse>, Option<NodeReport>), 
 pub(super) enum Purpose {
     /// The job waits for a placement. It is urgent if a worker is known to be free.
     Placement { is_urgent: bool },
-    /// The job has been sent to this node.
+    /// The client has chosen this node by itself, and only informs the nodes of its choice.
     Choice(NodeId),
-    /// The job is not announced again, but needs a new report.
+    /// The job only needs a new report. It triggers an announcement, but is left out of it.
     Report,
 }
 
 #[derive(Debug)]
-struct Item {
+struct QueuedJob {
     call: CallId,
+    /// The call's unsent attempt when the job was queued. Once the call has moved on, it ignores the response.
     attempt: Option<ExchangeId>,
     job: AnnouncedJob,
     purpose: Purpose,
 }
 
-impl Item {
+impl QueuedJob {
     fn chosen_node(&self) -> Option<NodeId> {
         match self.purpose {
             Purpose::Choice(node) => Some(node),
@@ -67,17 +70,17 @@ impl Item {
 /// The announcements to one node.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
-    queue: VecDeque<Item>,
+    queue: VecDeque<QueuedJob>,
     /// When the queue is due, unless an announcement is in flight.
     due_at: Option<MonotonicTime>,
     in_flight: Option<ExchangeId>,
     /// The jobs of the announcement in flight.
-    batch: Vec<Item>,
+    batch: Vec<QueuedJob>,
     /// The calls that wait for the next report.
-    listeners: BTreeSet<CallId>,
+    report_waiters: BTreeSet<CallId>,
     sent_at: MonotonicTime,
     /// Whether the latest announcement carried several jobs.
-    was_batch: bool,
+    had_several_jobs: bool,
     /// Whether the latest announcement has exceeded the announce timeout. Its node is probed until it ends.
     is_late: bool,
     /// Whether the previous announcement ended without a response.
@@ -87,6 +90,7 @@ pub(super) struct Announcer {
 impl Announcer {
     /// When a queued job with this purpose should be announced.
     fn send_time(&self, now: MonotonicTime, purpose: Purpose, probe_interval: Duration) -> MonotonicTime {
+        // Retries and requests for reports are limited to one per probe interval.
         let next_poll = self.sent_at + probe_interval.max(TICK_INTERVAL);
         if self.has_failed {
             return next_poll;
@@ -97,7 +101,7 @@ impl Announcer {
         match purpose {
             // No job waits for this announcement, so it is delayed to let the upload go first.
             Purpose::Choice(_) => now + 2 * BATCH_INTERVAL,
-            Purpose::Placement { is_urgent: false } if self.was_batch => self.sent_at + BATCH_INTERVAL,
+            Purpose::Placement { is_urgent: false } if self.had_several_jobs => self.sent_at + BATCH_INTERVAL,
             Purpose::Placement { .. } => now,
             Purpose::Report => next_poll,
         }
@@ -128,6 +132,7 @@ impl ClientCore {
     pub(super) fn renew_reports(&mut self, now: MonotonicTime, call: &Call) {
         for index in 0..self.nodes.all.len() {
             let node = &self.nodes[index];
+            // A node that is known to be active without a report runs a release that never sends one.
             let runs_older_release = node.report.is_active && node.reported_at.is_none();
             if node.is_listed && !runs_older_release && !self.has_fresh_report(now, index) {
                 self.request_report(now, call, index);
@@ -137,7 +142,7 @@ impl ClientCore {
 
     fn request_report(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex) {
         let announcer = self.announcers.entry(node).or_default();
-        announcer.listeners.insert(call.id);
+        announcer.report_waiters.insert(call.id);
         if announcer.in_flight.is_none() && announcer.queue.is_empty() {
             self.enqueue(now, call, node, Purpose::Report);
         }
@@ -146,7 +151,7 @@ impl ClientCore {
     fn enqueue(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex, purpose: Purpose) {
         let announcer = self.announcers.entry(node).or_default();
         let Some((job, _)) = call.balanced_job() else { return };
-        announcer.queue.push_back(Item { call: call.id, attempt: call.next, job: job.clone(), purpose });
+        announcer.queue.push_back(QueuedJob { call: call.id, attempt: call.unsent_attempt, job: job.clone(), purpose });
         if announcer.in_flight.is_none() {
             let send_at = announcer.send_time(now, purpose, self.settings.probe_interval);
             announcer.due_at = earliest(announcer.due_at, Some(send_at));
@@ -180,7 +185,8 @@ impl ClientCore {
 
     fn send_batch(&mut self, now: MonotonicTime, node: NodeIndex, announcer: &mut Announcer) {
         debug_assert!(announcer.in_flight.is_none(), "a node has at most one announcement in flight");
-        // If no job remains in the queue, an empty announcement still fetches the report, and is signed as this job.
+        // Every announcement takes its signer and request ID from one job. Save a job for that purpose, because pruning
+        // may empty the queue. The announcement is then sent without jobs, to fetch the report.
         let Some(fallback_job) = announcer.queue.front().map(|item| item.job.clone()) else { return };
         self.prune_queue(announcer);
 
@@ -195,7 +201,7 @@ impl ClientCore {
         let id = self.next_id();
         announcer.in_flight = Some(id);
         announcer.sent_at = now;
-        announcer.was_batch = same_user_jobs > 1;
+        announcer.had_several_jobs = same_user_jobs > 1;
         announcer.is_late = false;
         self.nodes[node].contact.asked_at = Some(now);
 
@@ -212,22 +218,25 @@ impl ClientCore {
         announcer.queue.retain(|item| match item.purpose {
             // After a delay, a job may already have gone elsewhere, and the coordinator must not place it again.
             Purpose::Placement { .. } => is_on_time || self.is_waiting_for_placement(item),
+            // A choice is only informational, so it is not kept for a node that does not respond.
             Purpose::Choice(_) => !announcer.has_failed,
             Purpose::Report => false,
         });
     }
 
-    fn is_waiting_for_placement(&self, item: &Item) -> bool {
-        self.calls.get(&item.call).is_some_and(|call| call.next == item.attempt)
+    fn is_waiting_for_placement(&self, item: &QueuedJob) -> bool {
+        self.calls.get(&item.call).is_some_and(|call| call.unsent_attempt == item.attempt)
     }
 
     /// Returns the hints for an announcement. Only a node that may be the coordinator gets the client's measurements.
-    fn placement_hints(&self, now: MonotonicTime, recipient: NodeIndex, batch: &[Item]) -> PlacementHints {
-        let chosen = batch.iter().map(Item::chosen_node).collect();
+    fn placement_hints(&self, now: MonotonicTime, recipient: NodeIndex, batch: &[QueuedJob]) -> PlacementHints {
+        let chosen = batch.iter().map(QueuedJob::chosen_node).collect();
         let mut hints = PlacementHints { chosen, runs_trials: true, nodes: Vec::new() };
         if self.nodes.coordinator().is_none_or(|coordinator| coordinator == recipient) {
             hints.nodes = self.nodes.listed().filter_map(|(_, node)| self.nodes.hint(now, node)).collect();
-            hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
+            // A trial is a copy of a job that measures a slow node again. If this client cannot run trials now, the
+            // coordinator must test slow nodes instead.
+            hints.runs_trials = self.nodes.has_enough_reports(now) && self.budget.allows_trial();
         }
         hints
     }
@@ -254,7 +263,8 @@ impl ClientCore {
 
     pub(super) fn cancel_announcement(&mut self, now: MonotonicTime, node: NodeIndex, error: NodeRequestError) {
         if let Some(id) = self.announcers.get(&node).and_then(|announcer| announcer.in_flight) {
-            self.effects.push(ClientEffect::Cancel(None, id));
+            let no_call = None;
+            self.effects.push(ClientEffect::Cancel(no_call, id));
             self.on_announced(now, id, Err(error));
         }
     }
@@ -280,13 +290,15 @@ impl ClientCore {
                     self.nodes.record_report(now, index, *report);
                 }
             }
+            // A transient error means that the node cannot take jobs now. A final error concerns only the request.
             Err(error) if error.is_retryable() => node.report.is_active = false,
             Err(_) => {}
         }
 
+        // Pass each job's result to its call, and wake the calls that can now continue.
         for (position, item) in announcer.batch.drain(..).enumerate() {
             if let Some(call) = self.calls.get_mut(&item.call)
-                && call.next == item.attempt
+                && call.unsent_attempt == item.attempt
                 && let Some(round) = &mut call.round
             {
                 round.record_result(index, &result, position);
@@ -295,7 +307,7 @@ impl ClientCore {
                 }
             }
         }
-        self.ready.append(&mut announcer.listeners);
+        self.ready.append(&mut announcer.report_waiters);
 
         let probe_interval = self.settings.probe_interval;
         let send_times = announcer.queue.iter().map(|item| announcer.send_time(now, item.purpose, probe_interval));

@@ -1,5 +1,9 @@
 //! Gives each open attempt one [`Status`], and estimates its [`Remaining`] time. From these, `hedge.rs` decides whether
-//! the call starts another attempt, a *hedge*, and whether that spends the budget.
+//! the call starts another attempt, a *hedge*, and whether that spends the retry budget (`budget.rs`).
+//!
+//! A *call* is one logical request, such as an image *job*, and an *attempt* sends it to one node. An attempt *moves*
+//! while its bytes arrive, and its *stall* is the time since they last did. The terms *overdue*, *late*, *silent* and
+//! *congested* are defined below the table.
 //!
 //! | Status | Evidence | What follows |
 //! |---|---|---|
@@ -109,9 +113,7 @@ struct QueuePlace {
 }
 
 /// An attempt that has been sent and has not ended. A call has at most one per node.
-///
-/// An attempt never times out by itself. Despite its name, the `attempt_timeout` setting is only the age from which
-/// `expected_delay` estimates the remaining time.
+/// An attempt never times out by itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenAttempt {
     pub id: ExchangeId,
@@ -159,6 +161,7 @@ impl ClientCore {
         {
             self.assess_job(now, attempt, transfer, size)
         } else {
+            // Without an estimate, the attempt counts as `Moving`.
             Assessment::new(attempt.sent_at)
         };
         Assessment { look_again_at: earliest(assessment.look_again_at, times_out_at), ..assessment }
@@ -170,7 +173,8 @@ impl ClientCore {
         let advanced_at = if place < previous.place { now } else { previous.advanced_at };
         let queue = QueuePlace { place, advanced_at };
 
-        // No input signals that a node has become later, so check at every tick whether a hedge is now justified.
+        // A node's lateness grows with time alone, and no event wakes the call for that. So poll while it is newly
+        // late.
         let lateness = self.nodes[attempt.node].lateness(now);
         let is_newly_late = self.settings.probe_interval < lateness && lateness < LATENESS_WINDOW;
         let look_again_at = is_newly_late.then_some(now + TICK_INTERVAL);
@@ -180,9 +184,12 @@ impl ClientCore {
             return Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at, queue };
         }
 
+        // A node that is late by some time is expected to need that long again.
         let mut time_left = delay.max(lateness);
         let status = if time_left > TIMING_NOISE { self.overdue_status(now, attempt) } else { Status::Waiting };
-        // The time in the queue needs a fresh report, because an older one may count jobs that have ended since.
+
+        // A long queue adds to the remaining time, but does not make the job overdue. It counts only with a fresh
+        // report, because an older one may include jobs that have ended since.
         if self.has_fresh_report(now, attempt.node) {
             time_left = time_left.max(seconds(queue_time));
         }
@@ -218,14 +225,17 @@ impl ClientCore {
         advanced_at: MonotonicTime,
     ) -> Duration {
         let age = now.since(attempt.sent_at);
-        if age < self.settings.attempt_timeout || !self.transfers.is_visible(transfer) {
+        // Despite its name, `attempt_timeout` ends nothing. It is the age below which a job is not judged.
+        if age < self.settings.attempt_timeout || !self.transfers.is_progress_visible(transfer) {
             return Duration::ZERO;
         }
         let node = &self.nodes[attempt.node];
         let stall = transfer.stall(&node.contact);
         if !self.transfers.is_on_link(transfer) {
-            // The job is at its node. Job times vary, so only half of the wait counts.
-            return stall.min(now.since(advanced_at)) / 2;
+            // The job is queued or running at its node. It is expected to need half as long as it has waited without
+            // advancing. The estimate is that cautious because job times vary.
+            let time_without_advancing = stall.min(now.since(advanced_at));
+            return time_without_advancing / 2;
         }
 
         let mut delay = Duration::ZERO;
@@ -251,11 +261,19 @@ impl ClientCore {
     fn is_presumed_moving(&self, now: MonotonicTime, transfer: &Transfer) -> bool {
         let is_congested = self.nodes.is_congested(now);
         if transfer.phase == Phase::AtNode {
+            // The upload is complete, so only a response that the node has already sent can be moving unnoticed.
             return is_congested && self.transfers.is_on_link(transfer);
         }
+        if is_congested {
+            return true;
+        }
+
+        // An upload's progress shows in the response to a probe (a small status request). The probe shares the link
+        // with the upload, so it is allowed extra time to get through.
         let first_sign_due = transfer.started_at + self.transfers.usual_upload_time();
-        let next_sign_due = transfer.moved_at + self.settings.probe_interval + transfer.upload_time.min(SLOW_TRANSFER);
-        now < first_sign_due || now < next_sign_due || is_congested
+        let probe_delay = transfer.upload_time.min(SLOW_TRANSFER);
+        let next_sign_due = transfer.moved_at + self.settings.probe_interval + probe_delay;
+        now < first_sign_due || now < next_sign_due
     }
 
     /// The health of the attempt's node. During the attempt's first probe interval, it is at worst `Late`, so that a

@@ -9,8 +9,8 @@ pub(super) const CALLS_PER_ATTEMPT: u32 = 20;
 /// The number of speculative attempts that a full bucket allows: the jobs that one laptop's workers can hold.
 const MAX_BURST: u32 = 10;
 
-/// The attempts that trials leave in the bucket, for hedges against two faulty nodes. One per node suffices: once a
-/// hedge has won against a node, other calls leave that node without spending the budget.
+/// Trials leave this many attempts in the bucket, so that calls can still escape from two faulty nodes. Each faulty
+/// node costs only one attempt: once a hedge has beaten that node, the hedges of other calls that wait there are free.
 const RESERVED_FOR_HEDGES: u32 = 2;
 
 /// One client's budget for speculative attempts. It starts full.

@@ -1,4 +1,6 @@
 //! The state of one call, and how it continues after an error.
+//! A *call* is one logical request, such as an image *job*. A job is *announced* (described to all nodes), so that the
+//! coordinator can *place* it on a node. A *trial* is a copy of a job that only measures one node.
 //!
 //! A node that cannot serve the call is *excluded*, and the next one is tried immediately. Other transient errors are
 //! retried with exponential backoff and full jitter (M. Brooker, "Exponential Backoff and Jitter", 2015).
@@ -20,8 +22,11 @@ use super::rules::{Hedging, Recovery, RetryRules};
 use crate::api::error::NodeRequestError;
 use crate::api::placement_policy::PlacementPolicy;
 
-/// A wait that is longer than an election. Such a wait is reported to the user. This also caps the default retry delay.
+/// A wait that is longer than an election, and is therefore reported to the user.
 const LONG_WAIT: Duration = Duration::from_millis(500);
+
+/// Limits the delay before a retry if the node requests none.
+const MAX_DEFAULT_DELAY: Duration = LONG_WAIT;
 
 /// Minimum time that must remain after a backoff to make another attempt. A node without a leader holds a request for
 /// up to 200 ms, and an attempt cut short by the deadline would have an unknown outcome.
@@ -33,7 +38,8 @@ const MAX_INTERRUPTIONS: u32 = 3;
 /// While a call waits at another node, it retries an excluded one after this time, in which a node can restart.
 const EXCLUSION_TTL: Duration = Duration::from_secs(1);
 
-/// A call that times out reports a rejection of at most this age instead. A node may hold the next attempt this long.
+/// If a call times out within this time after a rejection, it reports the rejection instead of the timeout. The value
+/// is how long a node may hold the attempt that followed the rejection.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
 
 /// Limits the delay that a node can request, so that a call with the default deadline still gets six attempts.
@@ -94,8 +100,9 @@ pub(super) struct Call {
     pub open: Vec<OpenAttempt>,
     pub log: Vec<LogEntry>,
     /// The next attempt, while it waits for the link or for its placement.
-    pub next: Option<ExchangeId>,
+    pub unsent_attempt: Option<ExchangeId>,
     pub round: Option<Round>,
+    /// The total time that the call's attempts have waited for room on the client's network link.
     pub link_wait: Duration,
     /// When the call last made progress. A stall timeout counts from this time.
     pub active_at: MonotonicTime,
@@ -105,10 +112,12 @@ pub(super) struct Call {
     pub granted_hedges: usize,
     /// Pairs of a node with an overdue attempt, and the ID of the hedge that was started against that attempt.
     pub hedged: Vec<(NodeIndex, ExchangeId)>,
+    /// The node to try next, which the caller or a redirect has named.
     pub preferred: Option<NodeIndex>,
     /// Where the rotation through the listed nodes continues.
     pub cursor: NodeIndex,
-    /// The number of attempts that made progress, but then failed after the call's original deadline.
+    /// The number of attempts that made progress, but failed after the call's original deadline. Progress postpones a
+    /// stall timeout, so without a limit on such attempts a call could restart its upload forever.
     pub interruptions: u32,
     /// Whether a failed attempt may have been applied.
     pub outcome_unknown: bool,
@@ -130,7 +139,7 @@ impl Call {
             wake_at: started_at,
             open: Vec::new(),
             log: Vec::new(),
-            next: None,
+            unsent_attempt: None,
             round: None,
             link_wait: Duration::ZERO,
             active_at: started_at,
@@ -174,6 +183,7 @@ impl Call {
         allows_hedges && !self.open.is_empty() && now >= self.not_before
     }
 
+    /// Whether every open attempt is taking longer than expected. See `attempt.rs`.
     pub fn is_overdue(&self) -> bool {
         self.open.iter().all(|attempt| attempt.status().is_overdue())
     }
@@ -194,7 +204,7 @@ impl Call {
     }
 
     /// Whether the call is a job whose latest failure was at a node where it had already failed before.
-    pub fn is_repeating(&self) -> bool {
+    pub fn has_failed_twice_at_one_node(&self) -> bool {
         if self.job_size().is_none() {
             return false;
         }
@@ -219,7 +229,8 @@ impl Call {
         self.exclusions.keys().copied()
     }
 
-    /// Makes excluded nodes eligible again after a while. They may have recovered, and the open attempt may never end.
+    /// Makes excluded nodes eligible again after a while, because they may have recovered while the open attempt hangs.
+    /// This applies only to a call that keeps retrying through outages, and has not used up its interruptions.
     pub fn expire_exclusions(&mut self, now: MonotonicTime) {
         if self.rules.outlasts_outages && self.interruptions < MAX_INTERRUPTIONS {
             self.exclusions.retain(|_, exclusion| now.since(exclusion.since) < EXCLUSION_TTL);
@@ -241,13 +252,16 @@ impl Call {
     }
 
     /// Returns the error for a call that has reached its deadline. A recent rejection says more than a timeout.
-    pub fn timeout(&self, now: MonotonicTime) -> Failure {
+    pub fn timeout_failure(&self, now: MonotonicTime) -> Failure {
         if let Some((failed_at, (node, error))) = &self.last_failure {
             let explains_timeout = if self.open.is_empty() {
-                // The call has not been sent since that failure. Only a full link would be a different cause.
-                let waits_for_link = self.next.is_some() && self.round.is_none();
+                // Nothing has been sent since that failure, so it caused the timeout, unless a full link held up the
+                // retry.
+                let waits_for_link = self.unsent_attempt.is_some() && self.round.is_none();
                 !waits_for_link
             } else {
+                // An attempt is still open. `NotFound` from another node explains nothing, because the open attempt's
+                // node may have the resource.
                 let is_recent = now.since(*failed_at) <= REJECTION_TTL;
                 is_recent && error.is_diagnostic() && !is_not_found(error)
             };
@@ -258,7 +272,8 @@ impl Call {
         (self.open.first().map(|attempt| attempt.node), NodeRequestError::Timeout(self.rules.deadline))
     }
 
-    /// Returns the error for a call that has no node left to try, unless its open attempts are worth waiting for.
+    /// Returns the error for a call that has no node left to try, or `None` if the call should keep waiting.
+    /// `are_attempts_lost` is true if no attempt is open, or if all open ones are at nodes that have long been silent.
     pub fn final_failure(&self, are_attempts_lost: bool) -> Option<Failure> {
         if self.final_rejection.is_some() {
             return if are_attempts_lost { self.final_rejection.clone() } else { None };
@@ -279,6 +294,7 @@ impl Call {
                 return Some((Some(*node), exclusion.error.clone()));
             }
         }
+        // No node has named a cause, so the error is attributed to no single node.
         match self.exclusions.values().next_back() {
             Some(exclusion) if are_attempts_lost => Some((None, exclusion.error.clone())),
             None if self.open.is_empty() => Some((None, NodeRequestError::NoNode)),
@@ -319,17 +335,20 @@ impl Call {
     /// The delay before a retry if the node requests none. It is a tenth of the call's age, so it adds about 10%
     /// latency.
     fn default_delay(&self, now: MonotonicTime) -> Duration {
-        (now.since(self.started_at) / 10).clamp(Duration::from_millis(1), LONG_WAIT)
+        (now.since(self.started_at) / 10).clamp(Duration::from_millis(1), MAX_DEFAULT_DELAY)
     }
 }
 
 impl ClientCore {
+    /// Makes all nodes eligible again, and retries after a backoff.
     pub(super) fn start_over(&mut self, now: MonotonicTime, call: &mut Call) {
         call.exclusions.clear();
-        self.back_off(now, call, None);
+        let requested_delay = None;
+        self.back_off(now, call, requested_delay);
     }
 
-    /// Continues a call after a node has failed its attempt, or after no node could be chosen.
+    /// Continues a call after a node has failed its attempt, or after no node could be chosen. Returns an error if the
+    /// call must give up.
     pub(super) fn recover(&mut self, now: MonotonicTime, call: &mut Call, failure: Failure) -> Result<(), Failure> {
         let (node, error) = failure.clone();
         call.last_failure = Some((now, failure.clone()));
@@ -355,6 +374,7 @@ impl ClientCore {
             Recovery::Fail => return Err(failure),
             Recovery::NextNode => call.exclude(node, Exclusion { since: now, error }),
             Recovery::OtherNodesOnly => {
+                // Each remaining node gets one chance. If none succeeds, the call ends with the first such rejection.
                 call.rules.outlasts_outages = false;
                 call.final_rejection.get_or_insert(failure);
                 call.exclude(node, Exclusion { since: now, error });

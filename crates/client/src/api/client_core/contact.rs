@@ -14,9 +14,10 @@ pub enum Health {
     /// There is no evidence against the node.
     #[default]
     Live,
-    /// A request has been unanswered for a probe interval plus two round trips. Short jobs leave the node.
+    /// A request has been unanswered for a probe interval plus two round trips. Short jobs are also sent to another
+    /// node.
     Late,
-    /// The node has just failed a job of this size, which another node completed. Such jobs prefer other nodes.
+    /// The node has recently failed a job that another node completed. Jobs that it would also fail prefer other nodes.
     Failing,
     /// The node refuses connections, or has been silent for about half a second. All calls prefer other nodes.
     Silent,
@@ -41,14 +42,15 @@ pub(super) struct CompletedProbe {
 
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// The IDs of the attempts, announcements and watches that wait for the node. It is probed while there are any.
+    /// The IDs of the requests and callers that wait for the node. The node is probed while there are any.
     watchers: BTreeSet<u64>,
     /// What probes and connections have shown: `Live`, `Silent` or `Lost`.
     pub verdict: Health,
     /// When the node last showed a sign of life or refused a connection.
     pub heard_at: Option<MonotonicTime>,
     pub silence: Option<Silence>,
-    /// When the unanswered announcement was sent.
+    /// When the unanswered *announcement*, if any, was sent. That request describes new jobs and asks for the node's
+    /// load.
     pub asked_at: Option<MonotonicTime>,
     /// When the latest probe was sent.
     pub probed_at: Option<MonotonicTime>,

@@ -29,7 +29,8 @@ const OTHER_CLIENTS_TTL: Duration = Duration::from_secs(10);
 /// A node needs no trial while its last job still shows in its reports.
 const MIN_TRIAL_INTERVAL: Duration = REPORT_TTL;
 
-/// Routine trials are this many jobs apart, so that they take half of the retry budget.
+/// A slow node gets *routine* trials even before its measurements expire. The retry budget earns one extra attempt per
+/// [`CALLS_PER_ATTEMPT`] calls, so at this spacing routine trials use half of it.
 const JOBS_PER_ROUTINE_TRIAL: u32 = 2 * CALLS_PER_ATTEMPT;
 
 /// A slow node's measurements stay valid for at least this multiple of the job's time at the fastest node.
@@ -57,13 +58,14 @@ impl NodeTable {
     /// uses the raw measurements, which show their traffic sooner than the nodes report it.
     fn link_estimate(&self, now: MonotonicTime, node: &Node) -> LinkEstimate {
         let link = &node.link;
-        let wait = node.contact.announcement_age(now);
+        // An unanswered request shows that the round trip is now at least this long.
+        let unanswered_for = node.contact.announcement_age(now);
         if self.has_other_clients(now) {
-            return link.with_delays(now, link.measured(now), wait);
+            return link.with_delays(now, link.measured(now), unanswered_for);
         }
         let all_links = self.active().map(|(_, other)| &other.link);
-        let unusual_wait = if wait > link.longest_round_trip { wait } else { Duration::ZERO };
-        link.with_delays(now, link.proven(now, all_links), unusual_wait)
+        let unusual_wait = if unanswered_for > link.longest_round_trip { unanswered_for } else { Duration::ZERO };
+        link.with_delays(now, link.without_noise(now, all_links), unusual_wait)
     }
 
     fn has_other_clients(&self, now: MonotonicTime) -> bool {
@@ -80,16 +82,18 @@ impl NodeTable {
             open_jobs: node.open_jobs.len() as u32,
             open_work: JobWork(node.open_work),
             jobs_ended: node.report.jobs_ended,
+            // The smallest job size to keep away from the node. Zero covers all jobs.
             avoided_from: if is_down { Some(JobWork(0)) } else { node.failing_from(now) },
         })
     }
 
+    /// Returns the nodes that accept jobs and respond.
     pub fn active(&self) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
         self.listed_from(self.first).filter(|(_, node)| node.report.is_active && !node.contact.is_silent())
     }
 
     /// Whether the reports suffice to place a job: every active node has sent one, and at least one is recent.
-    pub fn is_current(&self, now: MonotonicTime) -> bool {
+    pub fn has_enough_reports(&self, now: MonotonicTime) -> bool {
         let mut has_recent_report = false;
         for (_, node) in self.active() {
             let Some(reported_at) = node.reported_at else { return false };
@@ -106,27 +110,36 @@ impl NodeTable {
         Some((choice.node, choice.prediction))
     }
 
-    /// Returns the node among `allowed` that would complete a late job first. Unlike [`best`](Self::best), it does not
-    /// favor nodes that are still warming up.
+    /// Returns the node among `allowed` that would complete a late job first. Unlike [`best`](Self::best), it never
+    /// prefers a node merely to take its first measurements.
     pub fn earliest(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
         let choice = self.model().earliest(&self.candidates(now, job, allowed), job)?;
         Some((choice.node, choice.prediction))
     }
 
-    /// Returns the Active nodes among `allowed`. Failing ones are the last resort.
+    /// Returns the active nodes among `allowed`. Nodes that have recently failed such jobs are the last resort.
     fn candidates(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Vec<(NodeIndex, Candidate)> {
-        for worst_health in [Health::Late, Health::Failing] {
-            let mut usable = Vec::new();
-            for (index, _) in self.active() {
-                if allowed.contains(&index) && self.health_for(now, index, job.work) <= worst_health {
-                    usable.push((index, self.candidate_with_tiebreak(now, index)));
-                }
-            }
-            if !usable.is_empty() {
-                return usable;
+        let not_failing = self.candidates_no_worse_than(Health::Late, now, job, allowed);
+        if !not_failing.is_empty() {
+            return not_failing;
+        }
+        self.candidates_no_worse_than(Health::Failing, now, job, allowed)
+    }
+
+    fn candidates_no_worse_than(
+        &self,
+        worst_health: Health,
+        now: MonotonicTime,
+        job: JobSize,
+        allowed: &[NodeIndex],
+    ) -> Vec<(NodeIndex, Candidate)> {
+        let mut candidates = Vec::new();
+        for (index, _) in self.active() {
+            if allowed.contains(&index) && self.health_for(now, index, job.work) <= worst_health {
+                candidates.push((index, self.candidate_with_tiebreak(now, index)));
             }
         }
-        Vec::new()
+        candidates
     }
 
     /// Describes a node so that it wins a tie if this client has just freed one of its workers. That worker is known to
@@ -164,7 +177,8 @@ impl NodeTable {
         // Assume the fastest link. The upload is over, so one slow measurement must not make the job change nodes.
         candidate.link.micros_per_mb = candidate.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
 
-        let place = jobs_ahead.saturating_add(1).saturating_sub(candidate.workers);
+        let jobs_including_this = jobs_ahead.saturating_add(1);
+        let place = jobs_including_this.saturating_sub(candidate.workers);
         let completion = if place == 0 { 0.0 } else { self.model().predict(&candidate, job).completion };
         (place, completion)
     }
@@ -195,14 +209,15 @@ impl NodeTable {
         let unused_for = now.since(node.last_job_at);
         // If another link has slowed down since this one was measured, this one may have changed too.
         let measured_at = node.last_job_at.max(node.link.slowed_at);
-        let is_outdated = measured_at < last_slowdown_at && !self.is_congested(now);
-        if unused_for < MIN_TRIAL_INTERVAL && !is_outdated {
+        let may_have_changed = measured_at < last_slowdown_at && !self.is_congested(now);
+        if unused_for < MIN_TRIAL_INTERVAL && !may_have_changed {
             return false;
         }
         if node.reported_at.is_none() || self.health_for(now, index, job.work) != Health::Live {
             return false;
         }
 
+        // Only a node that seems slower than the best one needs a trial. `alone` is the job's time without queueing.
         let model = self.model();
         let predict = |node: &Node| model.predict(&self.candidate(now, node), job);
         let prediction = predict(node);
@@ -220,7 +235,7 @@ impl NodeTable {
         // Routine trials take at most half of the node's time.
         let routine_interval = seconds(2.0 * prediction.alone);
         let is_routine_due = self.jobs_since_trial >= JOBS_PER_ROUTINE_TRIAL && unused_for >= routine_interval;
-        has_room && (is_routine_due || is_outdated)
+        has_room && (is_routine_due || may_have_changed)
     }
 
     fn model(&self) -> CompletionModel {

@@ -2,6 +2,9 @@
 //!
 //! An attempt first reserves room on the link, then gets a node (its *placement*), and is then sent. An attempt that
 //! starts while another one is open is a *hedge*.
+//!
+//! A job is *announced* (described to all nodes) to ask the coordinator for its placement, and a [`Round`] collects the
+//! responses. The *window* limits how many uploads have room, and the retry *budget* limits hedges.
 
 use std::time::Duration;
 
@@ -25,7 +28,7 @@ impl ClientCore {
     fn advance_call(&mut self, now: MonotonicTime, call: &mut Call) -> Result<(), Failure> {
         self.record_activity(now, call);
         if now >= call.deadline() {
-            return Err(call.timeout(now));
+            return Err(call.timeout_failure(now));
         }
         call.wake_at = call.deadline();
         self.watch_nodes(now, call);
@@ -44,14 +47,14 @@ impl ClientCore {
             call.wake_by(time);
         }
         match decision.action {
-            Action::Wait => self.abandon_next_attempt(call),
+            Action::Wait => self.abandon_unsent_attempt(call),
             Action::Start(next) => {
                 if let Some(id) = self.reserve_link(now, call, &next) {
                     self.place_and_send(now, call, id, &next)?;
                 }
             }
             Action::StartOver => {
-                self.abandon_next_attempt(call);
+                self.abandon_unsent_attempt(call);
                 self.start_over(now, call);
             }
             Action::GiveUp(failure) => return Err(failure),
@@ -65,13 +68,16 @@ impl ClientCore {
             self.nodes.has_changed = false;
             self.ready.extend(self.calls.keys());
         }
-        while let Some(id) = self.take_next_call(now) {
+        while let Some(id) = self.pop_ready_or_admit_upload(now) {
             let Some(mut call) = self.calls.remove(&id) else { continue };
             self.timers.remove(&(call.wake_at, id));
             match self.advance_call(now, &mut call) {
                 Ok(()) => {
                     debug_assert!(call.wake_at <= call.deadline(), "a call never sleeps past its deadline");
-                    debug_assert!(call.round.is_none() || call.next.is_some(), "a round places the next attempt");
+                    debug_assert!(
+                        call.round.is_none() || call.unsent_attempt.is_some(),
+                        "a round places the next attempt"
+                    );
                     self.timers.insert((call.wake_at, id));
                     self.calls.insert(id, call);
                 }
@@ -80,7 +86,7 @@ impl ClientCore {
         }
     }
 
-    fn take_next_call(&mut self, now: MonotonicTime) -> Option<CallId> {
+    fn pop_ready_or_admit_upload(&mut self, now: MonotonicTime) -> Option<CallId> {
         if let Some(id) = self.ready.pop_first() {
             return Some(id);
         }
@@ -89,7 +95,7 @@ impl ClientCore {
 
     /// Postpones a stall timeout while bytes move.
     fn record_activity(&self, now: MonotonicTime, call: &mut Call) {
-        for id in call.open.iter().map(|attempt| attempt.id).chain(call.next) {
+        for id in call.open.iter().map(|attempt| attempt.id).chain(call.unsent_attempt) {
             call.active_at = call.active_at.max(self.transfers.active_at(now, id));
         }
     }
@@ -121,7 +127,8 @@ impl ClientCore {
         }
     }
 
-    /// Returns the ID of the next attempt, once the link has room for it.
+    /// Queues the next attempt for the link, unless an earlier invocation has already done so. Returns the attempt's ID
+    /// if it has room, and `None` while it must wait.
     fn reserve_link(&mut self, now: MonotonicTime, call: &mut Call, next: &NextAttempt) -> Option<ExchangeId> {
         let (bytes, processing_time) = match &call.kind {
             CallKind::Request => return Some(self.next_id()),
@@ -130,7 +137,7 @@ impl ClientCore {
         };
 
         // A hedge that the budget pays for, and that goes to a much faster node, does not wait for room.
-        let skips_window = next.spends_budget && next.is_chosen;
+        let skips_window = next.spends_budget && next.targets_faster_node;
         if !skips_window {
             // A hedge must not wait behind the attempts that made it necessary.
             for attempt in call.open.iter().filter(|attempt| attempt.status().is_overdue()) {
@@ -138,7 +145,7 @@ impl ClientCore {
             }
         }
 
-        if call.next.is_none() {
+        if call.unsent_attempt.is_none() {
             let id = self.next_id();
             let demand = Demand {
                 bytes,
@@ -148,7 +155,7 @@ impl ClientCore {
                 deadline: call.fixed_deadline(),
             };
             self.transfers.request(now, call.id, id, demand, processing_time);
-            call.next = Some(id);
+            call.unsent_attempt = Some(id);
             // The room may go to another call's upload, in which case that call must be advanced.
             if let Some(admitted) = self.transfers.admit(now)
                 && admitted != call.id
@@ -157,14 +164,14 @@ impl ClientCore {
             }
         }
 
-        let id = call.next?;
+        let id = call.unsent_attempt?;
         let transfer = self.transfers.get(id)?;
         if transfer.phase == Phase::Waiting { None } else { Some(id) }
     }
 
-    pub(super) fn abandon_next_attempt(&mut self, call: &mut Call) {
+    pub(super) fn abandon_unsent_attempt(&mut self, call: &mut Call) {
         call.round = None;
-        if let Some(id) = call.next.take() {
+        if let Some(id) = call.unsent_attempt.take() {
             self.transfers.end(id);
         }
     }
@@ -178,7 +185,8 @@ impl ClientCore {
         next: &NextAttempt,
     ) -> Result<(), Failure> {
         let needs_announcement = call.balanced_job().is_some() && call.round.is_none();
-        if needs_announcement && !next.is_chosen {
+        // The nodes are about to be compared, which needs the current backlog of each link.
+        if needs_announcement && !next.targets_faster_node {
             self.transfers.update_link_queues(now, &mut self.nodes);
         }
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
@@ -193,11 +201,13 @@ impl ClientCore {
             Placement::Pending { look_again_at: Some(time) } => call.wake_by(time),
             Placement::Pending { look_again_at: None } => {}
             Placement::Node(node, placed_by) => {
+                // The coordinator was not asked, so inform it of the client's choice.
                 if needs_announcement && let Some(node_id) = self.nodes[node].id {
                     self.announce(now, call, Purpose::Choice(node_id));
                 }
                 call.log.push(LogEntry { node: Some(node), placed_by, started_at, sent_at: now, failure: None });
-                self.record_hedge(now, call, id, node, next);
+                self.record_hedge(call, id, next);
+                self.cancel_stuck_attempt(now, call, node);
                 self.send(now, call, id, node);
             }
             Placement::Failed(error) => {
@@ -208,22 +218,16 @@ impl ClientCore {
                     sent_at: now,
                     failure: Some((now, error.clone())),
                 });
-                self.abandon_next_attempt(call);
+                self.abandon_unsent_attempt(call);
                 self.recover(now, call, (None, error))?;
             }
         }
         Ok(())
     }
 
-    /// Pays for a hedge, and cancels the stuck attempt that it replaces, if any.
-    fn record_hedge(
-        &mut self,
-        now: MonotonicTime,
-        call: &mut Call,
-        id: ExchangeId,
-        node: NodeIndex,
-        next: &NextAttempt,
-    ) {
+    /// Pays for the hedge `id`, and records which overdue attempts it competes with. Does nothing if no attempt is
+    /// open.
+    fn record_hedge(&mut self, call: &mut Call, id: ExchangeId, next: &NextAttempt) {
         if next.spends_budget {
             debug_assert!(!call.open.is_empty(), "a call's only attempt is free");
             self.budget.spend();
@@ -234,10 +238,15 @@ impl ClientCore {
                 call.hedged.push((attempt.node, id));
             }
         }
+    }
+
+    /// Cancels the call's stuck attempt at `node`, if any, so that an attempt on a new connection can replace it.
+    fn cancel_stuck_attempt(&mut self, now: MonotonicTime, call: &mut Call, node: NodeIndex) {
         if let Some(stuck) = call.attempt_at(node) {
             debug_assert_eq!(stuck.status(), Status::Stuck, "only a stuck attempt is replaced");
             self.effects.push(ClientEffect::Cancel(Some(call.id), stuck.id));
             self.fail_attempt(now, call, &stuck, NodeRequestError::Timeout(now.since(stuck.sent_at)));
+            // The replacement uses up the hedge that was paid for, so a further hedge must pay again.
             call.granted_hedges = call.granted_hedges.min(call.open.len());
         }
     }
@@ -246,10 +255,11 @@ impl ClientCore {
     fn send(&mut self, now: MonotonicTime, call: &mut Call, id: ExchangeId, node: NodeIndex) {
         debug_assert!(call.attempt_at(node).is_none(), "a call has at most one open attempt per node");
         debug_assert!(call.open.is_empty() || call.may_hedge(now), "only idempotent calls are hedged");
-        call.next = None;
+        call.unsent_attempt = None;
         call.round = None;
         call.preferred = None;
         if self.nodes[node].is_listed {
+            // A retry continues with the following node in the client's list.
             call.cursor = node + 1;
         }
         if matches!(call.kind, CallKind::Job(_, PlacementPolicy::RoundRobin)) {
@@ -269,7 +279,8 @@ impl ClientCore {
             entry: call.log.len() - 1,
             assessment: Assessment::new(now),
         });
-        call.wake_by(now + self.settings.probe_interval / 2);
+        let first_assessment_at = now + self.settings.probe_interval / 2;
+        call.wake_by(first_assessment_at);
         let attempt = Attempt { id, url: self.nodes[node].url.clone(), time_limit: self.time_limit(now, call) };
         self.effects.push(ClientEffect::Send(call.id, attempt));
     }

@@ -1,4 +1,4 @@
-//! Decides when to probe a node, and how healthy it is.
+//! Decides how healthy a node is, and when to send it a *probe*: a small request that checks whether it responds.
 //!
 //! ```text
 //!            0 ms          200 ms                  500 ms
@@ -10,6 +10,9 @@
 //! A node is probed once a request has waited for it and it shows no other sign of life. An unanswered probe alone
 //! proves little, because the client's own link may be saturated. Silence therefore needs a *witness*: another node
 //! that responded to a probe that was sent during the silence.
+//!
+//! A [`Silence`] is only a period without signs of life. The node's stored *verdict* stays `Live` until a witnessed
+//! silence is long enough for `Silent`, and later for `Lost`. `Late` and `Failing` are computed on demand.
 
 use std::time::Duration;
 
@@ -45,7 +48,8 @@ pub(super) const EVIDENCE_TTL: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// The time without a response or any other sign of life, beyond what a busy link explains.
+    /// How long the node has shown no sign of life since it was asked for its load, minus two round trips, which a busy
+    /// link explains. It is zero if no such request is open.
     pub fn lateness(&self, now: MonotonicTime) -> Duration {
         let Some(asked_at) = self.contact.asked_at else { return Duration::ZERO };
         let quiet_since = match self.contact.heard_at {
@@ -89,8 +93,9 @@ impl Node {
         }
         let is_in_doubt = self.contact.is_silent() || self.contact.silence.is_some();
         // After one slow response, a second probe shows whether the node is distant or was only paused.
-        let has_slowed =
-            self.contact.last_probe.is_some() && self.link.last_round_trip > self.link.current_round_trip + JITTER;
+        // `current_round_trip` is the shorter of the last two round trips.
+        let is_slower_than_previous = self.link.last_round_trip > self.link.current_round_trip + JITTER;
+        let has_slowed = self.contact.last_probe.is_some() && is_slower_than_previous;
         self.is_listed && (is_in_doubt || has_slowed)
     }
 }
@@ -128,10 +133,12 @@ impl NodeTable {
         result: &Result<T, NodeRequestError>,
     ) -> Option<Health> {
         let verdict = match result {
+            // These errors may be due to the client's own link.
             Err(NodeRequestError::Timeout(_) | NodeRequestError::Broken(_) | NodeRequestError::NoNode) => return None,
             Err(NodeRequestError::Connection(_)) => Health::Silent,
             _ => Health::Live,
         };
+        // Even a refused connection ends the period of silence, because it settles the verdict.
         let contact = &mut self.all[index].contact;
         contact.heard_at = Some(now);
         contact.silence = None;
@@ -186,6 +193,7 @@ impl NodeTable {
             node.contact.silence = Some(silence);
             let verdict = self.judge(now, &self[index], silence, &last_probes);
             self.set_verdict(index, verdict);
+            // The silence is longer than jitter explains, but not yet judged. Probe the other nodes as witnesses.
             if verdict == Health::Live && silence.observed >= JITTER {
                 needs_witness = true;
             }
@@ -202,6 +210,7 @@ impl NodeTable {
                 let witnesses = last_probes.iter().filter(|probe| probe.sent_at >= silence.since);
                 let Some(witness_round_trip) = witnesses.map(|probe| probe.took).min() else { return Health::Live };
                 let timeout = if self.is_congested(now) { CONGESTED_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
+                // The probe may need a new connection. A slow witness shows that the client's own link is slow.
                 let handshake = HANDSHAKE_ROUND_TRIPS * round_trip.max(witness_round_trip);
                 if silence.observed >= timeout + handshake { Health::Silent } else { Health::Live }
             }
@@ -221,6 +230,7 @@ impl NodeTable {
         }
     }
 
+    /// Marks the probes that are due as sent, and returns their nodes.
     fn start_probes(&mut self, now: MonotonicTime, needs_witness: bool) -> Vec<NodeIndex> {
         let mut probed = Vec::new();
         for (index, node) in self.all.iter_mut().enumerate() {
@@ -230,6 +240,7 @@ impl NodeTable {
             if wants_probe && contact.is_probe_due(now, self.probe_interval) {
                 contact.start_probe(now);
                 probed.push(index);
+                // A witness may be down too, so start timing its silence.
                 if contact.silence.is_none() && contact.is_quiet(now, self.probe_interval) {
                     contact.silence = Some(Silence { since: now, observed: Duration::ZERO });
                 }

@@ -12,6 +12,9 @@
 //!    20 successful calls. Without budget, the call keeps waiting.
 //!
 //! A *trial* is a copy of a job that only measures one node. It is never hedged, and never goes to another node.
+//!
+//! A node that stops responding becomes *late*, then *silent*, then *lost* (see [`Health`]). An attempt is *overdue* if
+//! it takes longer than expected, and *stuck* if its connection carries nothing although its node responds.
 
 use std::time::Duration;
 
@@ -58,8 +61,9 @@ pub(super) enum Action {
 pub(super) struct NextAttempt {
     /// In order of preference.
     pub candidates: Vec<NodeIndex>,
-    /// Whether the first candidate has already been chosen.
-    pub is_chosen: bool,
+    /// Whether this is a hedge whose only candidate was picked for being much faster. Otherwise, `placement.rs`
+    /// chooses.
+    pub targets_faster_node: bool,
     pub spends_budget: bool,
 }
 
@@ -90,14 +94,16 @@ impl ClientCore {
 
     fn choose_action(&self, now: MonotonicTime, call: &Call) -> Action {
         let candidates = call.candidates(&self.nodes);
+        // A trial is pointless if its own node is unavailable.
         if call.is_trial() && candidates.first() != call.preferred.as_ref() {
-            return Action::GiveUp(call.timeout(now));
+            return Action::GiveUp(call.timeout_failure(now));
         }
+        // No responsive node is left: none to try, and none with an open attempt.
         if candidates.is_empty() && call.open.iter().all(|attempt| attempt.status() == Status::Silent) {
             return self.last_resort(now, call);
         }
         if call.open.is_empty() {
-            return Action::Start(NextAttempt { candidates, is_chosen: false, spends_budget: false });
+            return Action::Start(NextAttempt { candidates, targets_faster_node: false, spends_budget: false });
         }
         match self.hedge(now, call, candidates) {
             Some(hedge) => Action::Start(hedge),
@@ -119,14 +125,15 @@ impl ClientCore {
             return None;
         }
 
+        // The hedge must beat the most promising open attempt.
         let remaining = call.open.iter().map(|attempt| attempt.assessment.remaining).min()?;
-        let mut is_chosen = false;
+        let mut targets_faster_node = false;
         match remaining {
             Remaining::Little => return None,
             Remaining::About(time) => {
                 let node = self.much_faster_node(now, call, time, candidates)?;
                 candidates = vec![node];
-                is_chosen = true;
+                targets_faster_node = true;
             }
             // Any candidate is better than waiting, so the usual placement chooses among them.
             Remaining::Unlimited => {}
@@ -136,7 +143,7 @@ impl ClientCore {
         if spends_budget && !self.budget.allows_hedge() {
             return None;
         }
-        Some(NextAttempt { candidates, is_chosen, spends_budget })
+        Some(NextAttempt { candidates, targets_faster_node, spends_budget })
     }
 
     /// Whether a hedge needs no budget. Leaving a failed node must be free, because that node may hold more calls than
@@ -146,7 +153,7 @@ impl ClientCore {
             return true;
         }
         // A job that has failed twice at one node must pay, because only the budget limits its repeated uploads.
-        if call.is_repeating() {
+        if call.has_failed_twice_at_one_node() {
             return false;
         }
         // A call is entitled to its first attempt plus the hedges that it has paid for. If fewer attempts are open, one
@@ -161,8 +168,8 @@ impl ClientCore {
         if self.health_of(now, attempt) >= Health::Late && !self.nodes.is_congested(now) {
             return true;
         }
-        // If bytes have arrived within 9 s, the link may just be crowded. Free hedges would crowd it further, and cause
-        // yet more hedges.
+        // If the upload still makes occasional progress, the link may just be crowded. Free hedges would crowd it
+        // further, and cause yet more hedges.
         let contact = &self.nodes[attempt.node].contact;
         if let Some(transfer) = self.transfers.get(attempt.id)
             && transfer.phase == Phase::Uploading
@@ -183,7 +190,8 @@ impl ClientCore {
         remaining: Duration,
         mut candidates: Vec<NodeIndex>,
     ) -> Option<NodeIndex> {
-        // With older reports, all waiting processes would move their jobs to the same node.
+        // Require a fresh load report. An old one hides the jobs that other clients have just moved to the node, so all
+        // clients would pick the same node.
         candidates.retain(|node| self.has_fresh_report(now, *node));
         // Skip nodes that fail their jobs, because their empty queues make them look fast.
         let size = call.job_size()?;
@@ -202,7 +210,8 @@ impl ClientCore {
         if latest.status() == Status::Slow {
             // The slow link may be the client's own. So assume that the hedge takes as long as recent jobs did, or as
             // long as the target's link needs for the upload and the download, whichever is longer.
-            // An unmeasured link is ignored, because its assumed rate may be that of the slow link.
+            // If the target's link has not been measured, its rate is copied from another link, possibly the slow one.
+            // That rate is ignored.
             let is_measured = target.link.measured_micros_per_mb(now).is_some();
             let link_time = if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
             let usual_time = self.usual_time(size)?;
@@ -211,13 +220,14 @@ impl ClientCore {
 
         let has_waited_long = latest.status().is_overdue() && now.since(latest.sent_at) >= STALL_TIMEOUT;
         if has_waited_long && prediction.worker_wait == 0.0 {
-            // An idle node's measurements may be missing, or date from a fault, so it gets the benefit of the doubt.
-            let hoped_for = match self.usual_time(size) {
+            // An idle node's measurements may be missing, or date from a fault, so its prediction is capped at the time
+            // of a usual job.
+            let optimistic_time = match self.usual_time(size) {
                 Some(usual) => usual,
                 None if target.report.others.service_time.is_none() => UNMEASURED_JOB_TIME.as_secs_f64(),
                 None => prediction.completion,
             };
-            return Some(prediction.completion.min(hoped_for));
+            return Some(prediction.completion.min(optimistic_time));
         }
 
         // The hedge must repeat the upload, so it takes at least as long as that upload has.
@@ -242,24 +252,29 @@ impl ClientCore {
         let Some(usual) = call.job_size().and_then(|size| self.usual_time(size)) else { return Action::Wait };
         let is_slow = now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(MIN_TRIAL_TIME);
         let is_on_link = self.transfers.get(attempt.id).is_some_and(|transfer| self.transfers.is_on_link(transfer));
-        if is_slow && is_on_link { Action::GiveUp(call.timeout(now)) } else { Action::Wait }
+        if is_slow && is_on_link { Action::GiveUp(call.timeout_failure(now)) } else { Action::Wait }
     }
 
     /// Decides for a call whose nodes have all failed it or are silent.
     fn last_resort(&self, now: MonotonicTime, call: &Call) -> Action {
-        // A call waits at only one silent node.
+        // Silent nodes are tried only if no attempt is open, so that a call waits at no more than one of them.
         let untried = if call.open.is_empty() { call.eligible(&self.nodes).collect() } else { Vec::new() };
-        let is_retry_best = if untried.is_empty() {
+        let should_retry_failed_nodes = if untried.is_empty() {
+            // The only option is to retry the excluded nodes, which have already failed this call.
             call.excluded().next().is_some()
         } else {
             // The untried nodes are all silent. A node that rejected the call but still responds is more promising.
             call.excluded().any(|node| !self.nodes[node].contact.is_silent())
         };
-        if call.rules.outlasts_outages && is_retry_best {
+        if call.rules.outlasts_outages && should_retry_failed_nodes {
             return Action::StartOver;
         }
         if !untried.is_empty() {
-            return Action::Start(NextAttempt { candidates: untried, is_chosen: false, spends_budget: false });
+            return Action::Start(NextAttempt {
+                candidates: untried,
+                targets_faster_node: false,
+                spends_budget: false,
+            });
         }
         let are_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
         match call.final_failure(are_lost) {

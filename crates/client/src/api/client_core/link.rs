@@ -61,8 +61,8 @@ pub(super) struct Link {
     pub slowed_at: MonotonicTime,
     /// The `micros_per_mb` of the client's fastest link, which is assumed until this link is known to be slower.
     pub assumed_micros_per_mb: u32,
-    /// The bytes with which another job would share the link, if it is congested.
-    pub queue: u64,
+    /// The bytes of this client's transfers with which another job would share the link. Zero without congestion.
+    pub competing_bytes: u64,
     /// All bytes that the node has received from this client.
     pub uploaded: u64,
     /// All bytes that this client has received from the node.
@@ -74,11 +74,7 @@ impl Link {
         let is_known = self.round_trips.is_known(now);
         self.base_round_trip = if is_known { self.base_round_trip.min(time) } else { time };
 
-        // One slow response between two prompt ones has waited for a retransmission, and not in a queue.
-        let is_prompt = |time: Duration| time < self.base_round_trip + MIN_QUEUE_DELAY;
-        let was_prompt_before = is_prompt(self.current_round_trip);
-        let was_last_slow = self.last_round_trip >= time + MIN_RETRANSMISSION_DELAY;
-        if was_prompt_before && was_last_slow && is_prompt(time) {
+        if self.was_last_response_retransmitted(time) {
             self.lost_at = Some(now);
         }
 
@@ -90,11 +86,22 @@ impl Link {
         self.longest_round_trip = recent_times().fold(time, Duration::max);
     }
 
+    /// Whether the last recorded round trip was a slow one between two prompt ones. That indicates a lost packet,
+    /// because a queue would have delayed its neighbors too.
+    fn was_last_response_retransmitted(&self, new_round_trip: Duration) -> bool {
+        let prompt_limit = self.base_round_trip + MIN_QUEUE_DELAY;
+        let was_last_slow = self.last_round_trip >= new_round_trip + MIN_RETRANSMISSION_DELAY;
+        // If the last round trip was slow, the shorter of the last two is the one before it.
+        let was_prompt_before = self.current_round_trip < prompt_limit;
+        let is_prompt_again = new_round_trip < prompt_limit;
+        was_prompt_before && was_last_slow && is_prompt_again
+    }
+
     pub fn has_loss(&self, now: MonotonicTime) -> bool {
         self.lost_at.is_some_and(|time| now.since(time) < LOSS_TTL)
     }
 
-    /// Whether a queue has delayed all recent round trips.
+    /// Whether packets queue in the network, so that even the fastest recent round trip was delayed.
     pub fn has_queue(&self) -> bool {
         self.shortest_round_trip.min(self.current_round_trip) >= self.base_round_trip + MIN_QUEUE_DELAY
     }
@@ -129,6 +136,7 @@ impl Link {
 
     /// Records that the link has carried `bytes` in `time`, and was busy throughout.
     pub fn record_progress(&mut self, now: MonotonicTime, bytes: u64, time: Duration) {
+        // Up to one TLS record may have arrived without being visible yet.
         let bytes = bytes.max(RECORD_BYTES);
         if self.transfers.is_known(now) && self.slowdown(now, time, bytes) > CHANGE_FACTOR {
             self.transfers = Samples::default();
@@ -148,6 +156,7 @@ impl Link {
     }
 
     fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
+        // A much faster sample shows that the progress just measured was held up by a pause, so start afresh.
         let has_recent_progress = now < self.progress_at + CHANGE_WINDOW;
         if has_recent_progress && self.is_much_faster(now, time, bytes) {
             self.transfers = Samples::default();
@@ -171,7 +180,7 @@ impl Link {
     /// Returns an estimate without noise, for comparing links. This link counts as equal to the best of `all` links,
     /// unless the samples prove it worse than one of them. In that case, its [`measured`](Self::measured) value is
     /// used.
-    pub fn proven<'a>(&self, now: MonotonicTime, all: impl Iterator<Item = &'a Link>) -> LinkEstimate {
+    pub fn without_noise<'a>(&self, now: MonotonicTime, all: impl Iterator<Item = &'a Link>) -> LinkEstimate {
         let mut is_farther = false;
         let mut is_slower = now < self.slowed_at + CHANGE_WINDOW;
         let mut nearest = self.shortest_round_trip;
@@ -193,10 +202,11 @@ impl Link {
         }
     }
 
-    /// Raises the estimate's round trip to cover the link's queue, and the `wait` so far for an unanswered request.
+    /// Raises the estimate's round trip to cover the time for the `competing_bytes`, and the `wait` so far for an
+    /// unanswered request.
     pub fn with_delays(&self, now: MonotonicTime, estimate: LinkEstimate, wait: Duration) -> LinkEstimate {
-        let queue_micros = (self.measured(now).transfer_time(self.queue) * 1e6) as u32;
-        let round_trip_micros = estimate.round_trip_micros.max(queue_micros).max(micros(wait));
+        let competing_micros = (self.measured(now).transfer_time(self.competing_bytes) * 1e6) as u32;
+        let round_trip_micros = estimate.round_trip_micros.max(competing_micros).max(micros(wait));
         LinkEstimate { round_trip_micros, ..estimate }
     }
 }

@@ -10,7 +10,7 @@ use super::transfers::{Phase, Transfer};
 use crate::api::error::NodeRequestError;
 use crate::api::http::POOL_IDLE_TIMEOUT;
 
-/// The setting that an error names if a node has probably closed the connection for its age.
+/// The name of the node setting that limits a connection's lifetime, for error messages.
 pub(crate) const CONNECTION_LIMIT: &str = "http.connection_s";
 
 /// A rate is computed over at least this many seconds, to avoid dividing by zero.
@@ -70,8 +70,14 @@ impl ClientCore {
         self.nodes.active().map(|(_, node)| node.report.workers as usize).sum()
     }
 
-    /// Adds the measured rate and the setting to an error that a node's time limit has caused.
-    pub(super) fn explain(&self, now: MonotonicTime, id: ExchangeId, error: NodeRequestError) -> NodeRequestError {
+    /// If a node's time limit for uploads or connections has caused the error, adds the transfer's progress and the
+    /// setting to raise. Returns any other error unchanged.
+    pub(super) fn explain_time_limit(
+        &self,
+        now: MonotonicTime,
+        id: ExchangeId,
+        error: NodeRequestError,
+    ) -> NodeRequestError {
         let Some(transfer) = self.transfers.get(id) else { return error };
         let link = self.link_status(now);
         let progress = describe_progress(transfer, &link);
@@ -82,6 +88,7 @@ impl ClientCore {
                 problem.detail += &format!(", {progress}; hint: raise http.upload_s on the nodes");
                 NodeRequestError::Refused(problem)
             }
+            // A node gives no reason when it closes an old connection, so infer that from a long, slow transfer.
             NodeRequestError::Broken(_) if link.is_congested && transfer.phase != Phase::AtNode => {
                 let Some(limit) = self.transfers.connection_limit else { return error };
                 // The connection may have been idle in the pool before the transfer started.

@@ -2,6 +2,8 @@
 //!
 //! A *call* is one logical request, and an *attempt* sends it to one node. An *announcement* describes jobs to a node,
 //! without their images. A *probe* checks whether a node responds, and asks for the progress of uploads.
+//!
+//! A node's *report* describes its load. The *link* is the client's network connection, on which uploads wait for room.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +29,7 @@ pub type ExchangeId = u64;
 #[derive(Debug)]
 pub enum ClientInput {
     Call(CallId, Box<CallSpec>),
-    /// Probe the node, and finish once its health is the given one or worse.
+    /// Start a *watch*: probe the node, and emit [`ClientEffect::Finish`] once its health is the given one or worse.
     Watch(CallId, NodeUrl, Health),
     /// Follow the [`Progress`] of a download of this size, which belongs to no call.
     Download(ExchangeId, NodeUrl, u64),
@@ -59,7 +61,7 @@ pub enum ClientEffect {
     Cancel(Option<CallId>, ExchangeId),
     /// Tell the user why the call is waiting.
     ReportWait(CallId, NodeRequestError),
-    /// Close the call's connections, and return.
+    /// Close the call's connections, and return the outcome to the caller.
     Finish(CallId, Box<CallOutcome>),
 }
 

@@ -3,6 +3,7 @@
 //!
 //! A *call* is one logical request, such as an image *job*. An *attempt* sends the call to one node, and a *hedge* is
 //! an attempt that starts while another one is open. A *probe* is a small request that checks whether a node responds.
+//! An *announcement* describes jobs to a node without their images, to learn its load and where the jobs should run.
 //!
 //! Start with `advance_call` in `flow.rs`. It asks the questions below, and acts on the answers. The functions that
 //! answer them take `&self` and return a value, which includes when to ask again.
@@ -135,7 +136,7 @@ impl ClientCore {
         }
     }
 
-    /// Returns an unused ID for a call or an exchange.
+    /// Returns an unused ID for a call or an exchange (one HTTP request).
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id

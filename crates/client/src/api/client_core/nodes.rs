@@ -30,8 +30,10 @@ pub(super) struct Node {
     /// redirected to it.
     pub is_listed: bool,
     pub id: Option<NodeId>,
+    /// The node's signs of life.
     pub contact: Contact,
     pub link: Link,
+    /// The node's load and speed, as it last reported them.
     pub report: NodeReport,
     /// When `report` arrived. It stays `None` for a node before 0.4.0, whose `report` is derived from its load.
     pub reported_at: Option<MonotonicTime>,
@@ -93,6 +95,7 @@ impl NodeTable {
         if self.all.len() < MAX_ADDRESSES { Some(self.track(url)) } else { self.find(url) }
     }
 
+    /// Adds an address as a listed node, or lists a node that was only tracked.
     pub fn add(&mut self, url: &str, id: Option<NodeId>) {
         let index = self.track(url);
         self[index].is_listed = true;
@@ -122,7 +125,8 @@ impl NodeTable {
     pub fn record_response(&mut self, index: NodeIndex, response: &EncryptionResponse) {
         self.coordinator = self.coordinator.max(response.coordinator);
         let node = &mut self[index];
-        // Load is in hundredths of a job per worker, and the derived report assumes one worker.
+        // Load is in hundredths of a job per worker, and the derived report assumes one worker. This client's own jobs
+        // are subtracted, because `open_jobs` already counts them.
         let own_load = 100 * node.open_jobs.len() as u32;
         let extra_load = NodeLoad::from_hundredths(response.load.hundredths().saturating_sub(own_load));
         let is_active = response.state == NodeState::Active;
@@ -161,9 +165,8 @@ impl NodeTable {
     }
 
     /// Applies `measure` to a node's link, and updates the rate that is assumed for unmeasured links.
-    ///
-    /// They get the best measured rate. The slowest link is the last to be measured, and without that assumption it
-    /// would seem faster than all others until then.
+    /// An unmeasured link is assumed to be as fast as the best measured one. If it counted as instant instead, the
+    /// slowest link would attract jobs, because its first measurement takes the longest to arrive.
     pub fn measure_link(&mut self, now: MonotonicTime, index: NodeIndex, measure: impl FnOnce(&mut Link)) {
         measure(&mut self[index].link);
         let fastest = self.all.iter().filter_map(|node| node.link.measured_micros_per_mb(now)).min().unwrap_or(0);

@@ -1,4 +1,8 @@
 //! Ends attempts and calls: learns from the result, frees what they hold, and reports to the caller.
+//!
+//! A *call* is one logical request, such as an image *job*, and an *attempt* sends it to one node. A *hedge* is an
+//! attempt beside an open one. A *trial* is a copy of a finished job that measures a slow node again. Hedges and trials
+//! spend the retry *budget*, which successful calls refill.
 
 use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::protocol::load::JobWork;
@@ -33,7 +37,7 @@ impl ClientCore {
             return;
         };
 
-        let error = self.explain(now, id, error);
+        let error = self.explain_time_limit(now, id, error);
         let is_down = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Broken(_))
             || error.problem_code() == Some(ProblemCode::NotActive);
         if is_down && call.job_size().is_some() {
@@ -73,6 +77,7 @@ impl ClientCore {
         self.cancel_announcement(now, node, error);
     }
 
+    /// Records an attempt's error in its call, and closes the attempt. The call itself continues.
     pub(super) fn fail_attempt(
         &mut self,
         now: MonotonicTime,
@@ -82,6 +87,8 @@ impl ClientCore {
     ) {
         let moved_at = self.transfers.active_at(now, attempt.id);
         call.active_at = call.active_at.max(moved_at);
+        // Progress can postpone the deadline, so an upload that keeps breaking could run forever. Count such failures,
+        // which `recover` limits.
         let has_made_progress = moved_at > attempt.sent_at;
         let is_past_original_deadline = now > call.started_at + call.rules.deadline;
         if has_made_progress && is_past_original_deadline {
@@ -122,6 +129,7 @@ impl ClientCore {
         self.nodes.measure_link(now, winner.node, |link| {
             link.record_job(now, winner.sent_at, time_at_node, size.bytes, concurrency);
         });
+        // The node now has a free worker, which breaks a tie when the next job is placed.
         self.nodes.freed = Some(winner.node);
         if call.balanced_job().is_some() {
             self.finished_jobs.truncate(MAX_SAMPLES - 1);
@@ -152,6 +160,8 @@ impl ClientCore {
     pub(super) fn finish(&mut self, now: MonotonicTime, call: &mut Call, result: Result<OpenAttempt, Failure>) {
         let trial = if result.is_ok() { self.due_trial(now, call) } else { None };
         if let Some(node) = trial {
+            // The caller starts the trial later. Account for it now, so that the next job to finish does not request
+            // one too.
             self.budget.spend();
             self.nodes.jobs_since_trial = 0;
             self.nodes[node].last_job_at = now;
@@ -170,7 +180,7 @@ impl ClientCore {
         self.release(call);
     }
 
-    /// Returns the node, if any, that should get a *trial*: a copy of this job that measures the node again.
+    /// Returns the node, if any, that should get a trial of this job.
     fn due_trial(&self, now: MonotonicTime, call: &Call) -> Option<NodeIndex> {
         if !self.budget.allows_trial() {
             return None;
@@ -210,7 +220,7 @@ impl ClientCore {
     /// Frees everything that a call holds.
     pub(super) fn release(&mut self, call: &mut Call) {
         self.timers.remove(&(call.wake_at, call.id));
-        self.abandon_next_attempt(call);
+        self.abandon_unsent_attempt(call);
         for attempt in &call.open {
             self.close(attempt);
         }

@@ -2,6 +2,8 @@
 //! job waits for its placement whenever that costs little. Otherwise the client chooses, and announces its choice.
 //!
 //! To ask the coordinator, the client announces the job to all nodes. A [`Round`] collects their responses.
+//!
+//! Only a *balanced* job, one that is placed by load, is announced. Other calls take their nodes in a fixed order.
 
 use image_cloud_base::completion_time::{JobSize, Prediction};
 use image_cloud_base::protocol::status::NodeState;
@@ -31,8 +33,10 @@ const ASKING_SHARE_OF_JOB: f64 = 0.02;
 const ROUND_TRIPS_IN_QUEUE: f64 = 3.0;
 
 pub(super) enum Placement {
-    /// Announce the job, and start a [`Round`]. That is urgent if a worker is known to be free.
+    /// Announce the job, and start a [`Round`]. An urgent announcement is not held back for batching, because a worker
+    /// is about to be free.
     Ask {
+        /// `None` if the client knows too little to choose by itself, and therefore waits for all nodes.
         awaited: Option<AwaitedCoordinator>,
         is_urgent: bool,
     },
@@ -51,12 +55,13 @@ impl ClientCore {
         if let Some((_, size)) = call.balanced_job() {
             return match &call.round {
                 Some(round) => self.evaluate_round(now, round, size, candidates),
-                None if next.is_chosen => Placement::Node(candidates[0], JobPlacementSource::Client),
+                None if next.targets_faster_node => Placement::Node(candidates[0], JobPlacementSource::Client),
                 None => self.choose_or_ask(now, size, candidates),
             };
         }
         let node = match &call.kind {
             CallKind::Job(_, PlacementPolicy::RoundRobin) => nth_listed(candidates, self.round_robin_turn),
+            // The remaining policy is `Single`, which always takes the first node.
             CallKind::Job(..) => nth_listed(candidates, 0),
             _ => candidates[0],
         };
@@ -79,19 +84,22 @@ impl ClientCore {
         let worker_wait = self.expected_worker_wait(prediction);
         let link = &self.nodes[coordinator].link;
         let cost = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
-        let is_urgent = ROUND_TRIPS_IN_QUEUE * cost > worker_wait;
-        if is_urgent && cost > ASKING_SHARE_OF_JOB * prediction.alone {
+        let would_delay_job = ROUND_TRIPS_IN_QUEUE * cost > worker_wait;
+        let is_delay_significant = cost > ASKING_SHARE_OF_JOB * prediction.alone;
+        if would_delay_job && is_delay_significant {
             return own_choice;
         }
 
         // Limit the wait for the coordinator, allowing for how much its recent round trips have varied.
         let spread = link.longest_round_trip.saturating_sub(link.shortest_round_trip);
         let max_wait = TICK_INTERVAL + spread.min(self.settings.announce_timeout) + seconds(cost + worker_wait);
-        let limit = self.nodes[coordinator].contact.asked_at.unwrap_or(now) + max_wait;
-        if limit <= now {
+        // If an earlier announcement is still unanswered, the wait counts from that one, and may be over already.
+        let waiting_since = self.nodes[coordinator].contact.asked_at.unwrap_or(now);
+        let until = waiting_since + max_wait;
+        if until <= now {
             return own_choice;
         }
-        Placement::Ask { awaited: Some(AwaitedCoordinator { node: coordinator, until: limit }), is_urgent }
+        Placement::Ask { awaited: Some(AwaitedCoordinator { node: coordinator, until }), is_urgent: would_delay_job }
     }
 
     /// Returns the best candidate, or `None` if the client knows too little to choose.
@@ -101,7 +109,7 @@ impl ClientCore {
         size: JobSize,
         candidates: &[NodeIndex],
     ) -> Option<(NodeIndex, Prediction)> {
-        if !self.nodes.is_current(now) {
+        if !self.nodes.has_enough_reports(now) {
             return None;
         }
         let (node, prediction) = self.nodes.best(now, size, candidates)?;
@@ -145,6 +153,7 @@ impl ClientCore {
             return Placement::Node(node, JobPlacementSource::Coordinator);
         }
 
+        // No node can take the job so far. Report a rejection, or else wait for any late responses.
         let has_active_node = round.responses.iter().any(|response| response.state == NodeState::Active);
         if !has_active_node && let Some(rejection) = &round.rejection {
             return Placement::Failed(rejection.clone());

@@ -11,21 +11,23 @@ use image_cloud_base::time::MonotonicTime;
 /// Measurements of at most this age describe the present. Nodes average their speed over the same time.
 const AVERAGING_WINDOW: Duration = Duration::from_secs(1);
 
-/// Averaging this many samples leaves an eighth of their noise, which is about the precision of placement.
+/// The number of samples kept. Their mean has an eighth (1/√64) of the noise of one sample, which is precise enough for
+/// choosing a node.
 pub(super) const MAX_SAMPLES: usize = 64;
 
 /// A link that has not been measured for this long is unknown again. It equals the nodes' default limit for one upload.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// The lower bound is computed over each of these numbers of latest samples, and the highest result is used. A short
-/// span shows a large change quickly, and soon leaves an outlier behind. Each longer span halves the standard error.
+/// [`Samples::lower_bound`] is computed over each of these numbers of latest samples, and the highest result is used. A
+/// short span shows a large change quickly, and soon leaves an outlier behind. Each longer span halves the standard
+/// error.
 const SPANS: [usize; 3] = [4, 16, MAX_SAMPLES];
 
 /// The usual 95% margin for the difference of two means: 2 × √2 times the standard error of one mean.
 const STANDARD_ERRORS: f64 = 2.8;
 
-/// The first few samples can agree by chance, so this much of their total time may be noise in any case. It is one
-/// beacon interval, for which a Wi-Fi adapter sleeps.
+/// The first few samples can agree by chance, which hides their noise. This time is therefore always added to the
+/// measured noise. It is how long a Wi-Fi adapter sleeps to save power.
 const UNSEEN_NOISE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +43,7 @@ pub(super) struct Samples {
     all: VecDeque<Sample>,
     /// Seconds per unit.
     mean: f64,
-    /// The lowest mean that noise could have raised to the measured one.
+    /// The lower end of the mean's confidence interval: the link very probably needs at least this long per unit.
     lower_bound: f64,
 }
 

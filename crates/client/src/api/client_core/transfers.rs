@@ -6,6 +6,9 @@
 //! Progress is what has arrived: a node reports the received bytes of uploads in its probe responses, and the client
 //! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before
 //! 0.5.0 report nothing, so an upload to them counts when its response begins.
+//!
+//! A *probe* is a small request that checks whether a node responds, and its *report* lists the received bytes. A
+//! transfer *moves* when bytes arrive, and *stalls* when none do. An *older node* is one that sends no reports.
 
 #[cfg(test)]
 mod tests;
@@ -27,11 +30,12 @@ use super::nodes::{NodeIndex, NodeTable};
 use super::window::{Demand, Running, Window};
 use crate::api::settings::ClientSettings;
 
-/// A transfer that is still moving after the time of a failover shows that the link is congested.
+/// A transfer that is still moving after this time shows that the link is *congested*. The client then waits longer
+/// before it judges a node silent, which normally takes about this long.
 pub(super) const SLOW_TRANSFER: Duration = Duration::from_millis(500);
 
-/// With this many responses per [`STALL_TIMEOUT`], each of three nodes shows a sign of life in every probe interval. A
-/// slow transfer is then no reason to delay a failover, and is often caused by busy processors.
+/// With this many responses per [`STALL_TIMEOUT`], a slow transfer does not count as congestion. Each of three nodes
+/// then responds about every 200 ms, so a silent node still stands out.
 const FREQUENT_RESPONSES: usize = 45;
 
 /// While the window is full, a probe is sent whenever the link has carried this much. Its 400 bytes cost 1% of that.
@@ -46,8 +50,8 @@ const AT_NODE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A link is measured after this time even if it has not carried a whole TLS record, i.e. below 130 kbit/s.
 const MAX_SAMPLE_TIME: Duration = Duration::from_secs(1);
 
-/// The link counts as idle after this time without transfers. A caller's next job arrives sooner, and is preferred to a
-/// waiting job that would miss its deadline.
+/// The link counts as idle after this time without transfers. An idle link admits even a job that would miss its
+/// deadline, so the delay gives callers time to submit a more promising one.
 const MIN_IDLE_TIME: Duration = TICK_INTERVAL.saturating_mul(2);
 
 /// Caps the response size that a node claims, so that sums of sizes cannot overflow.
@@ -56,7 +60,7 @@ const MAX_RESPONSE_BYTES: u64 = u32::MAX as u64;
 #[derive(Debug)]
 pub(super) struct Transfers {
     pub window: Window,
-    /// The nodes' `http.connection_s`.
+    /// The age at which the nodes close a connection (their `http.connection_s` setting).
     pub connection_limit: Option<Duration>,
     /// Whether a node has responded to a probe without a report.
     has_older_node: bool,
@@ -66,8 +70,9 @@ pub(super) struct Transfers {
     open: BTreeMap<ExchangeId, Transfer>,
     /// The uploads that each node's open probe asks about.
     queried: BTreeMap<NodeIndex, Vec<ExchangeId>>,
-    /// Whether the window has refused the waiting uploads, and little has changed since.
-    is_full: bool,
+    /// Set when the window refuses all waiting uploads, to avoid repeating that costly decision at every step. Each
+    /// tick clears it, and so do events that may change the decision.
+    is_admission_paused: bool,
     /// When any transfer last moved.
     moved_at: MonotonicTime,
     /// When the window last held a transfer.
@@ -87,7 +92,7 @@ impl Transfers {
             waiting: BTreeMap::new(),
             open: BTreeMap::new(),
             queried: BTreeMap::new(),
-            is_full: false,
+            is_admission_paused: false,
             moved_at: MonotonicTime::default(),
             busy_at: MonotonicTime::default(),
             recent_responses: VecDeque::new(),
@@ -109,6 +114,7 @@ impl Transfers {
         match transfer.phase {
             // Waiting for room is not a stall as long as any other transfer moves.
             Phase::Waiting => self.moved_at,
+            // The time that the node is allowed for processing is not a stall either.
             Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
             // An older node does not report progress, so it may already be processing the upload.
             Phase::Uploading if self.has_older_node => {
@@ -120,16 +126,17 @@ impl Transfers {
     }
 
     /// Whether the client can see the transfer's progress. An older release does not report on uploads.
-    pub fn is_visible(&self, transfer: &Transfer) -> bool {
+    pub fn is_progress_visible(&self, transfer: &Transfer) -> bool {
         transfer.phase != Phase::Uploading || !self.has_older_node
     }
 
     /// Whether the transfer is known to wait for the network, and not for its node.
     pub fn is_on_link(&self, transfer: &Transfer) -> bool {
-        if transfer.phase == Phase::AtNode { transfer.has_left_node } else { self.is_visible(transfer) }
+        if transfer.phase == Phase::AtNode { transfer.has_left_node } else { self.is_progress_visible(transfer) }
     }
 
-    /// How long an upload may delay other requests, including the probes that ask about it.
+    /// The expected duration of an upload, judging by the last one. A probe may be queued behind an upload for this
+    /// long.
     pub fn usual_upload_time(&self) -> Duration {
         self.last_upload_time.min(STALL_TIMEOUT)
     }
@@ -139,11 +146,11 @@ impl Transfers {
         self.waiting.is_empty() && self.window.has_room()
     }
 
-    /// Sets each link's `queue` to the bytes that a new job would compete with. Without congestion, the queues are
+    /// Computes the bytes that a new job would compete with on each link. Without congestion, they count as
     /// zero, because fast transfers are not tracked closely enough.
     pub fn update_link_queues(&self, now: MonotonicTime, nodes: &mut NodeTable) {
         for node in &mut nodes.all {
-            node.link.queue = 0;
+            node.link.competing_bytes = 0;
         }
         if !nodes.is_congested(now) {
             return;
@@ -153,7 +160,7 @@ impl Transfers {
             let expected_response = (demand.bytes as f64 * self.window.response_ratio()) as u64;
             let response = download.unwrap_or(expected_response);
             // Upload bytes count three times: sharing the uplink delays the new upload, this upload, and its response.
-            nodes[transfer.node].link.queue += 3 * upload + response;
+            nodes[transfer.node].link.competing_bytes += 3 * upload + response;
         }
     }
 
@@ -179,12 +186,12 @@ impl Transfers {
             Transfer { call, demand, processing_time, total: demand.bytes, started_at: now, ..Transfer::default() },
         );
         self.waiting.insert((demand.order(), id), demand);
-        self.is_full = false;
+        self.is_admission_paused = false;
     }
 
     /// Gives room to one waiting upload, if the window has any, and returns its call.
     pub fn admit(&mut self, now: MonotonicTime) -> Option<CallId> {
-        if self.waiting.is_empty() || self.is_full {
+        if self.waiting.is_empty() || self.is_admission_paused {
             return None;
         }
         if self.window.is_size_used_up() {
@@ -194,7 +201,7 @@ impl Transfers {
         let running = self.open.values().filter_map(Transfer::remaining);
         let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= MIN_IDLE_TIME;
         let Some((order, id)) = self.window.choose(now, waiting, running, has_been_idle) else {
-            self.is_full = true;
+            self.is_admission_paused = true;
             return None;
         };
 
@@ -242,7 +249,7 @@ impl Transfers {
     pub fn yield_room(&mut self, id: ExchangeId) {
         if self.get(id).is_some_and(Transfer::is_in_window) {
             self.update(id, |transfer| transfer.has_yielded_room = true);
-            self.is_full = false;
+            self.is_admission_paused = false;
         }
     }
 
@@ -250,7 +257,7 @@ impl Transfers {
         if let Some(transfer) = self.open.remove(&id) {
             transfer.remove_from(&mut self.window);
             self.waiting.remove(&(transfer.demand.order(), id));
-            self.is_full = false;
+            self.is_admission_paused = false;
         }
         debug_assert!(self.is_active() || self.window.is_idle(), "only open transfers occupy the window");
     }
@@ -260,10 +267,11 @@ impl Transfers {
         match progress {
             Progress::Buffered => {
                 // Even a hung node's kernel accepts the first bytes, so only later ones show that the upload moves.
-                // They count as zero bytes, because only the node's report says how many have arrived.
                 let first_buffered_at = *transfer.first_buffered_at.get_or_insert(now);
                 if now.since(first_buffered_at) >= JITTER {
-                    self.record_arrival(now, id, 0, now, nodes);
+                    // Only the node's report says how many bytes have arrived.
+                    let confirmed_bytes = 0;
+                    self.record_arrival(now, id, confirmed_bytes, now, nodes);
                 }
             }
             Progress::Received(bytes) => {
@@ -286,10 +294,11 @@ impl Transfers {
         }
         self.recent_responses.truncate(FREQUENT_RESPONSES - 1);
         self.recent_responses.push_front(now);
-        self.is_full = false;
+        self.is_admission_paused = false;
 
         if phase == Phase::Uploading {
-            // The response shows that the rest of the upload has arrived.
+            // The response shows that the rest of the upload arrived before the node started on it. If the time at the
+            // node is unknown, the upload counts as instant, so that slow processing is not mistaken for congestion.
             let arrived_at = time_at_node.map_or(started_at, |time| now - time);
             self.record_arrival(now, id, demand.bytes, arrived_at, nodes);
         }
@@ -305,19 +314,22 @@ impl Transfers {
         // On a congested link, each round trip of the TCP and TLS handshakes can wait behind a whole upload.
         let queue_delay = if nodes.is_congested(now) { self.usual_upload_time() } else { Duration::ZERO };
         let round_trip = self.window.round_trip.min(STALL_TIMEOUT);
-        let connect_time = (HANDSHAKE_ROUND_TRIPS - 1) * queue_delay.max(round_trip);
+        // The last of the round trips is the request itself, which the stall timeout covers.
+        let connect_round_trips = HANDSHAKE_ROUND_TRIPS - 1;
+        let connect_time = connect_round_trips * queue_delay.max(round_trip);
         STALL_TIMEOUT + connect_time
     }
 
-    /// Returns the uploads that a probe of this node should ask about, oldest first. If there are too many, they take
-    /// turns. Those in the window go first, because they occupy it until a report shows that they have arrived.
+    /// Selects the uploads that a probe of this node asks about, remembers them for [`on_report`](Self::on_report), and
+    /// returns them oldest first. If there are too many, they take turns. Those in the window go first, because they
+    /// occupy it until a report shows that they have arrived.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
         // The order is: uploads in the window first, then the least recently queried, then the oldest.
         let mut by_priority = BTreeSet::new();
         for (id, transfer) in &self.open {
             if transfer.node == node && matches!(transfer.phase, Phase::Uploading | Phase::AtNode) {
                 let can_wait = transfer.phase == Phase::AtNode || !transfer.is_in_window();
-                by_priority.insert((can_wait, transfer.listed_at, *id));
+                by_priority.insert((can_wait, transfer.queried_at, *id));
             }
         }
         let mut ids: Vec<ExchangeId> = by_priority.iter().take(MAX_QUERIED_UPLOADS).map(|(_, _, id)| *id).collect();
@@ -350,9 +362,10 @@ impl Transfers {
         for (id, received) in ids.into_iter().zip(received) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
             transfer.is_known_to_node = received.is_some();
-            transfer.listed_at = sent_at;
+            transfer.queried_at = sent_at;
             match received {
-                // The node no longer has the job, so its response has been on the way since the previous probe at most.
+                // The node no longer has the job, so it has sent the response at some time after the previous probe.
+                // Time the download from that probe.
                 None if transfer.phase == Phase::AtNode && !transfer.has_left_node => {
                     transfer.has_left_node = true;
                     transfer.phase_started_at = transfer.probed_at;
@@ -361,7 +374,7 @@ impl Transfers {
                     if bytes < transfer.total && oldest_unfinished.is_none() {
                         oldest_unfinished = Some(id);
                     }
-                    self.record_received(now, id, bytes, nodes);
+                    self.record_reported_total(now, id, bytes, nodes);
                 }
                 _ => {}
             }
@@ -372,17 +385,19 @@ impl Transfers {
         for transfer in self.open.values_mut().filter(|open| open.node == node) {
             transfer.probed_at = sent_at;
         }
+        // An unfinished upload has kept the link busy throughout, so it can measure the link's rate.
         if let Some(id) = oldest_unfinished {
             self.sample_link(now, id, nodes);
         }
     }
 
     /// Records that the node has received this much of an upload in total.
-    fn record_received(&mut self, now: MonotonicTime, id: ExchangeId, received: u64, nodes: &mut NodeTable) {
+    fn record_reported_total(&mut self, now: MonotonicTime, id: ExchangeId, received: u64, nodes: &mut NodeTable) {
         let Some(transfer) = self.open.get_mut(&id) else { return };
         if received <= transfer.arrived {
             return;
         }
+        // After a long gap between reports, the bytes may have arrived at any time, so they cannot measure the link.
         let last_seen_at = transfer.probed_at.max(transfer.moved_at).max(transfer.started_at);
         let gap = now.since(last_seen_at);
         let is_after_outage = gap >= MIN_OUTAGE;
@@ -392,13 +407,13 @@ impl Transfers {
         }
         let bytes = received - transfer.arrived;
         self.record_arrival(now, id, bytes, now, nodes);
-        self.is_full = false;
+        self.is_admission_paused = false;
     }
 
     /// Frees the room of stalled transfers, and returns the nodes to probe for progress.
     pub fn tick(&mut self, now: MonotonicTime, nodes: &mut NodeTable) -> Vec<NodeIndex> {
         self.update_link_conditions(now, nodes);
-        self.is_full = false;
+        self.is_admission_paused = false;
 
         let upload_interval = self.upload_probe_interval(nodes);
         let stall_timeout = self.stall_timeout();
@@ -431,7 +446,7 @@ impl Transfers {
     /// Summarizes the links to all live nodes for the window.
     fn update_link_conditions(&mut self, now: MonotonicTime, nodes: &NodeTable) {
         let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
-        self.window.nodes = live.clone().count();
+        self.window.live_nodes = live.clone().count();
         self.window.has_queue = live.clone().all(|(_, node)| node.link.has_queue());
         self.window.has_loss = live.clone().any(|(_, node)| node.link.has_loss(now));
         self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
@@ -443,6 +458,7 @@ impl Transfers {
         if self.has_room() {
             return nodes.probe_interval;
         }
+        // Until the rate is known, probe at every tick.
         let Some(rate) = self.window.up.rate() else { return Duration::ZERO };
         let probed_nodes = (self.window.up.transfers as usize).clamp(1, nodes.all.len().max(1));
         seconds(probed_nodes as f64 * BYTES_PER_PROBE / rate).min(nodes.probe_interval)
@@ -468,7 +484,7 @@ impl Transfers {
         Some(transfer)
     }
 
-    /// Records that `bytes` more had arrived by `arrived_at`.
+    /// Records that `bytes` more had arrived by `arrived_at`, in the link's measurements and in the transfer.
     fn record_arrival(
         &mut self,
         now: MonotonicTime,
@@ -493,6 +509,8 @@ impl Transfers {
         // Progress is a sign of life, like a successful request.
         nodes.record_result(now, transfer.node, &Ok(()));
 
+        // Progress gives a stalled transfer its room back. The window's sums must exclude the transfer while it
+        // changes.
         transfer.remove_from(&mut self.window);
         if transfer.continuity == Continuity::Interrupted {
             transfer.continuity = Continuity::Resumed;
@@ -509,6 +527,7 @@ impl Transfers {
         }
         transfer.add_to(&mut self.window);
 
+        // A transfer that is slow without ever having stalled shows that the link is full.
         let is_slow = arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER;
         if is_slow && transfer.continuity == Continuity::Steady {
             if !self.has_frequent_responses(now) {

@@ -1,22 +1,20 @@
 //! Decides which waiting upload starts next.
 //!
-//! Transfers share a link, so each further one delays all others, until they miss their deadlines together. The window
-//! has room while the running uploads are below either of two limits:
+//! Transfers share a link, so each further one delays all others, until they miss their deadlines together. The
+//! *window* therefore limits the running uploads. It has *room* while they are below either of two limits:
 //!
-//! | Limit | Value | Grows | Shrinks |
-//! |---|---|---|---|
-//! | `size`, in bytes | What the link carries in the *horizon* of 0.3 to 1.5 s, and at least 64 KiB | With the measured rate and the round trip, up to four times the recently delivered bytes | When those fall. Deliveries fade on an idle link. |
-//! | `width`, in uploads | Twice the *parallelism* | While doubling the uploads adds 25% to the rate. Packet loss slows each connection, so it allows more. | When doubling adds less, or packets queue on the way to every node |
-//!
-//! The parallelism is the total rate divided by the best rate of one connection (`direction.rs`). Once more uploads
-//! stop helping, the width falls to 1.25 times the parallelism. If they have never helped, it is one.
+//! - The *size* limits their unsent bytes, which lets many small uploads run together. It is what the link carries in
+//!   the *horizon*: the 0.3 to 1.5 s that it takes to notice free room and start another upload.
+//! - The *width* limits their number, which lets several large uploads run if one connection cannot fill the link.
+//!   It is normally twice the *parallelism*: the total rate divided by the best rate of one connection. It stops
+//!   growing once more connections no longer raise the rate (`direction.rs`).
 //!
 //! An upload frees its room as its bytes arrive at the node. It frees all of it while its node is silent, and once it
 //! has not moved for 3 s, or 9 s on a congested link.
 //!
-//! Even with room, a job waits if its response would queue on the downlink. On a *saturated* link, it also waits if it
-//! would miss a time limit, or make another job miss one. Only a *hedge*, a second attempt of a slow job, can skip the
-//! window, if it spends the retry budget and goes to a much faster node.
+//! Even with room, a job waits if its response would queue on the downlink. On a *saturated* (full) link, it also waits
+//! if it would miss a time limit, or make another job miss one. Only a *hedge*, a second attempt of a slow job, can
+//! skip the window, if it spends the retry budget and goes to a much faster node.
 
 mod direction;
 mod forecast;
@@ -29,15 +27,15 @@ use image_cloud_base::time::MonotonicTime;
 
 pub(super) use self::direction::Mark;
 use self::direction::{Direction, MIN_GAIN};
-use self::forecast::{Capacity, DOWNLOAD, Ends, Forecast, Remainder, SAFETY_FACTOR, UPLOAD, WORK};
+use self::forecast::{Capacity, DOWNLOAD, EndTimes, Forecast, RemainingJob, SAFETY_FACTOR, UPLOAD, WORK};
 use super::health::JITTER;
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 
 /// The window of an unmeasured link, in bytes: what 1 Mbit/s carries in half a second.
 const MIN_WINDOW: f64 = 4.0 * RECORD_BYTES as f64;
 
-/// The window is at most this multiple of the delivered bytes. TCP's slow start grows as fast in a job's two round
-/// trips.
+/// The size is at most this multiple of the recently delivered bytes, so that a short, fast burst cannot inflate it.
+/// TCP's slow start grows by the same factor in a job's two round trips.
 const MAX_GROWTH: f64 = 4.0;
 
 /// The nodes' default `http.upload_s`, which is assumed until a node reports its own.
@@ -45,6 +43,9 @@ const DEFAULT_UPLOAD_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The number of jobs over which [`RecentJobs`] is smoothed. Nodes average over the same number.
 const SMOOTHED_JOBS: f64 = 8.0;
+
+/// The number of useful connections that a capacity assumes, unless measurements show that more of them help.
+const MIN_EXPECTED_CONNECTIONS: f64 = 1.0;
 
 /// The size of a full network packet.
 const PACKET_BYTES: f64 = 1500.0;
@@ -75,8 +76,9 @@ impl Demand {
 pub(super) struct Running {
     pub demand: Demand,
     pub started_at: MonotonicTime,
+    /// The bytes left to upload.
     pub upload: u64,
-    /// `None` until the response begins.
+    /// The bytes left to download, or `None` until the response begins.
     pub download: Option<u64>,
 }
 
@@ -100,7 +102,7 @@ pub(super) struct Window {
     /// The number and the upload sizes of the jobs whose responses have not started.
     pub awaited_jobs: i64,
     pub awaited_bytes: i64,
-    /// The nodes' `http.upload_s`, or less if their connections end sooner.
+    /// The time that the nodes allow for one upload (`http.upload_s`), or less if their connections end sooner.
     pub upload_time_limit: Duration,
     /// The longest current round trip to a live node, including the time that packets queue on the link.
     pub round_trip: Duration,
@@ -109,7 +111,7 @@ pub(super) struct Window {
     /// Whether packets have recently been lost at a time when the link had no queue. It may have one by now.
     pub has_loss: bool,
     /// The number of live nodes, each of which may have a link of its own.
-    pub nodes: usize,
+    pub live_nodes: usize,
     request_deadline: Duration,
     jobs: RecentJobs,
     updated_at: MonotonicTime,
@@ -144,7 +146,7 @@ impl Window {
 
     /// The seconds that recent jobs have spent in a node's queue.
     pub fn queue_time(&self) -> f64 {
-        self.mean(self.jobs.queue)
+        self.mean_per_job(self.jobs.queue)
     }
 
     /// Records that the link is full: a transfer was slow, or an upload found the `size` used up. Only on a full link
@@ -154,7 +156,7 @@ impl Window {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.uploads() + self.down.transfers + self.awaited_bytes == 0
+        self.uploads() == 0 && self.down.transfers == 0 && self.awaited_bytes == 0
     }
 
     pub fn has_room(&self) -> bool {
@@ -195,13 +197,13 @@ impl Window {
             return Some(key);
         }
 
-        // A response may wait for two horizons, so that one horizon's jobs can upload while the previous ones download.
-        let fits_downlink = self.download_wait(&forecast, &job) <= 2.0 * self.horizon();
+        // Some queueing on the downlink is allowed, so that new jobs can upload while earlier ones download.
+        let fits_downlink = self.download_wait(&forecast, &job) <= self.max_download_wait();
         if !is_saturated {
             return fits_downlink.then_some(key);
         }
 
-        let mut jobs: Vec<Remainder> = running.map(|other| self.remainder(now, other)).collect();
+        let mut jobs: Vec<RemainingJob> = running.map(|other| self.remainder(now, other)).collect();
         if self.should_try_another_node(&forecast, &job, &jobs) {
             return Some(key);
         }
@@ -217,19 +219,19 @@ impl Window {
         now: MonotonicTime,
         forecast: &Forecast,
         waiting: impl Iterator<Item = (K, Demand)>,
-    ) -> Option<(K, Remainder)> {
+    ) -> Option<(K, RemainingJob)> {
         let mut best = None;
         let mut best_slack = 0.0;
         for (key, demand) in waiting {
             let job = self.unstarted(now, demand);
-            let time = forecast.alone(&job).job;
-            let time_with_waits = time + self.queue_time() + 2.0 * self.horizon();
+            let time_alone = forecast.alone(&job).completion;
+            let time_with_waits = time_alone + self.queue_time() + self.max_download_wait();
             // Sharing the link may double the time.
             let comfortable_time = 2.0 * SAFETY_FACTOR * time_with_waits;
-            if job.limits.job >= comfortable_time {
+            if job.limits.completion >= comfortable_time {
                 return Some((key, job));
             }
-            let slack = job.limits.job - time;
+            let slack = job.limits.completion - time_alone;
             if best.is_none() || slack > best_slack {
                 best = Some((key, job));
                 best_slack = slack;
@@ -240,36 +242,41 @@ impl Window {
 
     /// Whether to start a job although neither it nor any running job could meet its deadline at the measured rate.
     /// That rate may be due to one node's slow link, and trying another node cannot make things worse.
-    fn should_try_another_node(&self, forecast: &Forecast, job: &Remainder, running: &[Remainder]) -> bool {
+    fn should_try_another_node(&self, forecast: &Forecast, job: &RemainingJob, running: &[RemainingJob]) -> bool {
         let deadline = self.request_deadline.as_secs_f64();
-        let would_fail = job.limits.job.is_finite() && forecast.alone(job).job > deadline;
+        let has_deadline = job.limits.completion.is_finite();
+        let would_fail = has_deadline && forecast.alone(job).completion > deadline;
         self.is_size_used_up() && would_fail && running.iter().all(|other| self.is_hopeless(forecast, other))
     }
 
     /// Whether a job would need over twice its remaining time even if it had the link to itself.
-    fn is_hopeless(&self, forecast: &Forecast, job: &Remainder) -> bool {
+    fn is_hopeless(&self, forecast: &Forecast, job: &RemainingJob) -> bool {
         const GRACE_SECONDS: f64 = 1.0;
-        let time_left = self.request_deadline.as_secs_f64().min(job.limits.job + GRACE_SECONDS);
-        forecast.alone(job).job > 2.0 * time_left
+        let time_left = self.request_deadline.as_secs_f64().min(job.limits.completion + GRACE_SECONDS);
+        forecast.alone(job).completion > 2.0 * time_left
     }
 
     /// Whether an upload beside the running ones would safely meet the node's time limit, whose rejection is final.
-    fn fits_upload_limit(&self, job: &Remainder) -> bool {
+    fn fits_upload_limit(&self, job: &RemainingJob) -> bool {
         if self.uploads() == 0 {
             return true;
         }
         let Some(rate) = self.up.rate() else { return false };
-        let load = self.upload_load(job);
-        // The total rate may come from several nodes' links. In the worst case, this upload and one other go to the
-        // same node, and share the rate of one connection, which is lower by the parallelism.
-        let load_of_pair = load.min(2.0 * job.stages[UPLOAD]);
-        let worst_load = load.max(load_of_pair * self.up.parallelism());
-        SAFETY_FACTOR * worst_load / rate <= job.limits.upload
+        // If all uploads share one link, this one ends once that link has carried these bytes.
+        let shared_link_bytes = self.bytes_carried_during_upload(job);
+
+        // The total rate may instead come from several nodes' links. In the worst case, this upload shares one of them
+        // with a second upload. That link has only `rate / parallelism`, so the pair's bytes are scaled up to match.
+        let pair_bytes = shared_link_bytes.min(2.0 * job.amounts[UPLOAD]);
+        let scaled_pair_bytes = pair_bytes * self.up.parallelism();
+
+        let cautious_seconds = SAFETY_FACTOR * shared_link_bytes.max(scaled_pair_bytes) / rate;
+        cautious_seconds <= job.limits.upload
     }
 
     /// The predicted time for the response to an upload of this size.
     pub fn download_time(&self, bytes: u64) -> Duration {
-        let Some(capacity) = self.down.capacity(1.0) else { return Duration::ZERO };
+        let Some(capacity) = self.down.capacity(MIN_EXPECTED_CONNECTIONS) else { return Duration::ZERO };
         let seconds = bytes as f64 * self.response_ratio() / capacity.rate;
         Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
@@ -284,10 +291,16 @@ impl Window {
     fn horizon(&self) -> f64 {
         // It takes three round trips to learn of an upload's progress, place the next job and start it.
         let refill_time = HANDSHAKE_ROUND_TRIPS * (self.round_trip + JITTER);
-        // A job can wait for two horizons. That must neither look like a stall nor take over a quarter of a time limit.
+        // `max_download_wait` is two horizons. That wait must neither look like a stall nor take over a quarter of a
+        // time limit.
         let time_limit = self.request_deadline.min(self.upload_time_limit);
         let max_wait = STALL_TIMEOUT.min(time_limit / 4);
         refill_time.min(max_wait / 2).as_secs_f64()
+    }
+
+    /// The seconds for which a job's response may queue behind other responses.
+    fn max_download_wait(&self) -> f64 {
+        2.0 * self.horizon()
     }
 
     /// The bytes that the running uploads may have left to send.
@@ -307,18 +320,19 @@ impl Window {
     /// The number of transfers that may run, however large they are.
     fn width(&self, direction: &Direction) -> f64 {
         if self.is_limited_by_loss() {
-            // Rates under loss are noisy, so the peak parallelism is used. Behind a queue, the usual factor of 2
-            // applies.
+            // Rates under loss are noisy, so the width is based on the peak parallelism. If packets already queue, the
+            // width is twice that, as usual.
             if self.has_queue {
                 return 2.0 * direction.peak_parallelism.max(1.0);
             }
-            // Otherwise the factor is doubled. A connection is twice as fast until its first losses, which inflates the
-            // best rate of one connection, so the measured parallelism is only half of the real one.
+            // Without a queue, the width is four times the parallelism. A connection is twice as fast until its first
+            // losses, which inflates the best rate of one connection, so the measured parallelism is only half of the
+            // real one. The uplink is measured first, so its parallelism also serves as a minimum for the downlink.
             return 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism);
         }
         if self.has_queue {
             // The link is full, so the width stops doubling. Each node may still have a link of its own.
-            let possible_links = self.nodes.max(2) as f64;
+            let possible_links = self.live_nodes.max(2) as f64;
             let useful = direction.parallelism().round().max(possible_links);
             return direction.width().min(useful);
         }
@@ -330,10 +344,11 @@ impl Window {
         // Despite loss, TCP sends one packet per round trip. If connections get less, the link is full.
         let bytes_per_round_trip = self.up.connection_rate() * self.round_trip.as_secs_f64();
         let has_spare_capacity = bytes_per_round_trip >= PACKET_BYTES;
-        self.has_loss && has_spare_capacity && self.up.peak_parallelism >= MIN_GAIN
+        let have_more_connections_helped = self.up.peak_parallelism >= MIN_GAIN;
+        self.has_loss && has_spare_capacity && have_more_connections_helped
     }
 
-    fn mean(&self, sum: f64) -> f64 {
+    fn mean_per_job(&self, sum: f64) -> f64 {
         sum / self.jobs.count.max(1.0)
     }
 
@@ -341,29 +356,31 @@ impl Window {
     ///
     /// Workers count as unlimited, because a node itself rejects a job that would wait for too long.
     fn forecast(&self) -> Option<Forecast> {
-        let up = self.up.capacity(1.0)?;
+        let up = self.up.capacity(MIN_EXPECTED_CONNECTIONS)?;
         // Downloads follow the uploads, so they are measured later. Until then, expect them to behave like uploads.
         let down = self.down.capacity(up.connections).unwrap_or(up);
-        Some(Forecast { stages: [up, Capacity::UNLIMITED_WORKERS, down] })
+        Some(Forecast { capacities: [up, Capacity::UNLIMITED_WORKERS, down] })
     }
 
-    fn unstarted(&self, now: MonotonicTime, demand: Demand) -> Remainder {
+    fn unstarted(&self, now: MonotonicTime, demand: Demand) -> RemainingJob {
         self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
     }
 
     /// Converts a transfer to the forecast's terms: what is left of its upload, work and download, and of its time
     /// limits.
-    fn remainder(&self, now: MonotonicTime, running: Running) -> Remainder {
+    fn remainder(&self, now: MonotonicTime, running: Running) -> RemainingJob {
         let Running { demand, started_at, upload, download } = running;
         let response = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
-        let stages = match download {
+        let amounts = match download {
             Some(bytes) => [0.0, 0.0, bytes as f64],
-            None => [upload as f64, self.mean(self.jobs.work), response],
+            None => [upload as f64, self.mean_per_job(self.jobs.work), response],
         };
         let upload_deadline = (upload > 0).then_some(started_at + self.upload_time_limit);
-        let limits =
-            Ends { upload: self.seconds_left(now, upload_deadline), job: self.seconds_left(now, demand.deadline) };
-        Remainder { stages, limits }
+        let limits = EndTimes {
+            upload: self.seconds_left(now, upload_deadline),
+            completion: self.seconds_left(now, demand.deadline),
+        };
+        RemainingJob { amounts, limits }
     }
 
     /// The seconds until a deadline, minus one round trip.
@@ -375,24 +392,24 @@ impl Window {
     }
 
     /// The bytes that the link carries while a new job uploads.
-    fn upload_load(&self, job: &Remainder) -> f64 {
-        let own_bytes = job.stages[UPLOAD];
+    fn bytes_carried_during_upload(&self, job: &RemainingJob) -> f64 {
+        let own_bytes = job.amounts[UPLOAD];
         // Uploads share the link equally, so each running one sends at most as much as the new one in that time.
         let other_bytes = self.backlog().min(own_bytes * self.uploads() as f64);
         own_bytes + other_bytes
     }
 
     /// The seconds by which earlier responses would delay the response of a new job.
-    fn download_wait(&self, forecast: &Forecast, job: &Remainder) -> f64 {
+    fn download_wait(&self, forecast: &Forecast, job: &RemainingJob) -> f64 {
         if self.down.rate().is_none() {
             return 0.0;
         }
-        let down = forecast.stages[DOWNLOAD];
-        let response_bytes = job.stages[DOWNLOAD];
+        let down = forecast.capacities[DOWNLOAD];
+        let response_bytes = job.amounts[DOWNLOAD];
 
         // Predict how much of the earlier responses is left when the new response is ready.
-        let upload_time = self.upload_load(job) / forecast.stages[UPLOAD].rate;
-        let ready_in = upload_time.max(forecast.alone(job).upload) + self.queue_time() + job.stages[WORK];
+        let upload_time = self.bytes_carried_during_upload(job) / forecast.capacities[UPLOAD].rate;
+        let ready_in = upload_time.max(forecast.alone(job).upload) + self.queue_time() + job.amounts[WORK];
         let backlog_now = self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio();
         let backlog_when_ready = backlog_now - down.rate * ready_in;
 

@@ -1,5 +1,8 @@
 //! Executes the effects of the [`ClientCore`]. A call's attempts run in the caller's task, so dropping its future
 //! closes their connections. Announcements, probes and the timer have their own tasks.
+//!
+//! A *call* is one logical request, and an *attempt* sends it to one node. An *announcement* describes image jobs to a
+//! node, and a *probe* checks whether a node responds. A *watch* waits for a node to become unhealthy.
 
 mod pool;
 mod requests;
@@ -31,8 +34,8 @@ use super::error::{ClientError, NodeRequestError};
 use super::request_signer::new_request_id;
 use super::settings::ClientSettings;
 
-/// A waiting call wakes the core at this interval. Its deadline thus holds even if the timer task has stopped, along
-/// with the runtime that created the client.
+/// A waiting call wakes the core at this interval. The timer task normally does that, but it stops if the runtime that
+/// created the client shuts down, and the call's deadline must still hold.
 const FALLBACK_TIMER_INTERVAL: Duration = Duration::from_secs(1);
 
 type Request<'a> = BoxFuture<'a, Result<(), NodeRequestError>>;
@@ -68,6 +71,7 @@ pub(crate) struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.driver.state.lock();
+        // A finished call has already been removed, and the core has forgotten it.
         if state.callers.remove(&self.id).is_some() {
             self.driver.step_locked(&mut state, ClientInput::Dropped(self.id));
         }
@@ -170,10 +174,12 @@ impl Driver {
                     }
                     ClientEffect::ReportWait(_, reason) => self.report_first_wait(&reason),
                     ClientEffect::Finish(_, mut outcome) => {
-                        // If the caller was not polled in time, a call may have timed out although its response has
-                        // arrived. Use that response, except for a job, whose outcome already lists its attempts.
+                        // If this task was not polled in time, the core may have timed the call out although a response
+                        // has arrived. Use that response. Image jobs are the exception, because their outcome lists the
+                        // attempts, and would show the successful one as failed.
+                        let lists_attempts = !outcome.attempts.is_empty();
                         if outcome.result.is_err()
-                            && outcome.attempts.is_empty()
+                            && !lists_attempts
                             && let Some((attempt, result)) = attempts.next().now_or_never().flatten()
                             && matches!(result, Ok(Ok(())))
                         {
@@ -181,7 +187,8 @@ impl Driver {
                         }
                         return outcome;
                     }
-                    _ => {}
+                    // These effects run in their own tasks, and are never sent to a caller.
+                    ClientEffect::Announce(_) | ClientEffect::Probe(_) => {}
                 },
                 Some((Attempt { id, url, .. }, result)) = attempts.next() => {
                     // The outer error means that the core has cancelled the attempt, and expects no result.
@@ -263,6 +270,7 @@ impl Driver {
                     disconnected.extend(affected_nodes);
                     self.spawn(requests::probe(self.pool.clone(), probe));
                 }
+                // A request without a call is an announcement.
                 ClientEffect::Cancel(None, id) => {
                     if let Some(task) = state.announcements.remove(&id) {
                         task.abort();
@@ -329,6 +337,7 @@ async fn run_timer(driver: Weak<Driver>, changed: Arc<Notify>) {
             Some(driver) => driver.fire_timer_if_due(),
             None => return,
         };
+        // Sleep until the timer is due, or until its due time changes.
         let _ = timeout(delay, changed.notified()).await;
     }
 }

@@ -55,13 +55,15 @@ impl AlbumContext<'_> {
         removals: &mut Vec<AlbumRemoval>,
     ) -> Result<BTreeMap<ImageId, AddedImage<'s>>, ShareError> {
         let sharer = self.sharer;
-        // The album's expiry applies to links only.
+        // The edit's expiry applies to links only, so seal with a second `Sharer` whose request has none. Progress and
+        // failures are still reported through the first one.
         let request = ShareRequest { expires_in: None, ..sharer.request.clone() };
-        let sealer = Sharer::new(sharer.session, &request, &|_| ());
+        let sealer = Sharer::new(sharer.session, &request, &|_event| ());
         let known = self.known_images();
         let sources = ImageSource::distinct(sources);
         let seal = async |source: &&'s ImageSource| self.seal_image(source, &sealer, &known).await;
         let results = sharer.for_each(&sources, seal).await?;
+        // Add all successful images first, because `record_replacements` needs the complete set.
         changes.add_images.extend(results.iter().flatten().map(|outcome| outcome.image));
 
         let mut added = BTreeMap::new();
@@ -127,7 +129,8 @@ impl AlbumContext<'_> {
             }
         }
 
-        let sealed = sealer.seal_or_reuse(source, contents, &BTreeMap::new(), &known.in_catalog).await?;
+        let no_quotas = BTreeMap::new();
+        let sealed = sealer.seal_or_reuse(source, contents, &no_quotas, &known.in_catalog).await?;
         let image = sealed.file.image;
         let album = &self.record.album;
         // Cache the preview, so that recipients who are added later get the same one.
@@ -135,7 +138,8 @@ impl AlbumContext<'_> {
             let metadata = PreviewMetadata { album: Some(album.name.clone()), ..sealed.metadata };
             sealer.session.identity.save_preview_metadata(image, &metadata)?;
         }
-        // A new file replaces the album's image if that image's file was deleted or overwritten.
+        // Any album image with the same contents has lost its sealed file, or it would have been reused above. The new
+        // image replaces it.
         if !album.pictures.contains(&image)
             && let Some(entry) = same_contents.first()
         {

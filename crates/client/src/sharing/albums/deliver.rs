@@ -5,6 +5,9 @@
 //!
 //! If one image fails, the others are still delivered. A plan also includes work that earlier edits left undone, and
 //! failures of that work are only warnings. A recipient or link is *named* if the current edit lists it.
+//!
+//! The cluster treats a link like a user, so a link's ID is a [`UserId`]. Changes to a link are collected in a *draft*,
+//! and take effect when the draft is committed. *Sealed* means encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -74,11 +77,13 @@ impl AlbumDelivery<'_> {
         }
         let failed_grants = self.grant_views(plan).await?;
         let offers = pending_offers(plan, &failed_grants);
-        self.send_offers(&offers, &plan.album.album.readers, &mut record).await?;
+        let AlbumRecord { album, .. } = &plan.album;
+        let views_by_recipient = &album.readers;
+        self.send_offers(&offers, views_by_recipient, &mut record).await?;
         self.update_links(&plan.update_links, &mut record).await
     }
 
-    fn album(&self) -> &str {
+    fn album_name(&self) -> &str {
         &self.context.record.album.name
     }
 
@@ -87,7 +92,7 @@ impl AlbumDelivery<'_> {
     }
 
     /// Reports a failure if the current edit requested the work or added the image, and a warning otherwise.
-    fn fail(&self, image: Option<ImageId>, error: ShareError, is_requested: bool) {
+    fn fail_or_warn(&self, image: Option<ImageId>, error: ShareError, is_requested: bool) {
         let is_added = image.is_some_and(|image| self.changes.add_images.contains(&image));
         let image_name = image.map(|image| self.context.image_name(image));
         if is_requested || is_added {
@@ -120,7 +125,7 @@ impl AlbumDelivery<'_> {
 
     fn user(&self, name: &str) -> Result<&User, ShareError> {
         let user = self.context.users.get(name).filter(|user| !user.is_expelled);
-        user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album().to_owned() })
+        user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album_name().to_owned() })
     }
 
     fn is_named(&self, recipient: &str) -> bool {
@@ -138,7 +143,7 @@ impl AlbumDelivery<'_> {
             if let Err(error) = result {
                 let (holder, image) = permission;
                 let is_requested = matches!(holder, Holder::User(name) if self.is_named(name));
-                self.fail(Some(*image), error, is_requested);
+                self.fail_or_warn(Some(*image), error, is_requested);
                 failed.insert(permission.clone());
             }
         }
@@ -186,7 +191,7 @@ impl AlbumDelivery<'_> {
             Ok(shared) => self.sharer.report_image(shared),
             Err(error) => {
                 let is_requested = offer.recipients.iter().any(|name| self.is_named(name));
-                self.fail(Some(offer.image), error, is_requested);
+                self.fail_or_warn(Some(offer.image), error, is_requested);
             }
         }
     }
@@ -199,6 +204,7 @@ impl AlbumDelivery<'_> {
         quotas: &BTreeMap<String, u64>,
     ) -> Result<SharedImage, ShareError> {
         let added = self.added.get(&image).map(|added| added.shared.clone());
+        // A new image without recipients needs no offer. It is only reported as added.
         if names.is_empty()
             && let Some(shared) = added
         {
@@ -222,8 +228,8 @@ impl AlbumDelivery<'_> {
         let mut sealed = SealedImage { file, shared, metadata };
         self.sharer.offer(&mut sealed, &recipients).await?;
 
-        // Close the earlier offers whose stored image the cluster has lost. Offering again renews an open offer under
-        // the same number, but an offer that was already fetched stays beside the new one.
+        // Close the earlier offers whose stored image the cluster has lost. The new offer reuses the number of an
+        // earlier offer that was still open, so that number must not be closed.
         for offer in &sealed.shared.offers {
             let Some(lost_numbers) = self.context.lost_offers.get(&(offer.user.clone(), image)) else { continue };
             for &number in lost_numbers {
@@ -238,10 +244,14 @@ impl AlbumDelivery<'_> {
     /// Returns what recipients see before they open the image. A cached preview is used only if it is for this album.
     fn preview_metadata(&self, image: ImageId) -> PreviewMetadata {
         let preview = match self.sharer.session.identity.preview_metadata(image) {
-            Some(cached) if cached.album.as_deref() == Some(self.album()) => cached.preview,
+            Some(cached) if cached.album.as_deref() == Some(self.album_name()) => cached.preview,
             _ => None,
         };
-        PreviewMetadata { name: Some(self.context.image_name(image)), album: Some(self.album().to_owned()), preview }
+        PreviewMetadata {
+            name: Some(self.context.image_name(image)),
+            album: Some(self.album_name().to_owned()),
+            preview,
+        }
     }
 
     async fn read_sealed(&self, image: ImageId) -> Result<(SealedImageFile, PathBuf), ShareError> {
@@ -251,7 +261,7 @@ impl AlbumDelivery<'_> {
             None => Err(ShareError::EncryptedFileMissing {
                 image: self.context.image_name(image),
                 path,
-                album: self.album().to_owned(),
+                album: self.album_name().to_owned(),
             }),
         }
     }
@@ -263,17 +273,19 @@ impl AlbumDelivery<'_> {
         let images: Vec<ImageId> = images.into_iter().collect();
         let links_of = |image: ImageId| uploads.iter().filter(move |upload| upload.wanted.contains(&image));
         let results = self.sharer.for_each(&images, async |image| {
-            let copy = self.link_copy(*image).await?;
+            let copy = self.prepare_link_copy(*image).await?;
             for upload in links_of(*image) {
                 let id = self.sharer.upload(&upload.draft, &copy).await?;
-                upload.copies.lock().insert(*image, UploadedCopy { id, warnings: self.sharer.warn_about(&copy) });
+                let mut copies = upload.copies.lock();
+                let warnings = self.sharer.warn_about(&copy);
+                copies.insert(*image, UploadedCopy { id, warnings });
             }
             Ok(())
         });
         for (image, result) in images.iter().zip(results.await?) {
             if let Err(error) = result {
                 let is_requested = links_of(*image).any(|upload| upload.update.is_named);
-                self.fail(Some(*image), error, is_requested);
+                self.fail_or_warn(Some(*image), error, is_requested);
             }
         }
         for upload in uploads {
@@ -282,6 +294,7 @@ impl AlbumDelivery<'_> {
         Ok(())
     }
 
+    /// Starts a draft for each link. A link whose draft fails is reported and skipped.
     async fn draft_links<'u>(
         &'u self,
         updates: &'u [LinkUpdate],
@@ -302,7 +315,7 @@ impl AlbumDelivery<'_> {
             let mut draft = match draft {
                 Ok(draft) => draft,
                 Err(error) => {
-                    self.fail(None, error, is_requested);
+                    self.fail_or_warn(None, error, is_requested);
                     continue;
                 }
             };
@@ -314,10 +327,11 @@ impl AlbumDelivery<'_> {
             };
             draft.editor.retain(|copy| retained.contains(&copy));
 
+            // If the new images do not fit into the link, add none of them, but still make the other changes.
             let wanted = match draft.editor.check_room(update.add.len()) {
                 Ok(()) => update.add.iter().copied().collect(),
                 Err(error) => {
-                    self.fail(None, error.into(), is_requested);
+                    self.fail_or_warn(None, error.into(), is_requested);
                     BTreeSet::new()
                 }
             };
@@ -351,7 +365,7 @@ impl AlbumDelivery<'_> {
         Ok(self.sharer.draft(editor, &update.recipient, until))
     }
 
-    async fn link_copy(&self, image: ImageId) -> Result<ShareLinkImageCopy, ShareError> {
+    async fn prepare_link_copy(&self, image: ImageId) -> Result<ShareLinkImageCopy, ShareError> {
         let original = match self.added.get(&image).and_then(|added| added.original) {
             Some(source) => source.read(&self.sharer.request.limits).await?,
             None => {
@@ -429,6 +443,7 @@ impl AlbumDelivery<'_> {
             if let Some(&allowance) = state.allowances.get(image)
                 && allowance != Allowance::of(initial_balance)
             {
+                // Save the intended views locally, so that the next edit sets them if this one is interrupted.
                 self.sharer.session.identity.note_permission(copy.id, id, allowance.applied_to(initial_balance))?;
                 inherited_views.push((copy.id, allowance.views()));
             }

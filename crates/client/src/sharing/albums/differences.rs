@@ -18,6 +18,9 @@ use crate::sharing::{ShareError, ShareRequest, UserSession};
 /// The number of images that one description names.
 const MAX_NAMED_IMAGES: usize = 5;
 
+/// The number of digits of an image ID in a suggested command.
+const ID_PREFIX_LEN: usize = 12;
+
 /// An album's state in the cluster, as text for its owner.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -33,7 +36,7 @@ impl UserSession {
     #[doc(hidden)]
     pub async fn album_status(&self, name: &str, limits: &ImageSizeLimits) -> Result<AlbumStatus, ShareError> {
         let request = &ShareRequest { limits: limits.clone(), ..ShareRequest::default() };
-        let sharer = Sharer::new(self, request, &|_| ());
+        let sharer = Sharer::new(self, request, &|_event| ());
         let mut context = AlbumContext::load(&sharer, self.identity.find_album(name)?).await?;
         if let Some(error) = context.damage.take() {
             return Err(error.into());
@@ -102,6 +105,7 @@ impl AlbumContext<'_> {
         }
     }
 
+    /// Names a share link. The cluster treats a link like a user, so its ID is a [`UserId`].
     fn link_name(&self, id: UserId) -> String {
         let link = &self.current.links[&id];
         format!("share link {} for {}", link.number, link.name.replace(char::is_control, "?"))
@@ -135,8 +139,11 @@ fn share_again_hint(holder: &Holder, images: &BTreeSet<ImageId>) -> String {
     match holder {
         Holder::User(name) => {
             // The command uses ID prefixes instead of paths, because a file may have moved or been overwritten.
-            let prefixes: String =
-                images.iter().take(MAX_NAMED_IMAGES).map(|image| format!("{:.12} ", image.to_string())).collect();
+            let prefixes: String = images
+                .iter()
+                .take(MAX_NAMED_IMAGES)
+                .map(|image| format!("{:.ID_PREFIX_LEN$} ", image.to_string()))
+                .collect();
             let rest = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
             format!("run `client grant {prefixes}{} --views N`{rest}", quote(name))
         }

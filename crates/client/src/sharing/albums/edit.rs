@@ -2,6 +2,9 @@
 //!
 //! Each round plans the work that makes the cluster match the album. An edit therefore also repairs what an interrupted
 //! edit left undone, or what was lost when the cluster was restored from a backup.
+//!
+//! A *selector* is the text by which the user names something to remove. In an album, `pictures` are the images and
+//! `readers` are the recipients. To *restrict* is to revoke or lower access, and to *seal* is to encrypt.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -98,6 +101,7 @@ impl UserSession {
             return Err(error.into());
         }
 
+        // The plan for an edit without changes consists of repairs only.
         let repairs = plan(&context.record, &context.current, &Changes::default());
         // A deleted album can be deleted again as long as the cluster has access left to revoke.
         if edit.delete && !exists && !repairs.restricts() {
@@ -107,7 +111,7 @@ impl UserSession {
         let differences = context.describe_differences(&repairs, &[Difference::Excess, Difference::Lost]);
         let needs_repair = repairs.restricts() || !repairs.prune_links.is_empty() || !differences.is_empty();
         // It is an error to remove items that are already gone, unless the edit has something else to do.
-        let does_nothing = edit.only_removes() && !removals.has_members && !needs_repair;
+        let does_nothing = edit.only_removes() && !removals.any_still_in_album && !needs_repair;
         if does_nothing && let Some(selector) = edit.remove.first() {
             return Err(context.not_in_album(selector));
         }
@@ -128,7 +132,7 @@ struct Removals {
     /// What to report once they are complete.
     reports: Vec<AlbumRemoval>,
     /// Whether any of them is still in the album.
-    has_members: bool,
+    any_still_in_album: bool,
 }
 
 impl AlbumContext<'_> {
@@ -138,7 +142,7 @@ impl AlbumContext<'_> {
         let album = &self.record.album;
         let mut changes = Changes::default();
         let mut reports = Vec::new();
-        let mut has_members = false;
+        let mut any_still_in_album = false;
         if edit.delete {
             changes.remove_images.extend(&album.pictures);
             changes.remove_recipients.extend(album.readers.keys().cloned());
@@ -154,7 +158,7 @@ impl AlbumContext<'_> {
                 changes.remove_recipients.extend(users.into_iter().cloned());
                 changes.remove_links.extend(link_ids);
                 reports.push(AlbumRemoval::Recipient(selector.clone()));
-                has_members = true;
+                any_still_in_album = true;
                 continue;
             }
 
@@ -164,7 +168,7 @@ impl AlbumContext<'_> {
             if let Some(image) = self.select_album_image(selector, hash.as_ref())? {
                 changes.remove_images.insert(image);
                 reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
-                has_members = true;
+                any_still_in_album = true;
             } else if self.is_former_recipient(&name) {
                 reports.push(AlbumRemoval::Recipient(selector.clone()));
             } else if let Some(image) = self.select_former_image(selector, hash.as_ref()) {
@@ -173,7 +177,7 @@ impl AlbumContext<'_> {
                 return Err(self.not_in_album(selector));
             }
         }
-        Ok(Removals { changes, reports, has_members })
+        Ok(Removals { changes, reports, any_still_in_album })
     }
 
     /// Finds the album's image that matches `selector`. If the selector is a file, `hash` is the hash of its contents.
@@ -221,11 +225,13 @@ impl AlbumContext<'_> {
     /// Checks that the cluster supports the requested links and changes to links, without reading an image list.
     async fn validate_links(&self, edit: &AlbumEdit, removals: &Changes) -> Result<(), ShareError> {
         for recipient in &edit.links {
+            // Drafting a link validates the request and yields what the cluster supports. The draft is discarded.
             let limits = self.sharer.draft_link(recipient).await?.editor.limits();
             let mut remaining = self.links.iter().filter(|link| !removals.remove_links.contains(&link.id));
             let Some(link) = remaining.find(|link| has_name(link, &fold_name(&recipient.name))) else { continue };
             let has_view_limit = self.record.state.links.get(&link.id).is_some_and(|state| state.views.is_some());
             let wants_view_limit = recipient.views.is_some();
+            // Both checks test for the same cluster feature and differ only in their message, so one is enough.
             if edit.links_expire_in.is_some() {
                 limits.check_can_change_expiry()?;
             } else if has_view_limit != wants_view_limit {
@@ -244,6 +250,7 @@ impl AlbumContext<'_> {
         exists: bool,
     ) -> Result<(), ShareError> {
         let removal_plan = plan(&self.record, &self.current, &removals.changes);
+        // `restrict` also saves the album, so repairs alone must not run it for an album that does not exist.
         if edit.has_removals() || (exists && removal_plan.restricts()) {
             self.restrict(&removal_plan).await?;
         }
@@ -255,6 +262,7 @@ impl AlbumContext<'_> {
             self.sharer.report_removal(AlbumRemoval::Album);
         }
 
+        // Access has been revoked, so a damaged local record may now fail the edit.
         if let Some(error) = self.damage {
             return Err(error.into());
         }
@@ -287,6 +295,7 @@ impl AlbumContext<'_> {
             return Ok(());
         }
 
+        // `encryption` is set only if this edit encrypted the image, instead of reusing an existing file.
         let just_sealed = added.iter().filter(|(_, added)| added.shared.encryption.is_some());
         let just_sealed: BTreeSet<ImageId> = just_sealed.map(|(image, _)| *image).collect();
         self.users.extend(recipients.iter().map(|(user, _)| (user.name.clone(), user.clone())));

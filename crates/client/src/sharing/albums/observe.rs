@@ -4,6 +4,9 @@
 //! each album image, with a separate image ID. The local key store provides the owner's other albums, the *direct
 //! shares* made outside any album, the *catalog* of sealed (encrypted) files, and the *notes*. A note records what a
 //! permission should be after the owner's latest change.
+//!
+//! In an album's record, `pictures` are its images and `readers` are its recipients. A *holder* is a user or a share
+//! link. The cluster treats a link like a user, so both have a [`UserId`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -44,11 +47,11 @@ impl<'a> AlbumContext<'a> {
     pub async fn load(sharer: &'a Sharer<'a>, stored: StoredAlbum) -> Result<AlbumContext<'a>, ShareError> {
         let identity = &sharer.session.identity;
         let catalog = identity.readable_catalog_entries();
-        let mut damage = stored.others.error;
+        let mut shares_error = stored.others.error;
         let direct_shares = match identity.direct_shares() {
             Ok(shares) => shares,
             Err(error) => {
-                damage = damage.or(Some(error));
+                shares_error = shares_error.or(Some(error));
                 BTreeSet::new()
             }
         };
@@ -62,10 +65,11 @@ impl<'a> AlbumContext<'a> {
             links: Vec::new(),
             lost_offers: BTreeMap::new(),
             current: CurrentRights { now, other_albums, direct_shares, ..CurrentRights::default() },
-            has_unknown_shares: damage.is_some(),
-            damage: damage.or(catalog.error),
+            has_unknown_shares: shares_error.is_some(),
+            damage: shares_error.or(catalog.error),
         };
-        context.observe(&Changes::default(), &BTreeSet::new()).await?;
+        let just_sealed = BTreeSet::new();
+        context.observe(&Changes::default(), &just_sealed).await?;
         Ok(context)
     }
 
@@ -109,16 +113,21 @@ impl<'a> AlbumContext<'a> {
                 }
             }
         }
+
         self.current.permissions.clear();
         self.observe_links().await?;
+
         let mut images = self.record.album.pictures.clone();
         images.extend(&changes.add_images);
+        // Removed images that have a note are observed too, because restoring a backup may have undone their
+        // revocation.
         let noted = self.read_notes(&images);
         images.extend(noted);
         self.observe_images(images, changes, just_sealed).await?;
         self.observe_lost_images().await
     }
 
+    /// Reads the album's share links and their permissions.
     async fn observe_links(&mut self) -> Result<(), ShareError> {
         let session = self.sharer.session;
         let AlbumRecord { album, state } = &self.record;
@@ -132,7 +141,8 @@ impl<'a> AlbumContext<'a> {
             let state = &self.record.state;
             let is_recorded = state.links.contains_key(&id) || state.former_links.contains(&id);
             if !is_recorded {
-                if !session.identity.is_album_link(&self.record.album, number, id)? {
+                let belongs_to_album = session.identity.claim_link_for_album(&self.record.album, number, id)?;
+                if !belongs_to_album {
                     continue;
                 }
                 // An older release edited the album without recording the link's state, so reconstruct it.
@@ -178,15 +188,17 @@ impl<'a> AlbumContext<'a> {
         noted
     }
 
-    /// Reads the expiries and the users' permissions of the `unseen` images.
+    /// Reads the expiries and the users' permissions of the `wanted` images. An image counts as usable if it was just
+    /// sealed, or if the cluster reports its permissions.
     async fn observe_images(
         &mut self,
-        mut unseen: BTreeSet<ImageId>,
+        wanted: BTreeSet<ImageId>,
         changes: &Changes,
         just_sealed: &BTreeSet<ImageId>,
     ) -> Result<(), ShareError> {
         let session = self.sharer.session;
         self.current.usable_images = just_sealed.clone();
+        let mut unseen = wanted;
         unseen.retain(|image| !just_sealed.contains(image));
         self.current.expiries.clear();
         let has_holders = !self.users.is_empty() || !self.links.is_empty() || !changes.set_links.is_empty();
@@ -197,6 +209,7 @@ impl<'a> AlbumContext<'a> {
 
         let mut images = Vec::new();
         for owned in session.cluster.images(session.signer(), new_request_id()).await? {
+            // Record the expiry of every image, because the plan also needs those of the links' copies.
             if let Some(expiry) = owned.expires {
                 self.current.expiries.insert(owned.image, expiry);
             }
@@ -206,22 +219,22 @@ impl<'a> AlbumContext<'a> {
             }
         }
 
-        // The cluster has no record of the remaining images yet, so each needs its own query. If the album has no
-        // users, only the images that are being replaced are queried.
+        // The cluster lists an image only after its first use, so each remaining image needs its own query. Without
+        // users there are no permissions to read, and only replaced images are queried, for their expiry.
         if self.users.is_empty() {
             unseen.retain(|image| changes.replace_images.contains_key(image));
         }
         let unopened = unseen.iter().filter_map(|image| self.catalog.get(image));
         images.extend(session.unopened_images(unopened, &self.sharer.request.limits).await?);
 
-        for image in images {
-            self.current.usable_images.insert(image.image);
-            if let Some(expiry) = image.expires {
-                self.current.expiries.insert(image.image, expiry);
+        for owned in images {
+            self.current.usable_images.insert(owned.image);
+            if let Some(expiry) = owned.expires {
+                self.current.expiries.insert(owned.image, expiry);
             }
             for (name, user) in &self.users {
-                if let Some(balance) = image.rights.get(&user.id) {
-                    let key = (Holder::User(name.clone()), image.image);
+                if let Some(balance) = owned.rights.get(&user.id) {
+                    let key = (Holder::User(name.clone()), owned.image);
                     self.current.permissions.entry(key).or_default().actual = Some(*balance);
                 }
             }
@@ -229,6 +242,7 @@ impl<'a> AlbumContext<'a> {
         Ok(())
     }
 
+    /// Finds the link copies and the offers (inbox items for recipients) whose stored image the cluster has lost.
     async fn observe_lost_images(&mut self) -> Result<(), ShareError> {
         let session = self.sharer.session;
         self.current.lost.clear();

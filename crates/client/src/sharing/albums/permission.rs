@@ -4,6 +4,9 @@
 //! the cluster's replicated state, holds the actual counters. A note is a local copy of the counters as they should be
 //! after the owner's last change (`keystore/permission_notes.rs`).
 //!
+//! `granted` and `revoked` count the views ever given and taken away, and `left` counts those that remain. The flag
+//! `is_revoked` means that the owner revoked the whole permission and has not granted views since.
+//!
 //! The ledger's `granted` and `revoked` counters only grow. If they are behind the note, the cluster was restored from
 //! a backup, or the noted change was interrupted. If they are ahead, the owner has changed the permission since, e.g.
 //! on another computer.
@@ -90,6 +93,8 @@ impl Permission {
         let Some(actual) = self.actual else { return self.noted.map(Allowance::of) };
         match self.noted {
             Some(noted) if self.is_behind() => {
+                // Give back the grants that the ledger lacks, but never more views than were left when the note was
+                // written. `is_behind` guarantees that the subtraction does not underflow.
                 let missing_views = noted.granted - actual.granted;
                 let left_after_repair = actual.left.saturating_add(missing_views);
                 let left = left_after_repair.min(noted.left);

@@ -6,6 +6,10 @@
 //! - A recipient's *quota* is the number of views that the album gives them of each image.
 //! - An *offer* is an item in a recipient's inbox through which they fetch an image.
 //! - A *direct share* is access that the owner gave outside any album.
+//! - An [`Access`] is a pair of a recipient and an image. An album *covers* the pair if it lists both, in `readers` and
+//!   `pictures`. It *shares* the pair if, in addition, neither is being removed.
+//! - An [`Allowance`] is a number of remaining views, or `Revoked`, which compares as less than any number.
+//! - A *replacement* is a new version of an image, e.g. after the owner edited the photo.
 //!
 //! The executor saves [`Plan::notes`] and [`Plan::album`] before it does anything else, so every later plan includes
 //! what an interruption, a failure or a restore left undone. `plan/tests/rules.rs` checks these rules:
@@ -17,7 +21,7 @@
 //! 5. A revoked image stays revoked, also in a new version, until the image or the recipient is added again.
 //! 6. An album never lowers a direct share.
 //!
-//! The replacement of an expired image or link copy counts as revoked.
+//! The replacement of an expired image counts as revoked, so that a new version does not bring back expired access.
 
 mod links;
 
@@ -61,6 +65,7 @@ impl Changes {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holder {
     User(String),
+    /// The ledger treats a link like a user, so a link has a user ID.
     Link(UserId),
 }
 
@@ -109,10 +114,10 @@ impl CurrentRights {
         if self.is_shared_by_other_album(access) {
             Some(intended)
         } else if direct_shares.contains(access) {
+            // Albums do not repair direct shares, so count no more views than the ledger has.
             Some(intended.min(Allowance::Views(permission.left())))
         } else {
-            // A note that nothing accounts for is left over from an edit that was interrupted before it saved its
-            // album.
+            // Nothing else shares the image. Ignore any note, which an interrupted edit may have left behind.
             None
         }
     }
@@ -145,7 +150,8 @@ pub enum Difference {
     Revoked,
 }
 
-/// The work for an edit. The executor performs the fields in order.
+/// The work for an edit. The executor performs the fields up to `update_links` in order. The remaining fields are only
+/// reported to the owner.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The expiries that replacements inherit.
@@ -257,6 +263,7 @@ impl Plan {
             if self.album.shares(&access) || current.is_shared_by_other_album(&access) {
                 continue;
             }
+            // The album is removing this access. Only a direct share can keep it from being revoked.
             if self.direct_shares.contains(&access) {
                 let (name, _) = access;
                 *self.kept.entry(name).or_default() += 1;
@@ -306,6 +313,7 @@ impl Plan {
         let (name, image) = &access;
         let is_new = !before.shares(&access);
         let is_requested = is_new || changes.set_recipients.contains_key(name);
+        // Do not attempt repairs on an image that nobody can open.
         if !is_requested && !current.usable_images.contains(image) {
             return;
         }
@@ -323,13 +331,32 @@ impl Plan {
             self.plan_note(&key, &permission, target);
         }
         self.plan_ledger_change(&key, &permission, target);
+        self.plan_offer(access, target, before, current, changes);
+    }
 
+    /// Plans an offer if the edit asks for one, or if the recipient may lack a working one. `target` is the allowance
+    /// that the recipient has after the edit.
+    fn plan_offer(
+        &mut self,
+        access: Access,
+        target: Allowance,
+        before: &AlbumRecord,
+        current: &CurrentRights,
+        changes: &Changes,
+    ) {
+        let (name, image) = &access;
+        let key = user_key(&access);
+        let permission = current.permission(&key);
+        let is_new = !before.shares(&access);
+        let is_requested = is_new || changes.set_recipients.contains_key(name);
         let is_lost = current.lost.contains(&key);
         let was_pending = before.state.pending_offers.contains(&access);
         let needs_offer = is_requested || is_lost || was_pending || !permission.is_active();
         if !needs_offer {
             return;
         }
+
+        // An offer needs a permission in the ledger: either an active one, or one that this plan grants.
         let can_offer = match target {
             Allowance::Revoked => false,
             Allowance::Views(views) => views > 0 || permission.is_active(),
@@ -366,6 +393,8 @@ impl Plan {
             Some(views) if !sets_quota => views,
             _ => quota_of(&self.album, name),
         };
+        // The recipient keeps any higher allowance from elsewhere (rule 6). Adding an image undoes a revocation, but
+        // merely replacing one does not (rule 5).
         match current.allowance_outside_album(access, &self.direct_shares) {
             Some(Allowance::Revoked) if is_replacement => Allowance::Revoked,
             Some(existing) => from_album.max(existing),
@@ -402,10 +431,11 @@ impl Plan {
     fn plan_note(&mut self, key: &PermissionKey, permission: &Permission, target: Allowance) {
         let balance = target.applied_to(permission.actual.unwrap_or_default());
         let is_up_to_date = if target == Allowance::Revoked {
+            // A later grant supersedes a noted revocation, so the note must include every view granted so far.
             permission.noted.is_some_and(|noted| noted.is_revoked && noted.granted >= balance.granted)
         } else {
-            // A note that is ahead of the ledger is replaced even if the target is the same. Otherwise, a later plan
-            // would mistake spent views for views lost in a restore, and grant them again.
+            // If the ledger is behind the note, the note is rewritten from the ledger's counters, even for the same
+            // target. Otherwise, a later plan would mistake spent views for lost ones, and grant them again.
             permission.intended() == Some(target) && !permission.is_behind()
         };
         if !is_up_to_date && permission.noted != Some(balance) {
@@ -422,6 +452,7 @@ impl Plan {
             self.add_difference(Difference::Missing, key);
             self.grant.push((key.clone(), target.views()));
         } else if target == Allowance::Revoked {
+            // The ledger needs no change. This entry only reminds the owner of the revocation.
             self.add_difference(Difference::Revoked, key);
         }
     }

@@ -2,6 +2,9 @@
 //! from a backup.
 //!
 //! Link names are stored *folded*: in lowercase and in one Unicode normalization (`sharing/names.rs`).
+//!
+//! In an [`Album`], `pictures` are the images and `readers` are the recipients. The cluster treats a share link like a
+//! user, so a link's ID is a [`UserId`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,14 +53,15 @@ pub struct LinkState {
     /// The folded name. It is empty in a file from an older release, until the album's next edit.
     #[serde(default)]
     pub name: String,
-    /// The views of images that are added, or `None` for unlimited views.
+    /// The number of views that the link gives of each new image, or `None` for unlimited views.
     pub views: Option<u64>,
     /// Maps album images to the link's own copies of them. The link must not open any other image.
     pub copies: BTreeMap<ImageId, ImageId>,
     /// When the link should expire.
     #[serde(default)]
     pub until: Option<UnixMillis>,
-    /// What the next copy of an album image allows, if that is not `views`.
+    /// The restrictions that carry over when an image gets a new copy: a revocation, or the views that the old copy had
+    /// left. An image without an entry gets `views`.
     #[serde(default)]
     pub allowances: BTreeMap<ImageId, Allowance>,
 }

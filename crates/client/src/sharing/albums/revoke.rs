@@ -1,5 +1,9 @@
 //! Executes the part of a plan that revokes access. It needs no image, image list or catalog entry, and one failure
 //! does not prevent the other revocations.
+//!
+//! A *holder* is a user or a share link, and a link has its own *copy* of each image. An *offer* is the inbox item
+//! through which a user fetches an image. *Notes* are the owner's local records of what each permission should be, and
+//! *direct shares* are access that was given outside any album.
 
 use std::collections::BTreeSet;
 
@@ -29,8 +33,8 @@ impl AlbumContext<'_> {
                 results.push(Err(error.into()));
             }
         }
-        let restrict = async |(key, allowance): &(PermissionKey, Allowance)| self.restrict_one(key, *allowance).await;
-        let restriction_results = self.sharer.for_each(&plan.restrict, restrict).await?;
+        let apply = async |(key, allowance): &(PermissionKey, Allowance)| self.restrict_one(key, *allowance).await;
+        let restriction_results = self.sharer.for_each(&plan.restrict, apply).await?;
         results.extend(restriction_results);
         results.push(self.withdraw_offers(plan).await);
         for result in results {
@@ -41,8 +45,8 @@ impl AlbumContext<'_> {
         if had_removals {
             self.sharer.session.identity.save_album_record(&self.record)?;
         }
-        for (user, images) in &plan.kept {
-            self.sharer.warn(ShareWarning::DirectShareKept { user: user.clone(), images: *images });
+        for (user, image_count) in &plan.kept {
+            self.sharer.warn(ShareWarning::DirectShareKept { user: user.clone(), images: *image_count });
         }
         Ok(())
     }
@@ -111,6 +115,7 @@ impl AlbumContext<'_> {
         };
         if let Err(error) = session.act_by_id(*image, action, new_request_id(), &self.sharer.request.limits).await {
             let is_already_inaccessible = match error.problem_code() {
+                // A missing permission is harmless, unless this edit has just seen it active.
                 Some(ProblemCode::NotFound) => !self.current.permission(key).is_active(),
                 // Nobody can open the image any more.
                 Some(ProblemCode::Denied | ProblemCode::BadImage | ProblemCode::WrongCluster) => true,

@@ -1,4 +1,7 @@
 //! Stores albums in the user's key directory. Each album is a JSON file that is named by the hash of the album's name.
+//!
+//! An [`AlbumRecord`] is an album plus the bookkeeping of its edits. A *direct share* is access that the owner gave
+//! outside any album. Share links are identified by a [`UserId`], because the cluster treats them like users.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,7 +21,8 @@ const ALBUMS_DIRECTORY: &str = "albums";
 const LINK_IDS_DIRECTORY: &str = "album-links";
 /// The file in the albums directory that lists the album images that were also shared directly.
 const DIRECT_SHARES_FILE: &str = "direct-shares";
-/// Marks the record of a deleted album, which remains so that the deletion can be repeated after a restore.
+/// Marks a tombstone: the record of a deleted album. It remains so that the album's access can be revoked again if the
+/// cluster is restored from a backup.
 const DELETED_SUFFIX: &str = ".deleted";
 /// The length of an album's file name, which is a hash in hexadecimal.
 const FILE_NAME_DIGITS: usize = 2 * blake3::OUT_LEN;
@@ -43,6 +47,7 @@ impl UserIdentity {
         self.readable_albums().all()
     }
 
+    /// Returns the albums that can be read, along with the first error.
     #[doc(hidden)]
     pub fn readable_albums(&self) -> Records<Album> {
         let Records { readable, error } = self.album_records();
@@ -65,7 +70,7 @@ impl UserIdentity {
         read_record(&path, "album record", |json| {
             let record = parse_album_record(json)?;
             let name = &record.album.name;
-            let belongs_in_file = file_name == album_file_name(name) || file_name == deleted_file_name(name);
+            let belongs_in_file = file_name == album_file_name(name) || file_name == tombstone_file_name(name);
             belongs_in_file.then_some(record)
         })
     }
@@ -80,14 +85,15 @@ impl UserIdentity {
         if let Some(error) = others.error {
             return Err(error);
         }
-        let state = self.read_album_record(&deleted_file_name(name))?.unwrap_or_default().state;
+        let state = self.read_album_record(&tombstone_file_name(name))?.unwrap_or_default().state;
         let record = AlbumRecord { album: Album { name: name.to_owned(), ..Album::default() }, state };
         Ok(StoredAlbum { record, exists: false, others })
     }
 
-    /// Deletes an album whose images, recipients and links are all removed.
+    /// Turns an album's file into a tombstone. This is the last step of an edit that deletes the album, after all of
+    /// its access has been revoked.
     pub(super) fn mark_album_deleted(&self, name: &str) -> Result<(), SecretsError> {
-        self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &deleted_file_name(name))
+        self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &tombstone_file_name(name))
     }
 
     /// Durably saves an album.
@@ -110,8 +116,11 @@ impl UserIdentity {
         self.directory.child(ALBUMS_DIRECTORY)?.write(DIRECT_SHARES_FILE, &json)
     }
 
-    /// Records that images were shared outside any album, so that a removal from an album does not revoke them. For an
-    /// image that joins an album later, the planner finds this out from the recipient's views.
+    /// Records that `images` were shared directly with `recipients`, so that removing an image from an album does not
+    /// revoke that access.
+    ///
+    /// Only access that an album also gives is recorded. If an image is added to an album later, `plan.rs` detects the
+    /// direct share by itself, because the recipient already has views.
     pub(in crate::sharing) fn record_direct_shares(
         &self,
         images: &[ImageId],
@@ -148,9 +157,11 @@ impl UserIdentity {
         self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
     }
 
-    /// Whether the share link with this number and ID belongs to the album. Release 0.2.0 did not record IDs, so the
-    /// first ID seen is saved.
-    pub(super) fn is_album_link(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
+    /// Returns whether the share link with this number and ID belongs to the album.
+    ///
+    /// Release 0.2.0 recorded only the numbers of links. If the album lists `number` without an ID, this assumes that
+    /// `id` is the right link and saves it.
+    pub(super) fn claim_link_for_album(&self, album: &Album, number: u64, id: UserId) -> Result<bool, SecretsError> {
         if !album.links.contains_key(&number) {
             return Ok(false);
         }
@@ -164,7 +175,8 @@ impl UserIdentity {
         }
     }
 
-    /// Deletes an album without affecting its images or their rights.
+    /// Removes an album's file, so that this machine forgets the album. Recipients keep their access, and no tombstone
+    /// remains.
     pub fn delete_album(&self, name: &str) -> Result<(), SecretsError> {
         self.directory.child(ALBUMS_DIRECTORY)?.remove(&album_file_name(name))
     }
@@ -198,7 +210,9 @@ fn album_file_name(name: &str) -> String {
     blake3::hash(name.as_bytes()).to_string()
 }
 
-fn deleted_file_name(name: &str) -> String {
+/// Hashes the case-folded name, so that any spelling finds the tombstone. Existing albums need no folding in their file
+/// names, because a lookup reads them all and compares the names inside.
+fn tombstone_file_name(name: &str) -> String {
     album_file_name(&fold_name(name)) + DELETED_SUFFIX
 }
 

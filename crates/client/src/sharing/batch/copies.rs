@@ -3,6 +3,9 @@
 //! Each image that was sealed (encrypted) from an original is a *copy* of it. An original may have been sealed several
 //! times, for different people, and every share link has its own copy. The scan finds all copies, and this module
 //! narrows them down to those of the *grantee*: the user or share link whose permission the command changes.
+//!
+//! A [`Scan`] has one entry per input. An entry's `folder` is set if the file was found in a folder, instead of being
+//! named by the user. The cluster treats a share link like a user, so every grantee has a [`UserId`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -24,9 +27,10 @@ use crate::sharing::{DecryptedShareLink, SealedImageFile, SharingError, UserSess
 /// What a command does to the grantee's permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PermissionChange {
-    /// An original selects only the copies that were most likely meant.
+    /// The command sets a number of views. To avoid granting too much, it applies only to the copies that the user most
+    /// likely meant.
     SetsViews,
-    /// An original selects every copy for which the grantee has a permission.
+    /// The command revokes access. It applies to every copy for which the grantee has a permission.
     Revokes,
 }
 
@@ -37,7 +41,7 @@ enum CopyState {
     /// The copy has expired permanently, or its key was retired.
     Closed,
     /// The local catalog has no valid header with which to ask.
-    ModifiedRecord,
+    InvalidRecord,
     /// The request failed for a reason that may be temporary.
     Unavailable(ClientError),
 }
@@ -76,7 +80,9 @@ impl Scan {
         if !links.is_empty() {
             return self.narrow_to_link(links, grantee, change);
         }
-        if Path::new(grantee).is_file() && !matches!(user_error, SharingError::Call(_)) {
+        // A grantee that is a file suggests misplaced arguments, unless the lookup itself failed.
+        let has_request_failed = matches!(user_error, SharingError::Call(_));
+        if Path::new(grantee).is_file() && !has_request_failed {
             return Err(BatchError::ImageAsUser { name: grantee.to_owned() });
         }
         Err(user_error.into())
@@ -142,7 +148,8 @@ impl Scan {
     async fn query_copies(&self, owner: &UserSession, images: &[ImageId]) -> BTreeMap<ImageId, CopyState> {
         let mut states = BTreeMap::new();
         let query = |index: usize, _| self.query_copy(owner, images[index]);
-        let _ = run_in_order(images.len(), None, query, |index: usize, state: CopyState| {
+        let no_throttling = None;
+        let _ = run_in_order(images.len(), no_throttling, query, |index: usize, state: CopyState| {
             let is_unavailable = matches!(state, CopyState::Unavailable(_));
             states.insert(images[index], state);
             if is_unavailable { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -152,9 +159,9 @@ impl Scan {
     }
 
     async fn query_copy(&self, owner: &UserSession, image: ImageId) -> CopyState {
-        let Some(record) = self.catalog.get(&image) else { return CopyState::ModifiedRecord };
+        let Some(record) = self.catalog.get(&image) else { return CopyState::InvalidRecord };
         let Some(file) = SealedImageFile::from_catalog_entry(record, self.options.limits.clone()) else {
-            return CopyState::ModifiedRecord;
+            return CopyState::InvalidRecord;
         };
         // Asking for the audit entries after the highest number omits the audit chain.
         let query = file.rights_query(u64::MAX);
@@ -175,17 +182,17 @@ impl Scan {
         if change == PermissionChange::SetsViews {
             self.prefer_copies_with_same_name();
         }
-        let mut reached: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
-        reached.extend(self.entries.iter().flat_map(copies));
-        links.retain(|link| link.rights.keys().any(|image| reached.contains(image)));
+        let mut scanned: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
+        scanned.extend(self.entries.iter().flat_map(copies));
+        links.retain(|link| link.rights.keys().any(|image| scanned.contains(image)));
         if links.len() > 1 {
             let numbers = links.iter().map(|link| link.number.to_string()).collect();
             return Err(BatchError::AmbiguousLink { name: name.to_owned(), numbers });
         }
         let link = links.pop().ok_or_else(|| BatchError::NotInLink { name: name.to_owned() })?;
 
-        // A sealed input that is not in the link is skipped. If its original is an input too, the original stands for
-        // it.
+        // A sealed input that is not in the link is reported as skipped. If its original is an input too, the original
+        // selects the link's copy, so the sealed input counts as represented instead.
         let with_original: BTreeSet<ImageId> = self.entries.iter().flat_map(copies).copied().collect();
         for entry in &mut self.entries {
             let Some(image) = direct_image(entry) else { continue };
@@ -233,8 +240,8 @@ impl Scan {
     }
 }
 
-/// Whether an original is expected to select a copy. The exception is a revocation on a folder, which may also hold
-/// photos that were sealed only for other users.
+/// Whether the user expects the command to apply to some copy of this original. That is always so, except for a
+/// revocation on a folder, which may also hold photos that were sealed only for other users.
 fn must_select_copy(entry: &Entry, change: PermissionChange) -> bool {
     entry.folder.is_none() || change == PermissionChange::SetsViews
 }
@@ -246,18 +253,19 @@ fn change_applies(user: UserId, change: PermissionChange, state: Option<CopyStat
         PermissionChange::Revokes => match state {
             Some(CopyState::Open(rights)) => Ok(rights.contains_key(&user)),
             Some(CopyState::Closed) => Ok(false),
-            Some(CopyState::ModifiedRecord | CopyState::Unavailable(_)) | None => Ok(true),
+            Some(CopyState::InvalidRecord | CopyState::Unavailable(_)) | None => Ok(true),
         },
         PermissionChange::SetsViews => match state {
             Some(CopyState::Open(rights)) => Ok(rights.get(&user).is_some_and(|balance| !balance.is_revoked)),
             Some(CopyState::Unavailable(error)) => Err(error),
-            Some(CopyState::Closed | CopyState::ModifiedRecord) | None => Ok(false),
+            Some(CopyState::Closed | CopyState::InvalidRecord) | None => Ok(false),
         },
     }
 }
 
 /// Returns the owner's share links whose name or number is `name`.
 async fn links_named(owner: &UserSession, name: &str) -> Vec<DecryptedShareLink> {
+    // Share links exist only in a cluster that stores images.
     if !owner.about.keeps_pictures {
         return Vec::new();
     }

@@ -1,4 +1,4 @@
-//! Why one input of a batch failed.
+//! Why one input of a batch failed. A batch is one run of a command that takes several images.
 
 use std::io;
 use std::path::PathBuf;
@@ -72,14 +72,16 @@ impl BatchError {
         )
     }
 
-    /// Whether the network or a disk failed, so that repeating the command may succeed for this image. A denied or
-    /// damaged image is not pending, because it would fail again.
+    /// Whether the image is still *pending*: the network or a disk failed, so repeating the command may succeed for it.
+    /// A denied or damaged image is not pending, because it would fail again.
     pub(super) fn leaves_image_pending(&self) -> bool {
         let BatchError::Sharing(error) = self else {
             return matches!(self, BatchError::Unreadable { .. });
         };
         match error {
+            // An error has a problem code only if a node rejected the request.
             SharingError::Call(_) | SharingError::Job(_) => error.problem_code().is_none_or(is_temporary),
+            // The output could not be written (`Sink`, `NotKept`), or a key could not be read or stored.
             SharingError::Sink(_)
             | SharingError::NotKept(_)
             | SharingError::Keys(_)

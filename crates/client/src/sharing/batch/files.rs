@@ -56,7 +56,7 @@ pub fn read_original(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, Bat
     read_up_to(path, limits.original_bytes, "limits.original_mib")
 }
 
-/// Reads any image, or stdin for `-`. Sealed and labeled images have a higher size limit than originals.
+/// Reads any image, or stdin for `-`. It applies the size limit for sealed files, which are larger than originals.
 pub fn read_any_image(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, BatchError> {
     read_up_to(path, limits.max_file_bytes(), "limits.sealed_mib")
 }
@@ -66,8 +66,8 @@ pub fn read_sealed(path: &Path, limits: &ImageSizeLimits) -> Result<SealedImageF
     Ok(SealedImageFile::parse(bytes, limits.clone())?)
 }
 
-/// Returns the header of a sealed file without decoding any pixels. Returns `None` if the file is unreadable, is not
-/// sealed, or was re-encoded by other software.
+/// Returns the header of a *native* sealed file, i.e. one that no other software has re-encoded. That needs no decoding
+/// of pixels. The result's `bytes` are empty. Returns `None` for any other file, or an unreadable one.
 pub fn read_native_header(path: &Path, limits: &ImageSizeLimits) -> Option<SealedImageFile> {
     let prefix = read_prefix(path).ok()?;
     if !has_sealed_prefix(&prefix) {
@@ -87,8 +87,9 @@ pub fn read_intact(path: &Path, image: ImageId, limits: &ImageSizeLimits) -> Res
     Ok(file)
 }
 
+/// Builds the error for a file that cannot be read.
 pub fn unreadable(path: &Path, mut source: io::Error) -> BatchError {
-    // Windows rejects a pattern without matches as an invalid name.
+    // A pattern such as `*.jpg` stays unexpanded if no file matches. Windows then rejects it as an invalid file name.
     if source.kind() == io::ErrorKind::InvalidFilename && path.to_string_lossy().contains(['*', '?']) {
         source = io::Error::new(io::ErrorKind::NotFound, "no files match");
     }

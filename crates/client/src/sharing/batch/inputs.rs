@@ -2,6 +2,9 @@
 //!
 //! An image is either an original or sealed (encrypted). Several input files may hold the same sealed image. They are
 //! tried in order, so that an intact file makes up for a damaged one.
+//!
+//! The *scan* lists what the arguments refer to, and the *plan* selects the images from that list. The *catalog* is the
+//! owner's local record of the images that they sealed, with the header and the file path of each.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -23,7 +26,7 @@ pub struct BatchInputs {
     has_folder: bool,
     /// The arguments that stay the same when the command is repeated. See [`may_be_result`].
     stable_arguments: Vec<PathBuf>,
-    /// What the scan has learned about the images. Its entries have become the plan.
+    /// Supplies the options, headers and catalog. Its `entries` are empty, because planning has consumed them.
     scan: Scan,
 }
 
@@ -43,6 +46,7 @@ impl BatchInputs {
         let mut arguments = Vec::new();
         let mut stable_arguments = Vec::new();
         let mut has_folder = false;
+        // An entry that was not found in a folder is an argument.
         for argument in entries.iter().filter(|entry| entry.folder.is_none()) {
             arguments.push(argument.path.clone());
             if !may_be_result(&argument.kind, scan.options.wanted) {
@@ -75,7 +79,7 @@ impl BatchInputs {
         &self.scan.options.limits
     }
 
-    /// Returns a sealed image's header, which is enough for all rights requests.
+    /// Returns a sealed image's header, which is enough for all requests about its permissions.
     pub fn header(&self, image: &PlannedImage) -> Result<SealedImageFile, BatchError> {
         let id = image.id.ok_or(ImageError::NotSealed)?;
         if let Some(header) = self.scan.headers.get(&id) {
@@ -106,6 +110,7 @@ impl BatchInputs {
                 Ok(value) => {
                     let warning = |bad: &PathBuf| format!("{} is damaged; used {}", bad.display(), path.display());
                     let warnings = files[..index].iter().map(warning).collect();
+                    // The image's label names its first file, so a fallback file is named by its own path.
                     let input = if index == 0 { image.label() } else { path.display().to_string() };
                     return Ok(FromFile { value, input, warnings });
                 }
@@ -121,7 +126,7 @@ impl BatchInputs {
         Err(first_error.unwrap_or_else(|| BatchError::Moved { location: "a pipe".to_owned() }))
     }
 
-    /// Returns the path to share: that of an original, or of the first intact file of a sealed image.
+    /// Returns the path to share. If several files hold a sealed image, picks the first intact one.
     pub fn best_path<'a>(&self, image: &'a PlannedImage) -> &'a Path {
         if let Some(id) = image.id
             && image.files.len() > 1
@@ -138,8 +143,8 @@ impl BatchInputs {
         files.chain(&self.failed_paths).chain(&self.arguments).map(PathBuf::as_path)
     }
 
-    /// For a command on a folder, returns the sealed files that are not inputs themselves, but were selected because
-    /// their originals are.
+    /// For a command on a folder, returns the sealed files that are stored elsewhere. They were selected because their
+    /// originals are among the inputs.
     pub fn files_elsewhere(&self) -> Vec<&PathBuf> {
         if !self.has_folder {
             return Vec::new();
@@ -153,7 +158,8 @@ impl BatchInputs {
         self.images.iter().filter_map(|image| image.id).collect()
     }
 
-    /// Describes the inputs in a way that is equal for a repeat of the command.
+    /// Returns a text that identifies the inputs. A repeated command gets the same text, and uses it to find the
+    /// results of its earlier run.
     pub(super) fn fingerprint(&self) -> String {
         let arguments: BTreeSet<PathBuf> = self.stable_arguments.iter().map(|path| canonical(path)).collect();
         format!("{arguments:?}, recursive: {}", self.scan.options.is_recursive)
@@ -191,8 +197,8 @@ fn may_be_result(kind: &EntryKind, wanted: Wanted) -> bool {
     }
 }
 
-/// Finds out whether a file that is not sealed is empty, an archive, or a recompressed copy. That takes a full decode,
-/// which the scan avoids.
+/// Replaces a general "not sealed" error with a specific one, e.g. that the file is empty, an archive, or a
+/// recompressed copy. Finding that out takes a full decode, which the scan avoids.
 fn explain_not_sealed(input: &mut FailedInput, limits: &ImageSizeLimits) {
     if matches!(input.error, BatchError::Sharing(SharingError::Image(ImageError::NotSealed)))
         && input.path.is_file()

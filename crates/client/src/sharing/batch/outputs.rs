@@ -63,6 +63,7 @@ impl BatchOutputs {
         if let Some(named) = &self.named {
             return write(named);
         }
+        // Hold the lock until the file is written and protected, so that no other result can get the same name.
         let mut names = self.names.lock();
         let path = names.allocate(&self.directory.join(name), occupant);
         let written = write(&OutputDestination::for_default_name(path, self.overwrite))?;
@@ -74,8 +75,9 @@ impl BatchOutputs {
         Ok(written)
     }
 
-    /// Validates a path that the user named. It gets no number, so a conflict is an error.
+    /// Validates a path that the user named. Such a path never gets a numeric suffix, so a conflict is an error.
     pub(crate) fn check_named(&self, path: &Path) -> Result<OutputDestination, OutputWriteError> {
+        // This first check only tells a file from a pipe, so it passes `Replace` to accept an existing file.
         let is_file = OutputDestination::check(path, OverwritePolicy::Replace)?.file().is_some();
         if is_file && self.is_protected(path) {
             let source = io::Error::other("it is the input");
@@ -95,7 +97,8 @@ impl BatchOutputs {
         }
     }
 
-    /// Describes the options in a way that is equal for a repeat of the command.
+    /// Returns a text that identifies the output options. A repeated command gets the same text, and uses it to find
+    /// the results of its earlier run.
     pub(super) fn fingerprint(&self) -> String {
         format!("{:?}, {:?}", canonical(&self.directory), self.overwrite)
     }

@@ -10,10 +10,10 @@
 //! | An original that leads to sealed images | Selects them | Selects them |
 //! | The unwanted half of a pair of original and sealed file | Ignored | Ignored |
 //! | Another path to a selected image | Skipped, and kept as a fallback | The same |
-//! | Anything else | Skipped | Fails; a command that wants originals tries it |
+//! | Anything else | Skipped | Fails if sealed images are wanted, and is selected otherwise |
 //!
-//! A folder without originals selects its sealed images, so that `share` can offer them. A folder that selects nothing
-//! fails.
+//! If a command wants originals and a folder has none, the folder's sealed images are selected instead, so that
+//! `client share` can offer them. A folder in which nothing is selected fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -66,7 +66,8 @@ pub enum EntryKind {
     /// A sealed file whose header is unreadable.
     Damaged(BatchError),
     /// A file that needs no handling, because another entry stands for it. It is either a duplicate of an earlier
-    /// original, or a sealed file whose original selects a share link's copy instead.
+    /// original, or a sealed file in a command about a share link. A link has its own sealed copy of each original, and
+    /// that copy is selected instead.
     Represented,
     Skipped(SkipReason),
     Failed(BatchError),
@@ -81,13 +82,13 @@ pub struct Plan {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedImage {
-    /// A file or an ID prefix. As an argument, it selects this image alone.
+    /// A file or an ID prefix that the user could pass to a command to select only this image.
     pub path: PathBuf,
     /// `None` for an original.
     pub id: Option<ImageId>,
     /// The inputs that hold the image, in the order in which to try them.
     pub files: Vec<PathBuf>,
-    /// The original that led to the image, if nothing else did.
+    /// The path of the image's original, if the image was selected only through that original.
     pub original: Option<PathBuf>,
 }
 
@@ -133,7 +134,7 @@ pub fn plan(entries: Vec<Entry>, wanted: Wanted) -> Plan {
     let mut empty_folders = BTreeMap::new();
     for (index, Entry { path, folder, kind }) in entries.into_iter().enumerate() {
         let place = Place {
-            is_named: folder.is_none(),
+            is_argument: folder.is_none(),
             is_paired: paired.contains(&index),
             is_among_originals: folder.is_some_and(|folder| folders_with_originals.contains(&folder)),
         };
@@ -173,7 +174,7 @@ impl PlannedImage {
 #[derive(Clone, Copy)]
 struct Place {
     /// Whether the entry is an argument, rather than something found in a folder.
-    is_named: bool,
+    is_argument: bool,
     /// Whether the entry is half of a pair. See [`find_pairs`].
     is_paired: bool,
     /// Whether the entry was found in a folder that has originals.
@@ -206,7 +207,7 @@ fn decide(kind: EntryKind, wanted: Wanted, place: Place) -> Decision {
                 Decision::SelectCopies(copies)
             } else if place.is_paired {
                 Decision::Ignore
-            } else if place.is_named {
+            } else if place.is_argument {
                 Decision::Fail(ImageError::NotSealed.into())
             } else {
                 Decision::Skip(SkipReason::NotSealed)
@@ -237,17 +238,18 @@ fn find_pairs(entries: &[Entry], wanted: Wanted) -> BTreeSet<usize> {
 
     let mut paired = BTreeSet::new();
     for (index, entry) in entries.iter().enumerate() {
-        let EntryKind::Sealed { original, .. } = &entry.kind else { continue };
+        let EntryKind::Sealed { original: catalog_hash, .. } = &entry.kind else { continue };
         let by_exact_name = originals_by_sealed_path.get(&entry.path);
         let by_numbered_name = without_number(&entry.path).and_then(|path| originals_by_sealed_path.get(&path));
         let candidates = by_exact_name.into_iter().chain(by_numbered_name).flatten();
-        for &(partner, hash) in candidates {
-            // A received file is not in the catalog, so only its name can pair it. That is not enough for a command
-            // that wants originals, such as `share`, which treats the file as a separate image.
-            let is_received = original.is_none() && wanted == Wanted::Sealed;
-            if original == hash || is_received {
+        // A file from another user is not in the catalog, so only its name can pair it. That is not enough for a
+        // command that wants originals, such as `share`, which treats the file as a separate image.
+        let is_name_enough = catalog_hash.is_none() && wanted == Wanted::Sealed;
+        for &(original_index, original_hash) in candidates {
+            // If the command uses no catalog, both hashes are `None` and therefore match.
+            if catalog_hash == original_hash || is_name_enough {
                 paired.insert(index);
-                paired.insert(partner);
+                paired.insert(original_index);
             }
         }
     }
@@ -267,11 +269,14 @@ fn without_number(path: &Path) -> Option<PathBuf> {
 /// How a path leads to an image, best first. The best path names the image.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Route {
-    /// A file that is half of a pair. It ranks first so that, of several paths to one original, `share` takes the path
-    /// that it has sealed before.
+    /// A file that is half of a pair. If several paths lead to one original, this is the path that was sealed before.
+    /// Preferring it lets `client share` reuse the sealed file next to it.
     PairedFile,
+    /// Any other file that holds the image.
     File,
+    /// An ID prefix.
     Id,
+    /// The original from which the image was sealed.
     Original,
 }
 
@@ -327,6 +332,7 @@ impl PlanBuilder {
         let mut plan = Plan { failed: self.failed, ..Plan::default() };
         for skipped in self.skipped {
             if !self.handled_paths.contains(&skipped.path) {
+                // Report each skipped path only once.
                 self.handled_paths.insert(skipped.path.clone());
                 plan.skipped.push(skipped);
             }
@@ -335,6 +341,7 @@ impl PlanBuilder {
             let mut routes = self.routes.remove(&identity).unwrap_or_default();
             routes.sort_by_key(|(route, _)| *route);
             let image = planned_image(identity, &routes);
+            // The paths after the best one are duplicates. An original is not a duplicate of its sealed image.
             for (route, path) in routes.into_iter().skip(1) {
                 if route != Route::Original {
                     plan.skipped.push(SkippedFile { path, reason: SkipReason::Duplicate, image: image.id });

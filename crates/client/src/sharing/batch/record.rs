@@ -2,7 +2,8 @@
 //!
 //! A record is a file of JSON lines in the key store, named by a hash of the command, its inputs and its options. A
 //! result is noted before its file is saved, so no crash leaves a file that the record does not know. The record is
-//! removed once no image is pending, and ignored after a day.
+//! removed once no image is pending, and ignored after a day. An image is *pending* until it succeeds, or fails in a
+//! way that a repeat cannot fix.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -44,9 +45,9 @@ struct RecordFile {
 }
 
 impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
-    /// Opens or starts the record of a batch below `keys`. `command` names the command and its options.
+    /// Opens or starts the record of a batch in the directory `key_store`. `command` names the command and its options.
     pub fn open(
-        keys: &SecretDirectory,
+        key_store: &SecretDirectory,
         command: &str,
         inputs: &BatchInputs,
         outputs: Option<&BatchOutputs>,
@@ -55,18 +56,23 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         if inputs.is_single() || outputs.is_some_and(|outputs| outputs.named().is_some()) {
             return Ok(BatchRecord::none());
         }
-        let identity = format!("{command}\n{}\n{:?}", inputs.fingerprint(), outputs.map(BatchOutputs::fingerprint));
-        BatchRecord::open_at(keys, &identity, inputs.images.len(), unix_millis())
+        let fingerprint = format!("{command}\n{}\n{:?}", inputs.fingerprint(), outputs.map(BatchOutputs::fingerprint));
+        BatchRecord::open_at(key_store, &fingerprint, inputs.images.len(), unix_millis())
     }
 
-    fn open_at(keys: &SecretDirectory, identity: &str, images: usize, now: u64) -> Result<Self, SecretsError> {
-        let directory = keys.child(RECORD_DIRECTORY)?;
+    fn open_at(
+        key_store: &SecretDirectory,
+        fingerprint: &str,
+        image_count: usize,
+        now: u64,
+    ) -> Result<Self, SecretsError> {
+        let directory = key_store.child(RECORD_DIRECTORY)?;
         remove_expired(&directory, now)?;
-        let name = blake3::hash(identity.as_bytes()).to_string();
+        let name = blake3::hash(fingerprint.as_bytes()).to_string();
         let locked_file = directory.open_locked(&name)?;
         let file = RecordFile { file: locked_file, directory, name };
         let earlier = read_or_start(&file.file, now).map_err(|source| file.error(source))?;
-        Ok(BatchRecord { file: Some(file), earlier, pending_images: AtomicUsize::new(images) })
+        Ok(BatchRecord { file: Some(file), earlier, pending_images: AtomicUsize::new(image_count) })
     }
 
     /// Returns a record that remembers nothing.
@@ -106,7 +112,8 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         sync_file(&file.file).map_err(|source| file.error(source))
     }
 
-    /// Counts an image as finished, unless `result` leaves it pending. The last image removes the record.
+    /// Counts an image as finished, unless `result` leaves it pending, and returns `result` unchanged. Removes the
+    /// record when the last image is finished.
     pub fn settle<R>(&self, result: Result<R, BatchError>) -> Result<R, BatchError> {
         let Some(file) = &self.file else { return result };
         if result.as_ref().is_err_and(BatchError::leaves_image_pending) {
@@ -145,6 +152,7 @@ fn read_or_start<T: DeserializeOwned>(mut file: &File, now: u64) -> io::Result<O
     }
     let mut results = BTreeMap::new();
     for line in reader.split(b'\n') {
+        // Skip a line that a crash left incomplete.
         if let Ok((key, result)) = serde_json::from_slice(&line?) {
             results.insert(key, result);
         }

@@ -19,16 +19,18 @@ const MAX_UNREPORTED: usize = 4;
 /// much longer than this.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Calls `work` with each index below `count`, and passes the results to `report` in that order, until it breaks.
+/// Calls `work` with each index below `count`, and passes the results to `report` in that order. Stops early if
+/// `report` returns `Break`.
 ///
-/// If the work transfers images, pass the cluster client as `link`. An item then starts only when the network link has
+/// If the work transfers images, pass the `cluster`. An item then starts only when the network link to the cluster has
 /// spare capacity, so that waiting for the network does not count against the item's timeout.
 pub async fn run_in_order<F: Future, B>(
     count: usize,
-    link: Option<&Cluster>,
+    cluster: Option<&Cluster>,
     mut work: impl FnMut(usize, Turn) -> F,
     mut report: impl FnMut(usize, F::Output) -> ControlFlow<B>,
 ) -> ControlFlow<B> {
+    // Publishes the number of reported items, for which each `Turn` waits.
     let turns = watch::Sender::new(0);
     let mut running = FuturesOrdered::new();
     let mut reported = 0;
@@ -37,7 +39,7 @@ pub async fn run_in_order<F: Future, B>(
         let may_start_another = next < count && running.len() < MAX_UNREPORTED;
         let finished = if !may_start_another {
             running.next().await
-        } else if running.is_empty() || has_capacity(link) {
+        } else if running.is_empty() || link_has_capacity(cluster) {
             let turn = Turn { index: next, reported: turns.subscribe() };
             running.push_back(work(next, turn));
             // Poll once without waiting, so that the new item claims its share of the link before the next check.
@@ -61,8 +63,8 @@ pub async fn run_in_order<F: Future, B>(
     ControlFlow::Continue(())
 }
 
-fn has_capacity(link: Option<&Cluster>) -> bool {
-    link.is_none_or(|cluster| cluster.link_status().has_room)
+fn link_has_capacity(cluster: Option<&Cluster>) -> bool {
+    cluster.is_none_or(|cluster| cluster.link_status().has_room)
 }
 
 /// An item's place in the order. An item should wait for its turn before saving its result. Files then get the same

@@ -42,7 +42,7 @@ pub struct Scan {
     pub(super) piped: BTreeMap<PathBuf, SealedImageFile>,
     pub(super) catalog: BTreeMap<ImageId, CatalogEntry>,
     catalog_error: Option<SecretsError>,
-    /// The names under which each original that has copies was found.
+    /// The file names, without extension, under which each original was found. Only originals with copies are listed.
     pub(super) original_stems: BTreeMap<OriginalImageHash, BTreeSet<String>>,
     /// The number given to each original file, so that several paths to one file count as one image.
     file_numbers: BTreeMap<FileId, usize>,
@@ -98,7 +98,7 @@ impl Scan {
         }
     }
 
-    /// Takes the error of an unreadable record. It means that an original may have a copy that was not found.
+    /// Takes the error of an unreadable catalog entry. After such an error, the scan may have missed a copy.
     pub fn take_catalog_error(&mut self) -> Option<SecretsError> {
         self.catalog_error.take()
     }
@@ -112,7 +112,7 @@ impl Scan {
                 }
                 EntryKind::Original { hash, .. } => match read_any_image(&entry.path, &self.options.limits) {
                     Ok(contents) => *hash = Some(OriginalImageHash::from_bytes(&contents)),
-                    // Such a file cannot have been sealed.
+                    // A file that is too large was never sealed, so it has no copies to find and needs no hash.
                     Err(BatchError::TooLarge { .. }) => {}
                     Err(error) => entry.kind = EntryKind::Failed(error),
                 },
@@ -135,6 +135,7 @@ impl Scan {
             let Some(unclaimed) = by_original.get_mut(&*hash) else { continue };
             self.original_stems.entry(hash.clone()).or_default().insert(stem(&entry.path));
             if unclaimed.is_empty() {
+                // An earlier original with the same contents has taken the list.
                 entry.kind = EntryKind::Represented;
             } else {
                 *copies = std::mem::take(unclaimed);
@@ -142,7 +143,8 @@ impl Scan {
         }
     }
 
-    /// Asks the cluster about the IDs without a usable local record. An owner can change permissions by ID alone.
+    /// Resolves the ID prefixes that the catalog lacks, by asking the cluster for the owner's images. The ID is all
+    /// that an owner needs to change an image's permissions.
     pub async fn match_cluster(&mut self, owner: &UserSession) -> Result<(), ClientError> {
         let prefixes: Vec<Option<String>> = self.entries.iter().map(|entry| self.unresolved_id(entry)).collect();
         if prefixes.iter().all(Option::is_none) {
@@ -188,10 +190,11 @@ impl Scan {
         if path.is_dir() {
             return Ok(EntryKind::Folder);
         }
-        let prefix = read_prefix(path).map_err(|error| unreadable(path, error))?;
-        Ok(self.describe_file(path, &prefix))
+        let first_bytes = read_prefix(path).map_err(|error| unreadable(path, error))?;
+        Ok(self.describe_file(path, &first_bytes))
     }
 
+    /// A pipe can be read only once. An original is left unread for the command, and a sealed file is kept in memory.
     fn describe_pipe(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
         if self.options.wanted == Wanted::Originals {
             return Ok(self.describe_original(path));
@@ -201,7 +204,8 @@ impl Scan {
         Ok(self.describe_sealed(file))
     }
 
-    /// Adds what is in `directory`, which is the argument at index `folder` or lies below it.
+    /// Adds an entry for everything in `directory`. `folder` is the entry index of the argument that is being scanned,
+    /// which is `directory` itself or one of its ancestors.
     fn add_contents(&mut self, directory: &Path, folder: usize) {
         let paths = match list_folder(directory) {
             Ok(paths) => paths,
@@ -217,7 +221,7 @@ impl Scan {
             } else if !self.options.is_recursive {
                 EntryKind::Skipped(SkipReason::Subfolder)
             } else if path.is_symlink() {
-                // Such links can form a cycle.
+                // Symbolic links to folders can form a cycle.
                 EntryKind::Skipped(SkipReason::LinkedFolder)
             } else {
                 self.add_contents(&path, folder);
@@ -233,21 +237,24 @@ impl Scan {
             return EntryKind::Skipped(SkipReason::Unsupported);
         }
         match read_prefix(path) {
-            Ok(prefix) if ImageFileFormat::detect(&prefix).is_some() => self.describe_file(path, &prefix),
+            Ok(first_bytes) if ImageFileFormat::detect(&first_bytes).is_some() => {
+                self.describe_file(path, &first_bytes)
+            }
             Ok(_) => EntryKind::Skipped(SkipReason::Unsupported),
             Err(_) => EntryKind::Skipped(SkipReason::Unreadable),
         }
     }
 
-    /// Classifies a file whose first bytes are `prefix`. A sealed file that other software has re-encoded lacks the
+    /// Classifies a file as sealed, damaged or original. A sealed file that other software has re-encoded lacks the
     /// usual first bytes, so only parsing it tells it apart from an original.
-    fn describe_file(&mut self, path: &Path, prefix: &[u8]) -> EntryKind {
-        if !has_sealed_prefix(prefix) && !may_be_reencoded(prefix) {
+    fn describe_file(&mut self, path: &Path, first_bytes: &[u8]) -> EntryKind {
+        let may_be_sealed = has_sealed_prefix(first_bytes) || may_be_reencoded(first_bytes);
+        if !may_be_sealed {
             return self.describe_original(path);
         }
         match read_sealed(path, &self.options.limits) {
             Ok(file) => self.describe_sealed(file),
-            Err(error) if has_sealed_prefix(prefix) => EntryKind::Damaged(error),
+            Err(error) if has_sealed_prefix(first_bytes) => EntryKind::Damaged(error),
             Err(_) => self.describe_original(path),
         }
     }

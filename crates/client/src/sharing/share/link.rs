@@ -1,4 +1,7 @@
 //! Creates share links. Images are prepared and uploaded a few at a time, and each link is committed at the end.
+//!
+//! A *draft* is a link that is not committed yet. A *link copy* is the version of an image that links serve, usually a
+//! screen-sized JPEG.
 
 use bytes::Bytes;
 use image_cloud_base::id::ImageId;
@@ -37,7 +40,7 @@ impl<'a> Sharer<'a> {
         Ok(self.draft(editor, recipient, until))
     }
 
-    /// Gives a new or existing link the requested title and previews.
+    /// Wraps the editor of a new or existing link in a draft, and sets the requested title and previews.
     pub fn draft(
         &self,
         mut editor: ShareLinkEditor<'a>,
@@ -52,6 +55,7 @@ impl<'a> Sharer<'a> {
     /// Adds an image to a link, and returns the ID of the link's copy.
     pub async fn upload(&self, draft: &LinkDraft<'_>, copy: &ShareLinkImageCopy) -> Result<ImageId, ShareError> {
         draft.editor.add(copy, &self.request.limits).await.map_err(|error| match error.problem_code() {
+            // The cluster accepts no more uploads, so the remaining images would fail too.
             Some(ProblemCode::StorageFull | ProblemCode::Conflict) => ShareError::LinkStorage(error),
             _ => ShareError::Sharing(error),
         })
@@ -129,7 +133,7 @@ impl<'a> Sharer<'a> {
         warnings
     }
 
-    /// Commits a link, and describes it as newly created.
+    /// Commits a link. The result's `change` is always `Created`, so a caller that edits an existing link must set it.
     pub async fn commit_link(
         &self,
         LinkDraft { editor, recipient, until }: LinkDraft<'_>,

@@ -58,8 +58,8 @@ impl UserSession {
         let links = sharer.draft_links(images.len()).await?;
 
         let mut result = sharer.create_links(links, &images).await;
-        let needs_sealed_files = request.links.is_empty() || !recipients.is_empty();
-        if result.is_ok() && needs_sealed_files {
+        let has_only_links = !request.links.is_empty() && recipients.is_empty();
+        if result.is_ok() && !has_only_links {
             result = sharer.seal_and_offer(&images, &recipients).await;
         }
         Ok(sharer.finish(result))
@@ -82,12 +82,15 @@ pub(super) struct Sharer<'a> {
 
 impl<'a> Sharer<'a> {
     pub fn new(session: &'a UserSession, request: &'a ShareRequest, on_event: &'a ShareEventFn<'a>) -> Sharer<'a> {
+        let current_directory = Path::new("");
+        // No file is ever overwritten, so the inputs need no protection.
+        let protected_inputs = [];
         Sharer {
             session,
             request,
             on_event,
             outcome: Mutex::default(),
-            outputs: BatchOutputs::new(Path::new(""), OverwritePolicy::Refuse, []),
+            outputs: BatchOutputs::new(current_directory, OverwritePolicy::Refuse, protected_inputs),
             namesake_queues: Mutex::default(),
             claimed: Mutex::default(),
         }
@@ -95,6 +98,8 @@ impl<'a> Sharer<'a> {
 
     /// Looks up the requested recipients, and returns them with their view quotas.
     pub async fn validate_recipients(&self) -> Result<Vec<(User, u64)>, ShareError> {
+        // This rejects unknown, banned and duplicate recipients, but yields only IDs. The loop fetches the full
+        // records.
         let quotas = self.session.resolve_recipients(&self.request.to).await?;
         if quotas.contains_key(&self.session.identity.user()) {
             return Err(ShareError::OwnerAsRecipient);
@@ -128,7 +133,8 @@ impl<'a> Sharer<'a> {
             (self.on_event)(ShareEvent::Progress { done: index + 1, total: items.len() });
             ControlFlow::Continue(())
         };
-        match run_in_order(items.len(), None, |index, _| work(&items[index]), report_or_stop).await {
+        let no_network_throttle = None;
+        match run_in_order(items.len(), no_network_throttle, |index, _turn| work(&items[index]), report_or_stop).await {
             ControlFlow::Continue(()) => Ok(()),
             ControlFlow::Break(error) => Err(error),
         }

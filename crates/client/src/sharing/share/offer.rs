@@ -24,7 +24,8 @@ use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::output_file::OutputDestination;
 use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError};
 
-/// The sealed files in the catalog, by the hash of their original.
+/// The sealed files in the catalog, by the hash of their original. Share links' images are left out, because they have
+/// no local file.
 pub struct SealedImageIndex(BTreeMap<OriginalImageHash, Vec<CatalogEntry>>);
 
 impl SealedImageIndex {
@@ -80,6 +81,7 @@ impl Sharer<'_> {
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
         let reused: Mutex<Vec<ImageId>> = Mutex::default();
         let share = async |source: &ImageSource| {
+            // Images with the same output path ("namesakes") are saved one at a time, so they are numbered in order.
             let output_path_guard = self.wait_for_namesakes(source).await;
             let contents = source.read(&self.request.limits).await?;
             let mut sealed = self.seal_or_reuse(source, contents, &quotas, &index).await?;
@@ -118,7 +120,7 @@ impl Sharer<'_> {
         quotas: &BTreeMap<UserId, u64>,
         index: &SealedImageIndex,
     ) -> Result<SealedImage, ShareError> {
-        // Only these formats can hold a sealed image. Probing a photo for one takes longer than sealing it.
+        // The input may already be sealed. Parsing is slow, so try it only for the formats that sealed files can have.
         if matches!(ImageFileFormat::detect(&contents), Some(ImageFileFormat::Png | ImageFileFormat::WebP))
             && let Ok(file) = SealedImageFile::parse(contents.clone(), self.request.limits.clone())
         {
@@ -181,6 +183,7 @@ impl Sharer<'_> {
         }
         let warning = self.expiry_warning(&file, source.label()).await?;
         let entry = self.session.identity.catalog_entry(file.image)?;
+        // The image needs a file on disk: the input itself, an identical file from the catalog, or else a new one.
         let path = if let Some(input_path) = source.path() {
             input_path.to_owned()
         } else if let Some(catalog_path) = entry.and_then(|entry| entry.file)
@@ -190,7 +193,8 @@ impl Sharer<'_> {
         } else {
             self.save(source, &file)?
         };
-        let mut sealed = self.add_to_catalog(source, file, path, None)?;
+        let unknown_original = None;
+        let mut sealed = self.add_to_catalog(source, file, path, unknown_original)?;
         sealed.shared.warnings.extend(warning);
         Ok(sealed)
     }
@@ -211,8 +215,9 @@ impl Sharer<'_> {
         source: &ImageSource,
         candidates: &[CatalogEntry],
     ) -> Result<Option<(SealedImageFile, PathBuf)>, ShareError> {
+        // Any other destination was named by the user, who expects a new file there.
         let OutputDestination::Numbered(default_path) = &source.destination else { return Ok(None) };
-        // A new expiry requires a new header.
+        // The expiry is part of a sealed file's header, so a request with an expiry needs a new file.
         if candidates.is_empty() || self.request.expires_in.is_some() {
             return Ok(None);
         }
@@ -222,6 +227,7 @@ impl Sharer<'_> {
             if !is_candidate {
                 continue;
             }
+            // Two inputs with identical contents must not reuse the same sealed file.
             let is_first_claim = self.claimed.lock().insert(file.image);
             if !is_first_claim {
                 continue;
@@ -229,6 +235,7 @@ impl Sharer<'_> {
             match self.is_expired(&file).await {
                 Ok(false) => return Ok(Some((file, path))),
                 Ok(true) => continue,
+                // The cluster no longer accepts this file, e.g. because its key was retired.
                 Err(error) if is_rejection(&error) => continue,
                 Err(error) => return Err(error.into()),
             }

@@ -51,6 +51,7 @@ pub struct SharedImage {
 pub struct SentOffer {
     pub user: String,
     pub views: u64,
+    /// The offer's number in the inbox.
     pub number: Option<u64>,
 }
 
@@ -92,6 +93,7 @@ pub enum AlbumRemoval {
     /// A user or a share link.
     Recipient(String),
     Image {
+        /// The argument by which the user named the image.
         selector: String,
         image: ImageId,
     },
@@ -170,6 +172,7 @@ impl fmt::Display for ShareWarning {
                 format_local(at.0)
             ),
             ShareWarning::Corrupt { image, damage } => {
+                // Insert the remark before any hints, which must end the message.
                 let hints_start = damage.find("; hint: ").unwrap_or(damage.len());
                 let (failure, hints) = damage.split_at(hints_start);
                 write!(formatter, "{image}: {failure}; the image was encrypted as is{hints}")

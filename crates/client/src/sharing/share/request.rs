@@ -60,7 +60,7 @@ impl ShareRequest {
         let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
         let until = unix_millis().saturating_add(ttl);
         if ttl > MAX_LINK_TTL_MS {
-            // An excessive lifetime must be rejected rather than silently shortened.
+            // Leave an excessive lifetime uncapped, so that creating the link fails instead of silently shortening it.
             return UnixMillis(until);
         }
         UnixMillis(until.min(latest))
@@ -158,7 +158,9 @@ impl ImageSource {
     /// An image that is already prepared for a share link.
     pub(crate) fn link_copy(copy: ShareLinkImageCopy) -> ImageSource {
         let name = copy.name().to_owned();
-        ImageSource::named(&name, SourceContents::LinkCopy(Box::new(copy)), Path::new(""))
+        // Links write no encrypted file, so the directory does not matter.
+        let directory = Path::new("");
+        ImageSource::named(&name, SourceContents::LinkCopy(Box::new(copy)), directory)
     }
 
     fn named(name: &str, contents: SourceContents, directory: &Path) -> ImageSource {

@@ -20,11 +20,12 @@ pub struct TimelineEvent {
 pub(super) fn timeline_event(event: &NodeEvent) -> Option<TimelineEvent> {
     let node = event.node;
     let text = match &event.what {
+        // The node caught up with the log of another node.
         NodeEventKind::Recovered { from: Some(from), entries, took_ms } if *from != node => {
             let entries = pluralize(*entries, "log entry", "log entries");
             format!("Node {node} synced {entries} from node {from} in {took_ms} ms.")
         }
-        // Name the node, because other nodes may have missed the command to heal and still have their faults.
+        // Say which node cleared its simulated network faults. Other nodes may have missed the command to do so.
         NodeEventKind::LinkFaults { faults } if faults.is_empty() => format!("Node {node} cleared its link faults."),
         _ => describe_event(event)?,
     };

@@ -98,6 +98,7 @@ impl DashboardButtonSet {
     }
 
     /// Performs the action. Requests confirmation first if it would lose quorum and has not been confirmed.
+    /// `last_frame` is the latest snapshot of the cluster, which shows the nodes that the quorum depends on.
     pub async fn press(
         &self,
         press: FaultButtonPress,
@@ -116,7 +117,8 @@ impl DashboardButtonSet {
 
         let disables_node = matches!(press.what, ButtonAction::Kill | ButtonAction::Fail | ButtonAction::CutOff);
         let loses_quorum = disables_node && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
-        if loses_quorum && !press.anyway {
+        let is_confirmed = press.anyway;
+        if loses_quorum && !is_confirmed {
             return FaultButtonOutcome::Ask(format!(
                 "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back \
                  online."
@@ -170,7 +172,7 @@ fn link_outcome(result: Result<Vec<String>, String>, message: String) -> FaultBu
 }
 
 /// Clears the link faults and added load of all reachable nodes. Reports a failure if any node is unreachable, because
-/// a node that is simulating a failure comes back with its faults.
+/// that node may only be simulating a failure, and would then still have its link faults when it returns.
 async fn heal(cluster: &Cluster) -> FaultButtonOutcome {
     let (links_result, loads_result) =
         futures::join!(apply_link_faults(cluster, NetworkChange::Heal), clear_added_load(cluster));
@@ -243,6 +245,7 @@ async fn apply_link_faults(cluster: &Cluster, change: NetworkChange) -> Result<V
         return Err(cluster.unavailable_error().to_string());
     }
 
+    // `set_faults` replaces all of a node's faults, so start from the current ones.
     let mut faults = NetworkLinkFaults::from_reports(&reports);
     match change {
         NetworkChange::Partition(node) => {

@@ -13,7 +13,7 @@
 //! | [`replay`] | Conversion of a run directory to frames |
 //! | [`history`] | The frame and event history sent to the page |
 //! | [`fault_buttons`] | Fault injection: kill, fail, partition, slow, add load, heal |
-//! | [`lesson_panel`] | The lesson panel |
+//! | [`lesson_panel`] | The panel that shows a lesson, i.e. a guided demonstration |
 //! | `page.html`, `style.css`, `script.js`, `rates.js` | Rendering only |
 
 pub mod added_load;
@@ -90,13 +90,14 @@ pub struct DashboardServer {
 }
 
 impl DashboardServer {
-    /// Switches the page to another cluster.
+    /// Switches the page to another cluster, without request statistics or fault buttons.
     ///
     /// # Errors
     /// Fails if the client settings are invalid.
     pub fn switch_cluster(&mut self, settings: ClientSettings) -> Result<(), DashboardError> {
-        let live = LiveClusterSource::new(settings, None, DashboardButtonSet::None)?;
-        let poll_loop = live.monitor.clone().run(live.cluster.clone(), None);
+        let stats = None;
+        let live = LiveClusterSource::new(settings, stats.clone(), DashboardButtonSet::None)?;
+        let poll_loop = live.monitor.clone().run(live.cluster.clone(), stats);
         let previous_task = self.poll_task.replace(spawn(poll_loop));
         if let Some(previous_task) = previous_task {
             previous_task.abort();
@@ -143,7 +144,7 @@ impl LiveClusterSource {
 /// State shared with the HTTP handlers.
 struct DashboardAppState {
     source: RwLock<Arc<DashboardSource>>,
-    board: LessonPanel,
+    lesson_panel: LessonPanel,
 }
 
 impl DashboardAppState {
@@ -154,6 +155,7 @@ impl DashboardAppState {
 
 #[derive(Deserialize)]
 struct DashboardStateUrlQuery {
+    /// The number of the last frame that the page already has.
     #[serde(default)]
     after: u64,
 }
@@ -232,8 +234,9 @@ pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<S
 }
 
 fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
-    let board = LessonPanel::default();
-    let shared = web::Data::new(DashboardAppState { source: RwLock::new(Arc::new(source)), board: board.clone() });
+    let lesson_panel = LessonPanel::default();
+    let shared =
+        web::Data::new(DashboardAppState { source: RwLock::new(Arc::new(source)), lesson_panel: lesson_panel.clone() });
     let app_state = shared.clone();
     let routes = move |api: &mut web::ServiceConfig| {
         api.app_data(app_state.clone())
@@ -243,12 +246,12 @@ fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
             .route("/go-on", web::post().to(continue_lesson));
     };
     let page = WebPageServer::open_with_modules(port, ASSETS, MODULES, Box::new(routes))?;
-    Ok(DashboardServer { address: page.address.clone(), board, _page: page, poll_task: None, shared })
+    Ok(DashboardServer { address: page.address.clone(), board: lesson_panel, _page: page, poll_task: None, shared })
 }
 
 async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<DashboardStateUrlQuery>) -> HttpResponse {
     let now = unix_millis();
-    let lesson = shared.board.snapshot();
+    let lesson = shared.lesson_panel.snapshot();
     let response = match &*shared.source() {
         DashboardSource::Running(LiveClusterSource { monitor, stats, buttons, .. }) => DashboardStateResponse {
             now,
@@ -317,6 +320,6 @@ async fn press_button(shared: web::Data<DashboardAppState>, press: web::Json<Fau
 }
 
 async fn continue_lesson(shared: web::Data<DashboardAppState>) -> HttpResponse {
-    shared.board.press();
+    shared.lesson_panel.press();
     HttpResponse::Ok().json(())
 }

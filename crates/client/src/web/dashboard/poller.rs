@@ -94,12 +94,13 @@ impl ClusterMonitor {
         let mut ticks = Ticker::new(POLL_INTERVAL);
         loop {
             if schedule == PollSchedule::WhilePageIsOpen {
+                // Sleep until a page requests frames. The inner loop then polls until all pages are closed.
                 self.wake.notified().await;
             }
             while schedule == PollSchedule::Always || self.is_page_open() {
                 ticks.tick().await;
                 let Some(poll) = polls.next().await else { return };
-                let (frame, events) = poller.frame(poll).await;
+                let (frame, events) = poller.process_poll(poll).await;
                 let mut history = self.history();
                 history.add_events(events, MAX_EVENTS);
                 history.push(frame, MAX_FRAMES);
@@ -138,7 +139,8 @@ struct JobCountSample {
 }
 
 impl DashboardPoller {
-    async fn frame(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
+    /// Updates the state with a poll. Returns the new frame, and the events to add to the page's timeline.
+    async fn process_poll(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
         let ClusterPollResult { overview, events, .. } = poll;
         let timestamp = unix_millis();
         let poll_time = now();
@@ -194,7 +196,8 @@ impl DashboardPoller {
         if has_election {
             return;
         }
-        // A restart clears the winner's event history, so fall back to the ledger's record of the election.
+        // No event described this election, e.g. because a restart cleared the winner's events. Ask the cluster for its
+        // stored elections instead.
         let elections = self.cluster.elections().await.unwrap_or_default();
         if let Some(election) = elections.into_iter().find(|result| result.coordinator == coordinator) {
             self.state.election = Some(election);
@@ -211,8 +214,10 @@ impl DashboardPollState {
         newly_unreachable
     }
 
+    /// Describes one node for the frame, and samples its job count.
     fn observe(&mut self, row: &NodeOverview, overview: &ClusterOverview, poll_time: MonotonicTime) -> NodeObservation {
         let Some(status) = &row.status else {
+            // The node did not respond to this process, but its peers may still have heard from it.
             let is_heard = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
             return NodeObservation { node: row.node, is_heard, load: None, ..NodeObservation::default() };
         };
@@ -221,6 +226,7 @@ impl DashboardPollState {
         NodeObservation {
             node: row.node,
             state: Some(status.state),
+            // This flag applies only to nodes that did not respond.
             is_heard: false,
             stands_by: status.stands_by,
             is_outsider: status.is_outsider || status.role == RaftRole::Learner,
@@ -263,7 +269,7 @@ fn timed_out_peers(status: &NodeStatus, overview: &ClusterOverview) -> Vec<NodeI
     overdue.map(|peer| peer.node).filter(|peer| senders.contains(peer)).collect()
 }
 
-/// Only active members are expected to exchange heartbeats.
+/// Only active members are expected to exchange heartbeats. Standby nodes and non-members ("outsiders") are not.
 fn exchanges_heartbeats(status: &NodeStatus) -> bool {
     status.state == NodeState::Active && !status.stands_by && !status.is_outsider
 }
@@ -285,6 +291,7 @@ fn estimate_metrics(overview: &ClusterOverview, nodes: &[NodeObservation]) -> Li
 }
 
 fn jobs_in_flight(status: &NodeStatus) -> f64 {
+    // Load is measured in jobs per worker, but also has other parts. Releases before 0.3.0 report only the total.
     let jobs_per_worker = match status.load_parts {
         Some(parts) => parts.jobs,
         None => status.load,

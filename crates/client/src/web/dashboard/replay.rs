@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
@@ -21,6 +21,8 @@ use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObs
 /// The interval between frames when there are no events. It is increased for runs that would exceed `MAX_FRAMES`.
 const MIN_FRAME_INTERVAL_MS: u64 = 250;
 const MAX_FRAMES: u64 = 4000;
+/// The maximum number of events, and of outages, that the replay shows.
+const MAX_EVENTS: usize = 4000;
 /// How long before the load test the replay may start. Older events only determine the state in the first frame.
 const MAX_LEAD_IN_MS: u64 = 5000;
 
@@ -94,14 +96,15 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let mut frame_times: BTreeSet<u64> = (start..=end).step_by(interval_ms as usize).collect();
     frame_times.insert(end);
     // Give each event its own frame, so that the user can step to it.
-    for event in node_timeline.iter().chain(&outage_timeline).take(MAX_FRAMES as usize) {
+    for event in node_timeline.iter().chain(&outage_timeline).take(MAX_EVENTS) {
         frame_times.insert(event.at);
     }
 
     let mut history = DashboardHistory::default();
-    history.add_events(node_timeline, MAX_FRAMES as usize);
-    history.add_events(outage_timeline, MAX_FRAMES as usize);
+    history.add_events(node_timeline, MAX_EVENTS);
+    history.add_events(outage_timeline, MAX_EVENTS);
 
+    let keep_all_frames = usize::MAX;
     let mut cluster = ReplayedCluster::new(report);
     let mut pending_events = events.iter().peekable();
     for timestamp in frame_times {
@@ -109,7 +112,7 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
             cluster.apply(event);
         }
         let observation = cluster.observe(timestamp, report.sample_at(timestamp), &outages);
-        history.push(DashboardFrame::from_observation(observation), usize::MAX);
+        history.push(DashboardFrame::from_observation(observation), keep_all_frames);
     }
     history
 }
@@ -161,10 +164,11 @@ impl RecordedRunReport {
         // A partition is not an outage: the node keeps running, and its events show the cut links.
         let failures = self.failures.iter().filter(|failure| failure.loss != "cut_off");
         let mut outages = Vec::new();
-        for failure in failures.take(MAX_FRAMES as usize) {
+        for failure in failures.take(MAX_EVENTS) {
             let from = self.timestamp_at(failure.from_s);
             let until = match failure.until_s {
                 Some(until_s) => self.timestamp_at(until_s),
+                // The node never came back.
                 None => u64::MAX,
             };
             outages.push(Outage { node: failure.node, period: from..until, is_unreachable: failure.loss == "silent" });
@@ -217,6 +221,7 @@ impl ReplayedCluster {
         for (&node, replayed) in &self.nodes {
             let outage = outages.iter().find(|outage| outage.node == node && outage.period.contains(&timestamp));
             let state = match outage {
+                // An observation without a state stands for an unreachable node.
                 Some(outage) if outage.is_unreachable => None,
                 Some(_) => Some(NodeState::Failed),
                 None => replayed.state,
@@ -241,20 +246,22 @@ impl ReplayedCluster {
 #[derive(Default)]
 struct ReplayedNodeState {
     state: Option<NodeState>,
-    observation: NodeObservation,
+    term: Option<Term>,
+    /// Whether the node considers itself the coordinator.
+    leads: bool,
     faults: Vec<NetworkLinkFault>,
 }
 
 impl ReplayedNodeState {
     fn apply(&mut self, event: &NodeEvent) {
         self.state = Some(event.state);
-        self.observation.term = Some(event.term);
+        self.term = Some(event.term);
         match &event.what {
             NodeEventKind::StateChanged { to, .. } => self.state = Some(*to),
             NodeEventKind::LinkFaults { faults } => self.faults.clone_from(faults),
-            NodeEventKind::Elected(_) => self.observation.leads = true,
-            NodeEventKind::CoordinatorKnown { coordinator } => self.observation.leads = coordinator.node == event.node,
-            NodeEventKind::HandedOver { .. } => self.observation.leads = false,
+            NodeEventKind::Elected(_) => self.leads = true,
+            NodeEventKind::CoordinatorKnown { coordinator } => self.leads = coordinator.node == event.node,
+            NodeEventKind::HandedOver { .. } => self.leads = false,
             _ => {}
         }
     }
@@ -269,11 +276,12 @@ impl ReplayedNodeState {
         let slow_links = self.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0);
         NodeObservation {
             node: Some(node),
-            leads: self.observation.leads && coordinator.is_some(),
+            leads: self.leads && coordinator.is_some(),
             jobs_per_s: sample.map(|sample| sample.by_node.get(&node).copied().unwrap_or_default() as f64),
             cut: cut_links.map(|fault| fault.peer).collect(),
             slow: slow_links.map(|fault| fault.peer).collect(),
-            ..self.observation.clone()
+            term: self.term,
+            ..NodeObservation::default()
         }
     }
 }

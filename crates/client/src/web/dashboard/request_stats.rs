@@ -1,4 +1,7 @@
 //! Client-side throughput and latency statistics, recorded by the load generator.
+//!
+//! A run may start with a *warm-up*. Requests sent during the warm-up appear in the live metrics, but not in the run's
+//! overall latency or success rate.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,8 +31,8 @@ struct RequestStatsInner {
     /// The requests that completed within the sliding window, oldest first.
     recent: VecDeque<CompletedRequest>,
     latencies: LatencyDistribution,
-    /// Responses to warm-up requests after the end of the warm-up.
-    carried_over: u64,
+    /// The number of warm-up requests that succeeded only after the warm-up had ended.
+    late_warm_up_responses: u64,
     first: Option<FirstResult>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
@@ -68,8 +71,8 @@ impl RequestStatsInner {
 
 /// Records a request that was sent during the warm-up. `latency` is `None` if the request failed.
 ///
-/// If the response arrived after the warm-up had ended, `after_warm_up` is the time since that end. As in the report,
-/// such a response counts toward the throughput.
+/// If the response arrived after the warm-up had ended, `after_warm_up` is the time since that end. Such a response
+/// counts toward the run's throughput, as it does in the final report.
 pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, after_warm_up: Option<Duration>) {
     let timestamp = now();
     let mut counters = stats.lock_and_prune(timestamp);
@@ -78,7 +81,7 @@ pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, aft
         && let Some(elapsed) = after_warm_up
     {
         counters.first.get_or_insert(FirstResult { at: timestamp, elapsed });
-        counters.carried_over += 1;
+        counters.late_warm_up_responses += 1;
         counters.record_gap(timestamp);
     }
 }
@@ -137,7 +140,7 @@ impl SharedRequestStats {
         if requests == 0 {
             return None;
         }
-        let responses = succeeded + counters.carried_over;
+        let responses = succeeded + counters.late_warm_up_responses;
         Some(RunTotals {
             requests_per_sec: responses as f64 / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
             success_rate: succeeded as f64 / requests as f64,

@@ -1,7 +1,8 @@
 //! Converts a [`ClusterObservation`], the raw state of the nodes, to a [`DashboardFrame`], which the page displays.
 //!
 //! The nodes may still report a coordinator that has failed or is partitioned. The frame therefore groups the live
-//! nodes into partitions, and shows the coordinator only if its partition has a majority of the voters.
+//! nodes into partitions, and shows the coordinator only if its partition has a majority of the voters. A coordinator
+//! that passes this test is called the *leader* here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -185,6 +186,7 @@ impl DashboardFrame {
     pub fn from_observation(observation: ClusterObservation) -> DashboardFrame {
         let analysis = QuorumAnalysis::new(&observation);
         DashboardFrame {
+            // The history numbers the frame when it is added.
             number: 0,
             at: observation.at,
             heard: observation.heard,
@@ -203,7 +205,9 @@ impl DashboardFrame {
 
     /// Whether losing `node` would make writes unavailable.
     pub fn depends_on(&self, node: NodeId) -> bool {
-        self.writes.works && self.agreeing.contains(&node) && self.agreeing.len() <= self.needed
+        let is_in_quorum = self.agreeing.contains(&node);
+        let has_spare_voter = self.agreeing.len() > self.needed;
+        self.writes.works && is_in_quorum && !has_spare_voter
     }
 }
 
@@ -336,6 +340,7 @@ impl<'a> QuorumAnalysis<'a> {
         }
     }
 
+    /// Whether the node is outside the majority partition, or has lost contact with the leader.
     fn is_partitioned(&self, observed: &NodeObservation) -> bool {
         let own_partition = observed.node.and_then(|node| self.partition_of(node));
         let is_in_minority = self.partitions.len() > 1 && own_partition != self.majority_partition.as_ref();

@@ -49,7 +49,7 @@ impl SealedFileScanner {
         &self.directory
     }
 
-    /// Returns each sealed image once, with its header, newest first. Copies that other software has saved again are not
+    /// Returns each sealed image once, with its header, newest first. Files that other software has re-encoded are not
     /// detected, since that would require decoding them.
     pub fn sealed_images(&self) -> io::Result<Vec<(PlannedImage, SealedImageFile)>> {
         let files = self.newest_files()?;
@@ -69,7 +69,7 @@ impl SealedFileScanner {
             cache.insert(path, scan);
         }
 
-        // `plan` groups the files that hold the same image.
+        // `plan` groups the files that hold the same image into one `PlannedImage`, and keeps their order.
         let mut images = Vec::new();
         for image in plan(entries, Wanted::Sealed).images {
             if images.len() == MAX_SEALED_FILES {

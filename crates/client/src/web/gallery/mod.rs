@@ -1,8 +1,12 @@
 //! The web gallery of `client serve`. It shows pending requests and offers, received images, and the user's own images
 //! with their view history. The browser's half is in `page/`.
 //!
-//! Opening an image spends a view. The journal retains the request ID until the page confirms that the image was
-//! displayed or saved. Until then, reopening is free, even after a reload, a closed dialog or a browser crash.
+//! Opening a sealed (encrypted) image spends a view, but the cluster charges each request ID only once. The *request
+//! journal* keeps the ID on disk until the page confirms that the image was displayed or saved. Until then, reopening
+//! is free, even after a reload, a closed dialog or a browser crash.
+//!
+//! The *catalog* is the local list of the user's own images. Routes and JSON fields use older names: a `letter` is an
+//! inbox item, a `picture` is an image, and to `lock` is to seal.
 
 mod assets;
 mod file_scanner;
@@ -69,7 +73,7 @@ pub struct GalleryAppState {
     connections: p2p::P2pHttpClients,
     /// Serializes preview generation.
     preview_lock: tokio::sync::Mutex<()>,
-    /// Renditions staged for the next share link.
+    /// The images that the page has prepared for its next share link.
     staged_images: share_links::StagedImages,
 }
 
@@ -168,6 +172,7 @@ impl GalleryAppState {
             match web::block(move || read_intact(&path, image, &limits)).await? {
                 Ok(file) => return Ok(file),
                 Err(BatchError::Sharing(error)) => damage = Some(error),
+                // The file is unreadable, or no longer holds this image.
                 Err(_) => {}
             }
         }
@@ -178,7 +183,7 @@ impl GalleryAppState {
     }
 }
 
-/// Converts an error to an HTTP error with the same message as the CLI.
+/// Converts an error to an HTTP error with the same message as the CLI. The status is 409, whatever the cause.
 fn api_error(error: impl Debug + Display + 'static) -> Error {
     ErrorConflict(error)
 }
@@ -254,7 +259,8 @@ struct ReceivedImage {
     expires: Option<UnixMillis>,
     /// Whether the image was opened but never displayed, so reopening it is free.
     is_unseen: bool,
-    /// Whether the last view was denied. A late copy of that request may have spent a view since.
+    /// Whether the last view was denied. A delayed duplicate of that request may since have spent a newly granted view,
+    /// so a retry may open the image even if no views are left.
     was_denied: bool,
     /// The original file name, if the owner's client provided it.
     name: Option<String>,
@@ -375,9 +381,11 @@ async fn open_image(
     // Do not spend a view on a corrupt file.
     file.check().map_err(api_error)?;
     let _guard = gallery.open_lock.lock().await;
+    // The view stays in the request journal until the page calls `mark_seen`.
     let mut opened = gallery.session.open_image(&file).await.map_err(api_error)?;
     let original = std::mem::take(&mut opened.original);
-    let left = opened.right.map_or_else(String::new, |right| right.left.to_string());
+    // The owner's views are not counted, so the owner gets an empty value.
+    let views_left = opened.right.map_or_else(String::new, |right| right.left.to_string());
     let file_name = safe_file_name(&opened.released.name, &original);
     let encoded_name = utf8_percent_encode(&file_name, NON_ALPHANUMERIC).to_string();
     // Detect the type from the contents instead of trusting the owner's media type.
@@ -387,7 +395,7 @@ async fn open_image(
         .insert_header((CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"))
         .insert_header((CONTENT_DISPOSITION, "attachment"))
         .insert_header(("x-name", encoded_name))
-        .insert_header(("x-left", left))
+        .insert_header(("x-left", views_left))
         .body(original))
 }
 

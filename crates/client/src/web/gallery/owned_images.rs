@@ -2,6 +2,9 @@
 //!
 //! One original can have several sealed (encrypted) versions, because each share link gets its own. The page shows them
 //! together on one card.
+//!
+//! The *catalog* is the local list of the user's own images. The cluster logs each view and permission change of an
+//! image as an *audit entry*.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -159,6 +162,7 @@ fn list_recipients(
             name: names.display_name(id),
             image: image.image,
             balance,
+            // A closed link is not in `links_by_id`, but the catalog still says that the image was sealed for a link.
             is_link: link.is_some() || is_for_link,
             link,
         });
@@ -200,6 +204,7 @@ async fn share_links(gallery: &GalleryAppState) -> Result<Vec<DecryptedShareLink
 #[derive(Deserialize)]
 pub struct ViewHistoryUrlQuery {
     image: ImageId,
+    /// The image's total number of audit entries, as its card reported it.
     #[serde(rename = "entries")]
     audit_entries: u64,
 }
@@ -259,6 +264,7 @@ pub async fn revoke_views(
     let revoke = ImageRightsAction::Revoke { user: recipient };
     let result = match gallery.load_header(image).await {
         Ok(header) => session.act(&header, revoke, new_request_id()).await,
+        // Revoking must work even if this machine has no copy of the image.
         Err(_) => session.act_by_id(image, revoke, new_request_id(), &gallery.limits).await,
     };
     result.map(|_| Json(())).map_err(api_error)

@@ -36,15 +36,17 @@ pub async fn offer_preview(
     Query(OfferPreviewUrlQuery { offer: number }): Query<OfferPreviewUrlQuery>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
+    // The protocol calls an inbox item a `letter`, and its kind the `matter`.
     let item = session.inbox_item(number).await.map_err(api_error)?.letter;
-    let InboxItemKind::Offer { bytes, .. } = &item.matter else {
+    let InboxItemKind::Offer { bytes: file_size, .. } = &item.matter else {
         return Ok(Json(PreviewMetadata::default()));
     };
     // The preview comes from the copy that the cluster stores (`kept`), which not every offer has.
     let Some(blob) = &item.kept else {
         return Ok(Json(PreviewMetadata::default()));
     };
-    let metadata = session.fetch_preview_metadata(item.number, item.image, *bytes, blob).await.map_err(api_error)?;
+    let metadata =
+        session.fetch_preview_metadata(item.number, item.image, *file_size, blob).await.map_err(api_error)?;
     Ok(Json(metadata.unwrap_or_default()))
 }
 

@@ -45,7 +45,7 @@ pub async fn seal_and_offer(
             directory.display()
         )));
     }
-    // The gallery serves images while it runs, so it can offer one that the cluster cannot store.
+    // Storage in the cluster is optional here, because recipients can download the image from the running gallery.
     let storage = ClusterStorage::Preferred;
     let request =
         ShareRequest { to, preview: query.preview, storage, limits: gallery.limits.clone(), ..ShareRequest::default() };
@@ -54,6 +54,7 @@ pub async fn seal_and_offer(
 
     let warnings = outcome.warnings.iter().map(ToString::to_string).collect();
     let mut response = GallerySealResponse { warnings, ..GallerySealResponse::default() };
+    // Only one image was shared, so the outcome has at most one.
     if let Some(shared) = outcome.images.pop() {
         response.file = display_name(&shared.file);
         response.image = Some(shared.image);
@@ -61,6 +62,7 @@ pub async fn seal_and_offer(
         response.is_offered = true;
     }
     match outcome.failures.pop().map(|failure| failure.error) {
+        // The encrypted file was saved, so report it, with the failed offer as a warning.
         Some(ShareError::NotOffered { file, source, .. }) => {
             response.file = display_name(&file);
             response.warnings.push(format!("the offer failed ({source}); hint: to retry, drop the image here again"));

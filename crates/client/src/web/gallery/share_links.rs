@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::{GalleryAppState, JsonResult, api_error};
 use crate::sharing::{ImageSource, LinkRecipient, ShareError, ShareLinkImageCopy, ShareRequest, parse_display_name};
 
-/// Limits on staged images, above which the oldest are evicted. A page may be closed before it creates its link.
+/// Limits on staged images, above which the oldest are evicted. Otherwise, the images of a page that is closed before
+/// it creates its link would stay in memory forever.
 const MAX_STAGED_BYTES: usize = MAX_STAGED_MIB * 1024 * 1024;
 const MAX_STAGED_MIB: usize = 512;
 const MAX_STAGED_IMAGES: usize = 2_000;
@@ -135,6 +136,7 @@ pub async fn create_link(
     Json(request): Json<GalleryShareLinkRequest>,
 ) -> JsonResult<GalleryShareLinkResponse> {
     let GalleryShareLinkRequest { copies, name, views, days, title, preview } = request;
+    // An image is missing if staging later ones exceeded the limits and evicted it.
     let images = gallery.staged_images.get(&copies).ok_or_else(|| {
         ErrorBadRequest(format!(
             "the images exceed the gallery's limit of {MAX_STAGED_MIB} MiB per link; hint: select fewer, or run \

@@ -1,6 +1,9 @@
 //! The state of one transfer: an upload, its time at the node, and the download of the response.
 //!
 //! The [`Window`] limits how many transfers share the link. A transfer that counts toward that limit has *room* in it.
+//!
+//! The client cannot see an upload arrive. It sends *probes* (small requests), to which the node responds with a
+//! *report* of the bytes that it has received.
 
 use std::time::Duration;
 
@@ -12,7 +15,8 @@ use crate::api::client_core::messages::CallId;
 use crate::api::client_core::nodes::{NodeIndex, NodeTable};
 use crate::api::client_core::window::{Demand, Mark, Running, Window};
 
-/// The time of one TLS record if 200 uploads share 3 Mbit/s. A longer stall counts as a dead connection.
+/// Progress shows only in whole TLS records of 16 KiB, and one takes this long if 200 uploads share 3 Mbit/s. A longer
+/// stall counts as a dead connection.
 const MAX_RECORD_TIME: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,9 +46,11 @@ pub(in crate::api::client_core) struct Transfer {
     pub phase: Phase,
     pub started_at: MonotonicTime,
     pub phase_started_at: MonotonicTime,
+    /// When bytes last arrived.
     pub moved_at: MonotonicTime,
-    /// The age at which the upload was last seen unfinished.
+    /// A lower bound on the upload's duration: its age when it last made progress without finishing.
     pub upload_time: Duration,
+    /// The time in the node's queue and on its worker, as reported in the response.
     pub time_at_node: Option<Duration>,
     /// The size of the current phase's body, and how much of it has arrived.
     pub total: u64,
@@ -52,7 +58,9 @@ pub(in crate::api::client_core) struct Transfer {
     pub(super) call: CallId,
     pub(super) node: NodeIndex,
     pub(super) demand: Demand,
+    /// How long the node may take after the upload before that counts as a stall.
     pub(super) processing_time: Duration,
+    /// How long the upload waited for room.
     pub(super) link_wait: Duration,
     /// Whether the node's last report included the request.
     pub(super) is_known_to_node: bool,
@@ -64,7 +72,8 @@ pub(in crate::api::client_core) struct Transfer {
     /// When the node's last answered probe was sent.
     pub(super) probed_at: MonotonicTime,
     /// When the last answered probe that asked about this transfer was sent.
-    pub(super) listed_at: MonotonicTime,
+    pub(super) queried_at: MonotonicTime,
+    /// When the connection first accepted bytes of the upload.
     pub(super) first_buffered_at: Option<MonotonicTime>,
     pub(super) continuity: Continuity,
     /// Whether the transfer is overdue, and has left its room to another attempt of its call. Unlike an interrupted
@@ -156,10 +165,12 @@ impl Transfer {
         };
         let stalled_since = self.moved_at.max(self.phase_started_at);
         let stall = checked_at.unwrap_or_default().since(stalled_since);
-        // If the transfer has not moved since the first report after an outage, it probably stopped before the outage.
+        // The first report after an outage may show bytes that arrived before it. If no more bytes follow, the transfer
+        // was probably stalled throughout, so the outage counts too.
         if stall >= JITTER { stall + self.outage } else { stall }
     }
 
+    /// Starts an upload or a download phase, and restarts the measurements.
     pub(super) fn enter(&mut self, now: MonotonicTime, phase: Phase, mark: Mark, nodes: &NodeTable) {
         self.phase = phase;
         self.phase_started_at = now;

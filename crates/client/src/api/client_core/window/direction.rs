@@ -1,8 +1,8 @@
 //! The backlog and the measured rate of one direction of the client's link.
 //!
 //! One connection may not fill the link: packet loss limits each one, and each node may have a slow link of its own.
-//! The *parallelism* is the total rate divided by the best rate that a connection has had among fewer transfers. It
-//! grows while another connection raises the rate, and stays when that only slows down the others.
+//! The *parallelism* says how many full-speed connections the link carries: the total rate divided by the best rate of
+//! one connection. If one transfer gets 1 MB/s and four get 3 MB/s together, the parallelism is 3.
 //!
 //! The *width* is the number of transfers that may run. It is normally twice the parallelism, to test whether more
 //! connections would help.
@@ -10,21 +10,21 @@
 use super::forecast::Capacity;
 use crate::api::client_core::health::TICK_INTERVAL;
 
-/// A rate is averaged over this many seconds of transfer, in which an upload is reported ten times.
+/// A rate is averaged over this many seconds of transfer, which span ten reports of an upload's progress.
 const AVERAGING_TIME: f64 = 2.0;
 
-/// Measurements fade with this time constant, in seconds. A measurement expires after about half a minute, so
-/// retesting a width that did not help takes 2% of the time.
+/// Measurements fade with this time constant, in seconds. After about half a minute, a measurement no longer counts, so
+/// a width that did not help is then tested again.
 const FADING_TIME: f64 = 20.0;
 
-/// Doubling the connections must raise the rate by this factor, so growth may stop at 80% of the best rate.
+/// Doubling the connections must raise the rate by this factor to count as a gain.
 pub const MIN_GAIN: f64 = 1.25;
 
 /// Rates are measured per *level*: for about 1, 2, 4, … concurrent transfers, up to the default limit of 256 jobs.
 const LEVELS: usize = 9;
 
-/// A measurement is *current* while it covers this many seconds, in which an upload is reported twice. A shorter one is
-/// unreliable, because even a slow link may let a short burst through quickly.
+/// A measurement is *reliable* while it covers this many seconds of transfer after fading. A shorter one may only show
+/// a burst, which even a slow link lets through quickly.
 const MIN_MEASURED_TIME: f64 = 0.5;
 
 /// A rate is computed over at least this many seconds, to avoid dividing by zero.
@@ -47,7 +47,7 @@ struct RateMeter {
     seconds: f64,
     /// The sum of the times of all transfers.
     transfer_seconds: f64,
-    /// The rate per connection when the meter was last current.
+    /// The rate per connection when the meter was last reliable.
     connection_rate: f64,
 }
 
@@ -59,7 +59,7 @@ impl RateMeter {
         // This weight makes `self.seconds` converge to the averaging time.
         let weight = 1.0 / (1.0 + seconds / AVERAGING_TIME);
         self.fade(weight);
-        if self.is_current() {
+        if self.is_reliable() {
             self.connection_rate = self.bytes / self.transfer_seconds;
         }
     }
@@ -70,7 +70,7 @@ impl RateMeter {
         self.transfer_seconds *= weight;
     }
 
-    fn is_current(&self) -> bool {
+    fn is_reliable(&self) -> bool {
         self.seconds >= MIN_MEASURED_TIME
     }
 
@@ -91,7 +91,7 @@ pub struct Direction {
     by_level: [RateMeter; LEVELS],
     parallelism: f64,
     width: f64,
-    /// The highest parallelism of any level with a current measurement.
+    /// The highest parallelism of any level with a reliable measurement.
     pub peak_parallelism: f64,
     /// The time since the measurements last faded.
     elapsed: f64,
@@ -117,12 +117,12 @@ impl Direction {
 
     /// Records the bytes that one transfer has delivered since a mark.
     pub fn record_delivery(&mut self, bytes: u64, since: Mark) {
-        let share = self.mark.share - since.share;
-        let time = self.mark.time - since.time;
+        let link_seconds = self.mark.share - since.share;
+        let transfer_seconds = self.mark.time - since.time;
         // The ratio of the two clocks is the mean number of concurrent transfers since the mark.
-        let transfers = if share > 0.0 { time / share } else { self.transfers as f64 };
-        self.total.record(bytes as f64, share, time);
-        self.by_level[level_of(transfers)].record(bytes as f64, share, time);
+        let transfers = if link_seconds > 0.0 { transfer_seconds / link_seconds } else { self.transfers as f64 };
+        self.total.record(bytes as f64, link_seconds, transfer_seconds);
+        self.by_level[level_of(transfers)].record(bytes as f64, link_seconds, transfer_seconds);
     }
 
     fn fade(&mut self) {
@@ -136,43 +136,51 @@ impl Direction {
 
     /// Sets the width to twice the parallelism, unless that many transfers have recently gained too little.
     fn update_width(&mut self) {
+        let measured = self.parallelism_by_level();
         let current_level = level_of(self.transfers as f64);
-        let mut parallelism = 0.0_f64;
-        // The parallelism at which more transfers stop helping. Levels below the current one are ignored.
-        let mut plateau = None;
-        let mut best_connection_rate = 1.0_f64;
-        self.peak_parallelism = 1.0;
-        for (level, meter) in self.by_level.iter().enumerate() {
-            best_connection_rate = best_connection_rate.max(meter.connection_rate);
-            if !meter.is_current() {
-                continue;
-            }
-
-            let total_rate = meter.bytes / meter.seconds;
-            let measured = total_rate / best_connection_rate;
-            self.peak_parallelism = self.peak_parallelism.max(measured);
-            if level <= current_level {
-                parallelism = measured;
-            } else if level == current_level + 1 {
-                // The next level counts too, so that the width does not shrink each time one transfer ends.
-                parallelism = parallelism.max(measured);
-            }
-
-            // Half as many transfers could reach a parallelism of half this level's transfers. The level must beat
-            // that.
-            let gains_too_little = measured < MIN_GAIN * meter.transfers() / 2.0;
-            if level >= current_level && gains_too_little && plateau.is_none() {
-                plateau = Some(measured.max(parallelism));
-            }
-        }
-
+        let parallelism = parallelism_near(&measured, current_level);
         self.parallelism = if self.is_proven(parallelism) { parallelism } else { 1.0 };
+        self.peak_parallelism = measured.into_iter().flatten().fold(1.0, f64::max);
+
         let doubled = (2.0 * parallelism).round();
-        self.width = match plateau {
+        self.width = match self.find_plateau(&measured, current_level) {
             None => doubled,
+            // More transfers have helped up to the plateau, so stay just above it.
             Some(plateau) if self.is_proven(plateau) => doubled.min((MIN_GAIN * plateau).ceil()),
+            // More transfers have not clearly helped.
             Some(_) => 1.0,
         };
+    }
+
+    /// Returns each level's parallelism, or `None` for a level without a reliable measurement. A level's total rate is
+    /// compared with the best connection rate at that level or a lower one.
+    fn parallelism_by_level(&self) -> [Option<f64>; LEVELS] {
+        let mut measured = [None; LEVELS];
+        // Starting at one byte per second avoids dividing by zero.
+        let mut best_connection_rate = 1.0_f64;
+        for (level, meter) in self.by_level.iter().enumerate() {
+            best_connection_rate = best_connection_rate.max(meter.connection_rate);
+            if meter.is_reliable() {
+                let total_rate = meter.bytes / meter.seconds;
+                measured[level] = Some(total_rate / best_connection_rate);
+            }
+        }
+        measured
+    }
+
+    /// Returns the parallelism at which more transfers stop helping, searching upward from the current level.
+    fn find_plateau(&self, measured: &[Option<f64>; LEVELS], current_level: usize) -> Option<f64> {
+        for level in current_level..LEVELS {
+            let Some(parallelism) = measured[level] else { continue };
+            // At best, n transfers reach a parallelism of n. A level must clearly beat the best case for half as many.
+            let required = MIN_GAIN * self.by_level[level].transfers() / 2.0;
+            if parallelism < required {
+                // Too many transfers can lower the rate, but the plateau is at least what has been reached on the way.
+                let reached = parallelism_near(&measured[..=level], current_level);
+                return Some(parallelism.max(reached));
+            }
+        }
+        None
     }
 
     /// Whether a parallelism is clearly above the fewest concurrent transfers that were measured. If it is not, a
@@ -213,11 +221,23 @@ impl Direction {
     pub fn capacity(&self, expected: f64) -> Option<Capacity> {
         let has_scaled = MIN_GAIN * self.parallelism() >= self.total.transfers();
         let connections = if has_scaled { self.parallelism().max(expected) } else { self.parallelism() };
+        // If the rate was measured with fewer transfers than are useful, scale it up.
         let speedup = (connections / self.total.transfers()).max(1.0);
         Some(Capacity { rate: self.rate()? * speedup, connections })
     }
 }
 
+/// Returns the parallelism of the nearest measured level at or below `level`, or zero if there is none. If the level
+/// just above is better, it counts instead, so that the width does not shrink each time one transfer ends.
+fn parallelism_near(measured: &[Option<f64>], level: usize) -> f64 {
+    let at_or_below = measured[..=level].iter().flatten().next_back().copied().unwrap_or(0.0);
+    match measured.get(level + 1) {
+        Some(Some(above)) => at_or_below.max(*above),
+        _ => at_or_below,
+    }
+}
+
+/// Returns the level for a number of concurrent transfers. The cast saturates, so zero transfers are at level 0.
 fn level_of(transfers: f64) -> usize {
     (transfers.log2().round() as usize).min(LEVELS - 1)
 }

@@ -1,4 +1,6 @@
 //! Predicts when transfers end, if they share the link equally. Sizes are in bytes, and times in seconds from now.
+//!
+//! A job passes through three *stages*: its upload, its work on a node, and the download of its response.
 
 /// Transfers do not share a link exactly equally: TCP's rate swings by this factor around a connection's fair share.
 pub const SAFETY_FACTOR: f64 = 1.5;
@@ -21,7 +23,7 @@ const STAGES: usize = 3;
 
 pub struct Forecast {
     /// The capacity of each stage.
-    pub stages: [Capacity; STAGES],
+    pub capacities: [Capacity; STAGES],
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,10 +34,11 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// Any number of jobs each get one second of work per second.
+    /// A billion workers, so that each job gets one second of work per second however many jobs there are.
     pub const UNLIMITED_WORKERS: Capacity = Capacity { rate: 1e9, connections: 1e9 };
 
-    /// The time for one job's `amount`, if this many jobs share the stage.
+    /// The time for one job's `amount`, if this many jobs share the stage. With fewer jobs than `connections`, each job
+    /// still gets only one connection's share of the rate.
     fn time(self, amount: f64, jobs: f64) -> f64 {
         amount * jobs.max(self.connections) / self.rate
     }
@@ -43,23 +46,23 @@ impl Capacity {
 
 /// What is left of a job.
 #[derive(Clone, Copy, Debug)]
-pub struct Remainder {
+pub struct RemainingJob {
     /// The bytes of the upload, the time on a worker, and the bytes of the download.
-    pub stages: [f64; STAGES],
+    pub amounts: [f64; STAGES],
     /// The times by which the upload and the whole job must end.
-    pub limits: Ends,
+    pub limits: EndTimes,
 }
 
 /// The ends of a job's upload and of the whole job.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Ends {
+pub struct EndTimes {
     pub upload: f64,
-    pub job: f64,
+    pub completion: f64,
 }
 
 impl Forecast {
     /// Whether the last of these jobs would meet its limits, without making another one miss them.
-    pub fn is_safe(&self, jobs: &[Remainder]) -> bool {
+    pub fn is_safe(&self, jobs: &[RemainingJob]) -> bool {
         let Some((new, running)) = jobs.split_last() else { return true };
 
         // No simulation is needed if each job could wait for all transfers and still meet its limits.
@@ -68,8 +71,8 @@ impl Forecast {
             return true;
         }
         if running.len() > MAX_SIMULATED_JOBS {
-            let rough_end = total_link_time.max(self.alone(new).job);
-            return SAFETY_FACTOR * rough_end < new.limits.job;
+            let rough_end = total_link_time.max(self.alone(new).completion);
+            return SAFETY_FACTOR * rough_end < new.limits.completion;
         }
 
         // Compare each job's ends before and after adding the new job. The new job is compared with running alone.
@@ -79,37 +82,44 @@ impl Forecast {
         for (index, job) in jobs.iter().enumerate() {
             let alone = self.alone(job);
             if is_made_late(alone.upload, before[index].upload, after[index].upload, job.limits.upload)
-                || is_made_late(alone.job, before[index].job, after[index].job, job.limits.job)
+                || is_made_late(
+                    alone.completion,
+                    before[index].completion,
+                    after[index].completion,
+                    job.limits.completion,
+                )
             {
                 return false;
             }
         }
+        // `is_made_late` ignores a job that would be late anyway, but a new job in that state should not start.
         let new_ends = after[running.len()];
-        new_ends.job <= new.limits.job
+        new_ends.completion <= new.limits.completion
     }
 
     /// The time for a job's upload and download at the link's full rate.
-    fn link_time(&self, job: &Remainder) -> f64 {
-        job.stages[UPLOAD] / self.stages[UPLOAD].rate + job.stages[DOWNLOAD] / self.stages[DOWNLOAD].rate
+    fn link_time(&self, job: &RemainingJob) -> f64 {
+        job.amounts[UPLOAD] / self.capacities[UPLOAD].rate + job.amounts[DOWNLOAD] / self.capacities[DOWNLOAD].rate
     }
 
     /// Whether a job would safely meet both of its limits if it started after `wait`.
-    fn can_wait(&self, job: &Remainder, wait: f64) -> bool {
-        let end = wait + self.alone(job).job;
-        SAFETY_FACTOR * end < job.limits.upload.min(job.limits.job)
+    fn can_wait(&self, job: &RemainingJob, wait: f64) -> bool {
+        let end = wait + self.alone(job).completion;
+        SAFETY_FACTOR * end < job.limits.upload.min(job.limits.completion)
     }
 
     /// When the job would end without other jobs.
-    pub fn alone(&self, job: &Remainder) -> Ends {
-        let time = |stage: usize| self.stages[stage].time(job.stages[stage], 1.0);
+    pub fn alone(&self, job: &RemainingJob) -> EndTimes {
+        let concurrent_jobs = 1.0;
+        let time = |stage: usize| self.capacities[stage].time(job.amounts[stage], concurrent_jobs);
         let upload = time(UPLOAD);
-        Ends { upload, job: upload + time(WORK) + time(DOWNLOAD) }
+        EndTimes { upload, completion: upload + time(WORK) + time(DOWNLOAD) }
     }
 
     /// When each job ends if they all run together.
-    fn simulate(&self, jobs: &[Remainder]) -> Vec<Ends> {
-        let mut amounts_left: Vec<_> = jobs.iter().map(|job| job.stages).collect();
-        let mut ends = vec![Ends::default(); jobs.len()];
+    fn simulate(&self, jobs: &[RemainingJob]) -> Vec<EndTimes> {
+        let mut amounts_left: Vec<_> = jobs.iter().map(|job| job.amounts).collect();
+        let mut ends = vec![EndTimes::default(); jobs.len()];
         let mut time = 0.0;
         // Each step advances the time until the next job completes a stage.
         for _ in 0..STAGES * jobs.len() {
@@ -121,7 +131,7 @@ impl Forecast {
             for (amounts, job_ends) in amounts_left.iter_mut().zip(&mut ends) {
                 let Some(stage) = current_stage(amounts) else { continue };
                 amounts[stage] -= step / paces[stage];
-                job_ends.job = time;
+                job_ends.completion = time;
                 if stage == UPLOAD {
                     job_ends.upload = time;
                 }
@@ -136,7 +146,8 @@ impl Forecast {
         for stage in amounts_left.iter().filter_map(current_stage) {
             jobs_in_stage[stage] += 1.0;
         }
-        std::array::from_fn(|stage| self.stages[stage].time(1.0, jobs_in_stage[stage]))
+        let one_unit = 1.0;
+        std::array::from_fn(|stage| self.capacities[stage].time(one_unit, jobs_in_stage[stage]))
     }
 }
 
@@ -154,6 +165,7 @@ fn time_to_complete_stage(amounts: &[f64; STAGES], paces: &[f64; STAGES]) -> Opt
 /// itself, at `before` without the new job, and at `after` with the new job.
 fn is_made_late(alone: f64, before: f64, after: f64, limit: f64) -> bool {
     let is_delayed = after > before * MIN_DELAY_FACTOR;
+    // A job that was already far beyond its limit is not worth protecting.
     let had_a_chance = before < SAFETY_FACTOR * limit;
     // Only the time that sharing adds is uncertain, so the safety factor applies only to that part.
     let cautious = after + (SAFETY_FACTOR - 1.0) * (after - alone);

@@ -1,32 +1,45 @@
 //! Plans the changes to an album's share links.
 //!
-//! A link has its own encrypted *copy* of each album image, and the ledger counts the link's views per copy. A copy
-//! goes away when the cluster loses it or its image is replaced. [`LinkState::allowances`] then remembers what the copy
-//! allowed, so that the next copy does not undo a revocation.
+//! A link has its own encrypted *copy* of each album image, with a separate image ID. The ledger (the cluster's
+//! replicated state) counts the link's views per copy. An [`Allowance`] is a number of remaining views, or "revoked".
 //!
-//! An edit that names an existing link *resets* it, unless the edit only changes the expiry. A reset gives every copy
-//! that is not revoked the requested number of views. Link names are compared in *folded* form ([`fold_name`]).
+//! The planner compares what the cluster has ([`CurrentLink`]) with what the owner wants ([`LinkState`]). They differ
+//! after an interrupted edit, or after the cluster was restored from a backup. The rules are:
+//!
+//! - An image needs a new copy when the cluster loses the old copy, or when the owner replaces the image. The new copy
+//!   must not allow more than the old one, so [`LinkState::allowances`] carries the old allowance over.
+//! - An edit that names an existing link *resets* it, unless the edit only sets the expiry. A reset gives every copy
+//!   that is not revoked the requested number of views.
+//! - Every link that leaves the album becomes a *former* link, which is closed again if a restore brings it back.
+//! - A link has *ended* if it leaves without an edit removing it, e.g. by expiring. A new link with the same name
+//!   inherits its revocations.
+//!
+//! Link names are compared in *folded* form, which ignores case and Unicode normalization.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::{Changes, CurrentRights, Difference, Holder, PermissionKey, Plan};
 use crate::sharing::LinkRecipient;
 use crate::sharing::albums::permission::Allowance;
-use crate::sharing::albums::record::LinkState;
+use crate::sharing::albums::record::{AlbumRecord, LinkState};
 use crate::sharing::names::fold_name;
+
+/// The ledger treats a share link like a user, so a link is identified by a user ID.
+type LinkId = UserId;
 
 /// A link as the cluster reports it.
 #[derive(Clone, Debug)]
 pub struct CurrentLink {
+    /// The short number by which the owner refers to the link.
     pub number: u64,
     pub name: String,
     pub until: UnixMillis,
     pub copies: BTreeSet<ImageId>,
-    /// Whether the owner withdrew the link before the cluster was restored.
+    /// Whether the owner has withdrawn the link. The cluster can still have it, e.g. after a restore.
     pub is_withdrawn: bool,
 }
 
@@ -34,39 +47,32 @@ pub struct CurrentLink {
 #[derive(Debug)]
 pub struct LinkUpdate {
     /// `None` for a new link.
-    pub id: Option<UserId>,
+    pub id: Option<LinkId>,
     pub recipient: LinkRecipient,
     /// Whether the edit names the link.
     pub is_named: bool,
     pub resets_views: bool,
     /// The new expiry of an existing link.
     pub until: Option<UnixMillis>,
-    /// Whether to start with an empty image list, because the current one may be lost and lists nothing usable.
+    /// Whether to discard the link's stored list of copies without reading it. This is done if every copy is lost,
+    /// because the list may be lost too.
     pub replaces_list: bool,
-    /// The album images that need a copy. The new copy replaces a lost one.
+    /// The album images that need a new copy, because they have none or their copy is lost.
     pub add: Vec<ImageId>,
     /// The album images that a new link omits, because they have expired or were revoked.
     pub omitted: Vec<ImageId>,
 }
 
 impl Plan {
+    /// Decides for each link whether to close, keep or create it.
     pub(super) fn plan_links(&mut self, current: &CurrentRights, changes: &Changes) {
         // If a name is given twice, the last one applies.
         let mut requests: BTreeMap<String, &LinkRecipient> =
             changes.set_links.iter().map(|link| (fold_name(&link.name), link)).collect();
 
-        // Empty both of the album's link maps. `plan_link` puts back each link that stays.
-        let listed_links = std::mem::take(&mut self.album.album.links);
-        let mut states = std::mem::take(&mut self.album.state.links);
-        for number in listed_links.into_keys() {
-            let is_in_cluster = current.links.values().any(|link| link.number == number);
-            if !is_in_cluster {
-                self.vanished_links.push(number);
-            }
-        }
-
+        let mut unmatched_states = self.take_recorded_links(current);
         for (id, link) in &current.links {
-            let Some(mut state) = states.remove(id) else {
+            let Some(mut state) = unmatched_states.remove(id) else {
                 // The album no longer has this link, but the cluster does.
                 self.close_link(*id, link);
                 continue;
@@ -78,14 +84,15 @@ impl Plan {
                 self.remember_ended_link(*id, state, current);
                 self.close_link(*id, link);
             } else {
+                // A working link supersedes an ended link with the same name.
                 self.album.state.ended_links.remove(&state.name);
                 let request = requests.remove(&state.name);
-                self.plan_link(*id, state, request, current, changes);
+                self.plan_kept_link(*id, state, request, current, changes);
             }
         }
 
         // The remaining states belong to links that the cluster does not have.
-        for (id, state) in states {
+        for (id, state) in unmatched_states {
             self.remember_ended_link(id, state, current);
             self.album.state.former_links.insert(id);
         }
@@ -99,17 +106,32 @@ impl Plan {
         }
     }
 
+    /// Takes all links out of the album's record, and returns their states. [`Self::plan_kept_link`] puts back the
+    /// links that stay. Those that the cluster no longer has go into `vanished_links`, for the owner's information.
+    fn take_recorded_links(&mut self, current: &CurrentRights) -> BTreeMap<LinkId, LinkState> {
+        let AlbumRecord { album, state } = &mut self.album;
+        for &number in album.links.keys() {
+            let is_in_cluster = current.links.values().any(|link| link.number == number);
+            if !is_in_cluster {
+                self.vanished_links.push(number);
+            }
+        }
+        album.links.clear();
+        std::mem::take(&mut state.links)
+    }
+
     /// Plans the withdrawal of a link from the cluster.
-    fn close_link(&mut self, id: UserId, link: &CurrentLink) {
+    fn close_link(&mut self, id: LinkId, link: &CurrentLink) {
         self.close_links.push(id);
         self.album.state.former_links.insert(id);
+        // The owner may repeat the removal, and can name the link by its name or by its number.
         self.album.state.former_link_names.extend([fold_name(&link.name), link.number.to_string()]);
     }
 
     /// Remembers which images were revoked in a link that no longer works. A new link with the same name omits them.
-    fn remember_ended_link(&mut self, id: UserId, mut state: LinkState, current: &CurrentRights) {
+    fn remember_ended_link(&mut self, id: LinkId, mut state: LinkState, current: &CurrentRights) {
         for (image, copy) in &state.copies {
-            if let Some(intended) = current.permission(&link_key(id, *copy)).intended() {
+            if let Some(intended) = intended_allowance(id, *copy, current) {
                 state.allowances.insert(*image, intended);
             }
         }
@@ -135,8 +157,9 @@ impl Plan {
     fn plan_new_link(&mut self, mut recipient: LinkRecipient, current: &CurrentRights, changes: &Changes) {
         let ended = self.album.state.ended_links.get(&fold_name(&recipient.name));
         // An edit that gives an ended link only a new expiry keeps that link's number of views.
-        let sets_only_expiry = changes.link_expiry.is_some() && recipient.views.is_none();
-        if sets_only_expiry && let Some(ended) = ended {
+        if sets_only_expiry(&recipient, changes)
+            && let Some(ended) = ended
+        {
             recipient.views = ended.views;
         }
 
@@ -163,17 +186,16 @@ impl Plan {
     }
 
     /// Plans the changes to a link that stays in the album. `request` is present if the edit names the link.
-    fn plan_link(
+    fn plan_kept_link(
         &mut self,
-        id: UserId,
+        id: LinkId,
         mut state: LinkState,
         request: Option<&LinkRecipient>,
         current: &CurrentRights,
         changes: &Changes,
     ) {
         let link = &current.links[&id];
-        // A new expiry without a number of views changes nothing else.
-        let reset = request.filter(|request| request.views.is_some() || changes.link_expiry.is_none());
+        let reset = request.filter(|request| !sets_only_expiry(request, changes));
         if let Some(reset) = reset {
             state.views = reset.views;
         }
@@ -183,37 +205,36 @@ impl Plan {
         };
         state.until = Some(until);
 
-        self.track_allowances(id, &mut state, current, changes);
-        inherit_allowances(&mut state, current, changes);
-        self.forget_removed_images(&mut state);
-        // Unlimited views are not a restriction that the next copy must keep.
-        state.allowances.retain(|_, allowance| !is_unlimited(allowance.views()));
-        if reset.is_some() {
-            state.allowances.retain(|_, allowance| *allowance == Allowance::Revoked);
-        }
-        forget_unusable_copies(id, &mut state, current);
+        self.update_allowances(id, &mut state, reset, current, changes);
+        self.forget_unusable_copies(id, &mut state, current);
 
-        let retained: BTreeSet<ImageId> = state.copies.values().copied().collect();
-        for stale_copy in link.copies.difference(&retained) {
-            self.revoke_stale_copy(link_key(id, *stale_copy), current);
+        // A copy is stale if the cluster lists it in the link, but the album does not.
+        let wanted_copies: BTreeSet<ImageId> = state.copies.values().copied().collect();
+        let has_stale_copies = wanted_copies != link.copies;
+        for stale_copy in link.copies.difference(&wanted_copies) {
+            self.revoke_stale_copy(copy_key(id, *stale_copy), current);
         }
         let add = self.plan_copies(id, &state, reset, current);
 
-        let replaces_list = link.copies.iter().all(|copy| is_lost(id, *copy, current));
-        let has_stale_copies = retained != link.copies;
-        if has_stale_copies && !replaces_list {
-            self.prune_links.push(id);
-        }
-        let changes_images = !add.is_empty() || (has_stale_copies && replaces_list);
         let changes_expiry = until != link.until;
-        if request.is_some() || changes.preview.is_some() || changes_images || changes_expiry {
+        let mut needs_update = request.is_some() || changes.preview.is_some() || !add.is_empty() || changes_expiry;
+        let are_all_copies_lost = link.copies.iter().all(|copy| is_lost(id, *copy, current));
+        if has_stale_copies {
+            if are_all_copies_lost {
+                // Pruning reads the link's list of copies, which may be lost too. An update replaces that list.
+                needs_update = true;
+            } else {
+                self.prune_links.push(id);
+            }
+        }
+        if needs_update {
             self.update_links.push(LinkUpdate {
                 id: Some(id),
                 recipient: LinkRecipient { name: link.name.clone(), views: state.views },
                 is_named: request.is_some(),
                 resets_views: reset.is_some(),
                 until: changes_expiry.then_some(until),
-                replaces_list,
+                replaces_list: are_all_copies_lost,
                 add,
                 omitted: Vec::new(),
             });
@@ -222,44 +243,93 @@ impl Plan {
         self.album.list_link(link.number, id);
     }
 
+    /// Updates `state.allowances`. Afterwards, it holds only the album images whose next copy is restricted: revoked
+    /// images, and images that carry over a limited number of views from an old copy.
+    fn update_allowances(
+        &mut self,
+        id: LinkId,
+        state: &mut LinkState,
+        reset: Option<&LinkRecipient>,
+        current: &CurrentRights,
+        changes: &Changes,
+    ) {
+        self.remember_allowances_of_copies(id, state, current, changes);
+        inherit_allowances(state, current, changes);
+
+        let images: BTreeSet<ImageId> = self.album.images().collect();
+        state.allowances.retain(|image, allowance| {
+            let restricts_next_copy = match *allowance {
+                Allowance::Revoked => true,
+                // A reset overrides the old copy's remaining views.
+                Allowance::Views(_) if reset.is_some() => false,
+                Allowance::Views(views) => !is_unlimited(views),
+            };
+            images.contains(image) && restricts_next_copy
+        });
+    }
+
     /// Remembers the allowance of each copy that is revoked or about to go away.
-    fn track_allowances(&mut self, id: UserId, state: &mut LinkState, current: &CurrentRights, changes: &Changes) {
+    fn remember_allowances_of_copies(
+        &mut self,
+        id: LinkId,
+        state: &mut LinkState,
+        current: &CurrentRights,
+        changes: &Changes,
+    ) {
         let link = &current.links[&id];
         for (image, copy) in &state.copies {
-            let is_available = link.copies.contains(copy) && !is_lost(id, *copy, current);
-            let stays = is_available && !changes.replace_images.contains_key(image);
-            let has_expired = current.has_expired(*copy) || current.has_expired(*image);
-            if has_expired && !stays {
+            let intended = intended_allowance(id, *copy, current);
+            if intended == Some(Allowance::Revoked) {
                 state.allowances.insert(*image, Allowance::Revoked);
                 continue;
             }
 
-            let Some(intended) = current.permission(&link_key(id, *copy)).intended() else { continue };
-            if intended == Allowance::Revoked {
-                state.allowances.insert(*image, Allowance::Revoked);
-            } else if stays {
-                state.allowances.remove(image);
-            } else {
-                state.allowances.insert(*image, intended);
-                // The next copy lasts as long as the link, so the owner gets a warning if this copy expires earlier.
-                let successor = latest_version(*image, changes);
-                if let Some(expiry) = current.expiries.get(copy)
-                    && *expiry < link.until
-                    && self.album.images().any(|member| member == successor)
-                {
-                    self.dropped_expiries.insert(successor, *expiry);
+            let is_intact = link.copies.contains(copy) && !is_lost(id, *copy, current);
+            if is_intact && !changes.replace_images.contains_key(image) {
+                // The copy stays. Once its own permission is known, nothing needs to be carried over.
+                if intended.is_some() {
+                    state.allowances.remove(image);
                 }
+                continue;
+            }
+
+            // The copy goes away, and the next copy would last as long as the link.
+            if current.has_expired(*copy) || current.has_expired(*image) {
+                // Treat the image as revoked, so that a new copy does not bring back the expired access.
+                state.allowances.insert(*image, Allowance::Revoked);
+            } else if let Some(intended) = intended {
+                state.allowances.insert(*image, intended);
+                self.plan_expiry_warning(link, *copy, latest_version(*image, changes), current);
             }
         }
     }
 
-    fn forget_removed_images(&self, state: &mut LinkState) {
-        let images: BTreeSet<ImageId> = self.album.images().collect();
-        state.copies.retain(|image, _| images.contains(image));
-        state.allowances.retain(|image, _| images.contains(image));
+    /// Plans a warning for the owner if the next copy of `image` will outlast `old_copy`.
+    fn plan_expiry_warning(&mut self, link: &CurrentLink, old_copy: ImageId, image: ImageId, current: &CurrentRights) {
+        if let Some(old_expiry) = current.expiries.get(&old_copy)
+            && *old_expiry < link.until
+            && self.album.images().any(|member| member == image)
+        {
+            self.dropped_expiries.insert(image, *old_expiry);
+        }
     }
 
-    /// Revokes a copy that the cluster lists in the link, but the album does not.
+    /// Forgets the copies of removed images, and those that the cluster does not list in the link. Also forgets lost
+    /// copies without views, so that they are not uploaded again.
+    fn forget_unusable_copies(&self, id: LinkId, state: &mut LinkState, current: &CurrentRights) {
+        let link = &current.links[&id];
+        let images: BTreeSet<ImageId> = self.album.images().collect();
+        state.copies.retain(|image, copy| {
+            if !images.contains(image) || !link.copies.contains(copy) {
+                return false;
+            }
+            let has_views = state.allowances.get(image).is_none_or(|allowance| allowance.views() > 0);
+            let is_stored = !is_lost(id, *copy, current);
+            is_stored || has_views
+        });
+    }
+
+    /// Plans the revocation of a stale copy. The owner is told of a difference only if the copy has views left.
     fn revoke_stale_copy(&mut self, key: PermissionKey, current: &CurrentRights) {
         let permission = current.permission(&key);
         if permission.left() > 0 {
@@ -273,7 +343,7 @@ impl Plan {
     /// Plans the views of the link's existing copies, and returns the album images that need a new copy.
     fn plan_copies(
         &mut self,
-        id: UserId,
+        id: LinkId,
         state: &LinkState,
         reset: Option<&LinkRecipient>,
         current: &CurrentRights,
@@ -281,9 +351,10 @@ impl Plan {
         let images: Vec<ImageId> = self.album.images().collect();
         let mut add = Vec::new();
         for image in images {
-            let image_key = link_key(id, image);
+            // These differences are reported under the album image, because it may have no copy.
+            let image_key = (Holder::Link(id), image);
             if let Some(copy) = state.copies.get(&image) {
-                self.plan_copy(link_key(id, *copy), reset, current);
+                self.plan_copy(copy_key(id, *copy), reset, current);
                 if is_lost(id, *copy, current) {
                     self.add_difference(Difference::Lost, &image_key);
                     add.push(image);
@@ -303,32 +374,53 @@ impl Plan {
         add
     }
 
+    /// Plans the work that gives one existing copy its target allowance.
+    ///
+    /// The owner keeps a local *note* of each change to a permission, so that the change can be repeated if the ledger
+    /// loses it (see `albums/permission.rs`).
     fn plan_copy(&mut self, key: PermissionKey, reset: Option<&LinkRecipient>, current: &CurrentRights) {
         let permission = current.permission(&key);
-        let Some(actual) = permission.actual else { return };
+        let Some(in_ledger) = permission.actual else { return };
         let Some(intended) = permission.intended() else { return };
-        let target = if intended == Allowance::Revoked {
-            Allowance::Revoked
-        } else if let Some(reset) = reset {
-            Allowance::Views(reset.views.unwrap_or(MAX_VIEWS))
-        } else {
-            // Only a reset can take the total of granted views past the maximum.
-            let grantable = MAX_VIEWS.saturating_sub(actual.granted);
-            Allowance::Views(intended.views().min(actual.left + grantable))
-        };
-        let stays_unlimited = is_unlimited(target.views()) && is_unlimited(actual.left);
-        if stays_unlimited && !permission.is_behind() {
+        let target = target_allowance(intended, in_ledger, reset);
+
+        // The exact count of an unlimited copy does not matter, so there is no need to top it up.
+        let stays_unlimited = is_unlimited(target.views()) && is_unlimited(in_ledger.left);
+        let is_ledger_up_to_date = !permission.is_behind();
+        if stays_unlimited && is_ledger_up_to_date {
             return;
         }
         self.plan_note(&key, &permission, target);
 
-        // A reset raises the views without a separate grant, unless the ledger has the copy as revoked.
-        let is_restriction = target == Allowance::Revoked || target.views() < actual.left;
-        let is_raised_by_reset = reset.is_some() && !actual.is_revoked;
-        if is_restriction || !is_raised_by_reset {
-            self.plan_ledger_change(&key, &permission, target);
+        let takes_views_away = target == Allowance::Revoked || target.views() < in_ledger.left;
+        let is_covered_by_reset = reset.is_some() && !in_ledger.is_revoked;
+        if is_covered_by_reset && !takes_views_away {
+            // The reset itself raises the views, so the copy needs no separate grant.
+            return;
         }
+        self.plan_ledger_change(&key, &permission, target);
     }
+}
+
+/// Returns what the owner last allowed for a copy, less the views spent since, or `None` if that is unknown.
+fn intended_allowance(id: LinkId, copy: ImageId, current: &CurrentRights) -> Option<Allowance> {
+    current.permission(&copy_key(id, copy)).intended()
+}
+
+/// Returns what a copy should allow after this edit, given what the owner `intended` before the edit.
+fn target_allowance(intended: Allowance, in_ledger: ViewBalance, reset: Option<&LinkRecipient>) -> Allowance {
+    let Allowance::Views(intended_views) = intended else { return Allowance::Revoked };
+    if let Some(reset) = reset {
+        return Allowance::Views(reset.views.unwrap_or(MAX_VIEWS));
+    }
+    // Older cluster versions reject a grant that takes the total of views ever granted past `MAX_VIEWS`.
+    let grantable = MAX_VIEWS.saturating_sub(in_ledger.granted);
+    Allowance::Views(intended_views.min(in_ledger.left + grantable))
+}
+
+/// Whether the edit gives the requested link a new expiry, but no number of views.
+fn sets_only_expiry(request: &LinkRecipient, changes: &Changes) -> bool {
+    changes.link_expiry.is_some() && request.views.is_none()
 }
 
 /// Gives each replacement that has no copy yet the lowest allowance of the images that it replaces.
@@ -346,17 +438,6 @@ fn inherit_allowances(state: &mut LinkState, current: &CurrentRights, changes: &
     }
 }
 
-/// Forgets the copies that the cluster does not list in the link. Also forgets lost copies without views, so that they
-/// are not uploaded again.
-fn forget_unusable_copies(id: UserId, state: &mut LinkState, current: &CurrentRights) {
-    let link = &current.links[&id];
-    state.copies.retain(|image, copy| {
-        let has_views = state.allowances.get(image).is_none_or(|allowance| allowance.views() > 0);
-        let is_stored = !is_lost(id, *copy, current);
-        link.copies.contains(copy) && (is_stored || has_views)
-    });
-}
-
 /// Whether the owner set an earlier expiry than the cluster has, and that time has passed.
 fn should_have_expired(link: &CurrentLink, state: &LinkState, now: UnixMillis) -> bool {
     state.until.is_some_and(|until| until < link.until && until <= now)
@@ -367,12 +448,12 @@ fn latest_version(image: ImageId, changes: &Changes) -> ImageId {
     changes.replace_images.get(&image).copied().unwrap_or(image)
 }
 
-fn link_key(link: UserId, image: ImageId) -> PermissionKey {
-    (Holder::Link(link), image)
+fn copy_key(id: LinkId, copy: ImageId) -> PermissionKey {
+    (Holder::Link(id), copy)
 }
 
-fn is_lost(link: UserId, copy: ImageId, current: &CurrentRights) -> bool {
-    current.lost.contains(&link_key(link, copy))
+fn is_lost(id: LinkId, copy: ImageId, current: &CurrentRights) -> bool {
+    current.lost.contains(&copy_key(id, copy))
 }
 
 /// An unlimited link starts with [`MAX_VIEWS`] views and counts down, so any number near that means unlimited.
