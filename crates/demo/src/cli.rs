@@ -47,9 +47,11 @@ const EXIT_RUN_NOT_FOUND: u8 = 3;
 /// Entry point of the `demo` binary.
 pub fn main() -> ExitCode {
     let args = Vec::from_iter(std::env::args_os());
+    // The demo starts its nodes by running its own binary with a hidden argument.
     if args.get(1).is_some_and(|arg| arg == NODE_ARGUMENT) {
         return run_node_process(&args[2..]);
     }
+    // The generators are the subcommands `completions` and `manpages`.
     if let Some(exit_code) = run_generator(command) {
         return exit_code;
     }
@@ -107,6 +109,7 @@ fn runtime() -> Runtime {
 }
 
 fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> Result<ExitCode> {
+    // `merge` is not a variant of `DemoSubcommand`; `command` adds it separately.
     if name == "merge" {
         let arguments = MergeArguments::from_arg_matches(subcommand)?;
         if let Some(exit_code) = reject_sweeps(&arguments.runs) {
@@ -139,7 +142,9 @@ fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
     Some(ExitCode::from(EXIT_RUN_NOT_FOUND))
 }
 
+/// Performs a single run or a sweep, and returns the exit code.
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {
+    // The child of a sweep gets its options from its parent instead of the command line.
     if let Some(spec) = sweep::child::inherited_spec()? {
         let _lock = lock_output(spec.arguments.out.as_ref())?;
         return execute(LoadTest::Single(Box::new(spec)), StartedBy::Sweep);
@@ -218,7 +223,9 @@ enum LoadTest {
 /// Completes the parsed options with the configuration or the attached cluster.
 fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
     let mut spec = RunSpec::from_arg_matches(matches)?;
+    // Verifying responses fully needs the cluster key. A missing key is an error only if the user asked for `--verify`.
     spec.is_key_optional = !is_given(matches, "verify");
+    // The shared options are those that an assistant receives from the leading machine.
     if is_given(matches, "assist")
         && let Some(id) = spec.shared().keys().find(|id| is_given(matches, id))
     {
@@ -235,6 +242,7 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
     // The demo has no `--config` flag, so errors must name the environment variable instead.
     let (configured, mut warnings) = NodeSettings::load(|name| std::env::var_os(name))
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
+    // The configuration decides on failures only if the command line does not.
     if !is_given(matches, "failures") && !is_given(matches, "down") {
         spec.arguments.failures = configured.failures.random.then_some(FailureInjectionMode::Random);
         if !configured.failures.random && configured.failures != Default::default() {
@@ -257,6 +265,7 @@ fn is_given(matches: &ArgMatches, id: &str) -> bool {
 fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     let mut spec = parse_spec(matches)?;
     let seed = *spec.arguments.seed.get_or_insert(fresh_seed);
+    // Record the command that repeats the run. It includes the seed, except for an assistant, which receives its seed.
     spec.command = flags::given_options(&command(), matches);
     if !spec.arguments.conditions.team.assist {
         spec.command = spec.command.with("seed", seed);

@@ -89,8 +89,9 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
     let throughputs = runs.map(|run| run.metrics.requests_per_sec);
     let throughput_noise = relative_noise(runs, |bucket| Some(bucket.completed as f64));
     let latencies = runs.map(|run| run.metrics.latency_ms.as_ref());
+    let header = format_row("", ["RUN_A", "RUN_B"].map(str::to_owned), "change".to_owned(), String::new());
     let mut rows = vec![
-        format_row("", ["RUN_A", "RUN_B"].map(str::to_owned), "change".to_owned(), String::new()),
+        header,
         relative_row("throughput (req/s)", throughputs, throughput_noise, format_value),
         latency_row("p95 latency", runs, latencies, LatencyStatistic::P95),
         success_rate_row(runs),
@@ -168,6 +169,7 @@ fn latency_row(
 /// Formats a row whose change is a percentage of the baseline.
 fn relative_row(name: &str, values: [f64; 2], noise: Option<f64>, format: fn(f64) -> String) -> String {
     let [before, after] = values;
+    // The check for equality avoids dividing zero by zero.
     let change = if before == after { 0.0 } else { after / before - 1.0 };
     format_row(name, values.map(format), format_change(change), judge_change(change, noise))
 }
@@ -191,7 +193,9 @@ fn failover_row(runs: [&LoadTestReport; 2]) -> String {
         _ => f64::NAN,
     };
     let cells = means_ms.map(|mean_ms| mean_ms.map_or("–".to_owned(), format_ms));
-    format_row("failover time", cells, format_change(change), judge_change(change, None))
+    // A run has too few failovers to estimate their noise.
+    let noise = None;
+    format_row("failover time", cells, format_change(change), judge_change(change, noise))
 }
 
 fn mean_failover_ms(run: &LoadTestReport) -> Option<f64> {

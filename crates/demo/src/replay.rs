@@ -33,7 +33,8 @@ impl RecordedRun {
     /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
     pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
         let (RunReport { base: report, .. }, warnings) = read_report(directory)?;
-        let (events, damage) = read_events(directory, None);
+        let expected_checksum = None;
+        let (events, damage) = read_events(directory, expected_checksum);
         if let Some(error) = damage {
             return Err(error);
         }

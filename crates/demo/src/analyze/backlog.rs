@@ -10,23 +10,24 @@ use super::comparison::student_t;
 use super::report::Backlog;
 use crate::load::request_record::LoadRequestRecord;
 
-/// Consecutive latencies are correlated, but the means of a few long batches hardly are.
+/// The period is divided into this many batches. Fitting a line needs independent points: consecutive latencies are
+/// correlated, but the mean latencies of long batches hardly are.
 const BATCHES: usize = 8;
 /// The accepted chance of mistaking noise for growth.
 const ERROR_PROBABILITY: f64 = 0.01;
-/// The same chance, in standard deviations.
+/// A normally distributed value is more than this many standard deviations from its mean with `ERROR_PROBABILITY`.
 const ERROR_DEVIATIONS: f64 = 2.58;
-/// This many requests give the capacity within about 1%, and bound the memory.
+/// Bounds the memory. This many requests are enough to estimate the throughput within about 1%.
 const MAX_REQUESTS: usize = 100_000;
 /// A lower bound for times that are used as divisors.
 const MIN_DIVISOR_S: f64 = 1e-6;
-/// Lowers an average slightly, so that rounding cannot lift it above a value that never changes.
-const ROUNDING_ALLOWANCE: f64 = 0.999;
 
+/// Measures the period in which requests were sent at the full rate.
 #[derive(Default)]
 pub(super) struct BacklogMeter {
-    from_s: f64,
-    until_s: f64,
+    period_start_s: f64,
+    period_end_s: f64,
+    /// The longest time that a job spent on a worker.
     longest_work: Duration,
     batches: [Batch; BATCHES],
     /// The most recently completed requests, at most `MAX_REQUESTS`.
@@ -45,7 +46,7 @@ struct CompletedRequest {
     due: f64,
     done: f64,
     /// The time of the job without its wait in a node's queue.
-    job_time: f64,
+    job_duration: f64,
 }
 
 /// The slope of the latency over time. In an overload, it is the fraction by which the rate exceeds the capacity.
@@ -55,8 +56,10 @@ struct Growth {
     error: f64,
 }
 
-/// The throughput while at least the average number of requests were open. Unlike the overall throughput, it shows spare
-/// capacity, whichever resource is the limit.
+/// The throughput while the cluster was busy, meaning that at least the average number of requests were open.
+///
+/// The overall throughput cannot exceed the target rate, so it does not show spare capacity. The busy throughput does:
+/// a cluster with spare capacity completes waiting requests faster than new ones arrive.
 struct BusyThroughput {
     rate: f64,
     completions: f64,
@@ -72,16 +75,16 @@ struct Interval {
 
 impl BacklogMeter {
     /// Creates a meter for the period in which requests were sent at the full rate.
-    pub fn new((from_s, until_s): (f64, f64)) -> BacklogMeter {
-        BacklogMeter { from_s, until_s, ..BacklogMeter::default() }
+    pub fn new((period_start_s, period_end_s): (f64, f64)) -> BacklogMeter {
+        BacklogMeter { period_start_s, period_end_s, ..BacklogMeter::default() }
     }
 
     /// Adds a successful request. Requests must be in order of completion.
     pub fn add(&mut self, record: &LoadRequestRecord) {
         let due = record.intended.as_secs_f64();
         let done = record.finished.as_secs_f64();
-        if due >= self.from_s && !record.is_warm_up {
-            let progress = (due - self.from_s) / (self.until_s - self.from_s);
+        if due >= self.period_start_s && !record.is_warm_up {
+            let progress = (due - self.period_start_s) / (self.period_end_s - self.period_start_s);
             let index = (progress * BATCHES as f64) as usize;
             let batch = &mut self.batches[index.min(BATCHES - 1)];
             batch.count += 1.0;
@@ -89,34 +92,37 @@ impl BacklogMeter {
             batch.latency_sum = batch.latency_sum + done - due;
         }
 
+        // Requests that were due before the period are retained too, because they may still be open during it.
         if self.latest.len() == MAX_REQUESTS {
             self.latest.pop_front();
         }
         self.longest_work = self.longest_work.max(record.times.unwrap_or_default().work);
-        let job_time = record.times.map_or(record.service_time(), |times| times.transfer + times.work);
-        self.latest.push_back(CompletedRequest { due, done, job_time: job_time.as_secs_f64() });
+        let job_duration = record.times.map_or(record.service_time(), |times| times.transfer + times.work);
+        self.latest.push_back(CompletedRequest { due, done, job_duration: job_duration.as_secs_f64() });
     }
 
     /// Returns `None` if there were too few requests.
     pub fn finish(&self, has_random_arrivals: bool) -> Option<Backlog> {
         let growth = self.growth()?;
         let busy = self.busy_throughput();
-        let job_times = self.latest.iter().map(|request| request.job_time);
-        let mean_job_time = mean(job_times.clone()).max(MIN_DIVISOR_S);
+        let job_durations = self.latest.iter().map(|request| request.job_duration);
+        let mean_job_duration = mean(job_durations.clone()).max(MIN_DIVISOR_S);
 
         // The throughput is less certain the more the jobs or the arrivals vary. A variation is a standard deviation
         // divided by the mean, which gives 1 for the intervals between Poisson arrivals.
-        let job_variation = mean(job_times.map(|time| (time / mean_job_time - 1.0).powi(2))).sqrt();
+        let job_variation = mean(job_durations.map(|time| (time / mean_job_duration - 1.0).powi(2))).sqrt();
         let arrival_variation = if has_random_arrivals { 1.0 } else { 0.0 };
         let variation = job_variation.max(arrival_variation);
         let relative_error = ERROR_DEVIATIONS * variation / busy.completions.max(1.0).sqrt();
 
+        // Reduce the rate by its error. `exp(-error)` is close to `1 - error`, but stays positive for a large error.
+        let min_busy_rate = busy.rate * (-relative_error).exp();
+        let period_in_job_durations = (self.period_end_s - self.period_start_s) / mean_job_duration;
         Some(Backlog {
             growth: growth.slope,
             growth_error: growth.error,
-            // For a small error, the factor is about 1 - error. For a large one, it stays positive.
-            min_busy_rate: busy.rate * (-relative_error).exp(),
-            job_times: (self.until_s - self.from_s) / mean_job_time,
+            min_busy_rate,
+            job_times: period_in_job_durations,
             longest_work_s: self.longest_work.as_secs_f64(),
         })
     }
@@ -145,19 +151,23 @@ impl BacklogMeter {
 
     fn busy_throughput(&self) -> BusyThroughput {
         // The number of open requests is only known from the oldest retained completion on.
-        let from_s = self.latest.front().map_or(0.0, |oldest| oldest.done.max(self.from_s));
-        let intervals = self.intervals(from_s);
+        let known_since_s = self.latest.front().map_or(0.0, |oldest| oldest.done.max(self.period_start_s));
+        let intervals = self.intervals(known_since_s);
         let total_open_time: f64 = intervals.iter().map(|interval| interval.open_requests * interval.length).sum();
-        let average_open = ROUNDING_ALLOWANCE * total_open_time / (self.until_s - from_s);
 
-        let busy = intervals.iter().filter(|interval| interval.open_requests >= average_open);
+        // If the number of open requests never changes, every interval should count as busy. Rounding could lift the
+        // average just above that number, so the threshold is slightly below the average.
+        let rounding_allowance = 0.999;
+        let busy_threshold = rounding_allowance * total_open_time / (self.period_end_s - known_since_s);
+
+        let busy = intervals.iter().filter(|interval| interval.open_requests >= busy_threshold);
         let completions = busy.clone().filter(|interval| interval.ends_with_completion).count() as f64;
         let busy_s: f64 = busy.map(|interval| interval.length).sum();
         BusyThroughput { rate: completions / busy_s.max(MIN_DIVISOR_S), completions }
     }
 
-    /// Splits the time from `from_s` to the end of the period wherever a request became due or completed.
-    fn intervals(&self, from_s: f64) -> Vec<Interval> {
+    /// Splits the time from `known_since_s` to the end of the period wherever a request became due or completed.
+    fn intervals(&self, known_since_s: f64) -> Vec<Interval> {
         // Each entry is a time, and the change in the number of open requests at that time.
         let mut changes: Vec<(f64, f64)> =
             self.latest.iter().flat_map(|request| [(request.due, 1.0), (request.done, -1.0)]).collect();
@@ -169,10 +179,10 @@ impl BacklogMeter {
             let (start, change_at_start) = pair[0];
             let (end, change_at_end) = pair[1];
             open_requests += change_at_start;
-            let ends_in_period = from_s < end && end <= self.until_s;
+            let ends_in_period = known_since_s < end && end <= self.period_end_s;
             intervals.push(Interval {
                 open_requests,
-                length: (end.min(self.until_s) - start.max(from_s)).max(0.0),
+                length: (end.min(self.period_end_s) - start.max(known_since_s)).max(0.0),
                 ends_with_completion: change_at_end < 0.0 && ends_in_period,
             });
         }

@@ -13,12 +13,13 @@ const MIN_REQUESTS: f64 = 2.0 / SHARE_TOLERANCE;
 /// A node's fractions of the cluster's totals.
 pub(crate) struct NodeShare {
     pub node: NodeId,
+    /// The share of the successful responses.
     pub responses: f64,
     /// The share of all requests, including those that failed on the node.
     requests: f64,
     /// The number of requests that failed on the node.
     failed: u64,
-    /// `None` if the nodes' speeds are unknown, as in an attached cluster.
+    /// The share of the capacity. `None` if the nodes' speeds are unknown, e.g. because the demo did not start them.
     pub capacity: Option<f64>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The candidates are this computer's processors, the nodes' workers and the network links, in that order. The first one
 //! that was measured to be saturated is the bottleneck. If none was, the verdict says whether more load would help.
+//!
+//! Numbers of requests, such as `in_flight`, `queued` and `waiting`, are means over time. The demo can emulate a slow
+//! link to a node, and only such a link has a known bandwidth. A local node runs on this computer.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_client::observe::describe_events::format_nodes;
@@ -24,6 +27,12 @@ const MIN_BLAMED_LINK_USE: f64 = 0.5;
 /// A CPU quota is the limit if it ran out in most of its periods. Bursts exhaust it in a few even under light load.
 const THROTTLED: f64 = 0.5;
 
+/// A CPU quota that ran out in more than this fraction of its periods may leave no room for more load.
+const SOMETIMES_THROTTLED: f64 = 1.0 - SATURATED;
+
+/// The verdict names a single link if at least this fraction of all waiting happened there.
+const DOMINANT_LINK_SHARE: f64 = SATURATED;
+
 /// A throughput matches the target rate if it is within 1%, which is the resolution of three printed digits.
 const KEPT_UP: f64 = 0.99;
 
@@ -38,8 +47,10 @@ type Verdict = (Bottleneck, String);
 
 pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> Verdict {
     let evidence = Evidence { report, usage };
-    let saturated = evidence.processors().or_else(|| evidence.workers()).or_else(|| evidence.links());
-    if is_rate_sustained(report) == Some(true) {
+    let saturated =
+        evidence.processor_verdict().or_else(|| evidence.worker_verdict()).or_else(|| evidence.link_verdict());
+    let rate_sustained = is_rate_sustained(report);
+    if rate_sustained == Some(true) {
         let has_room = saturated.is_none() && evidence.doubt().is_none();
         let advice = if has_room { "; a higher --rate would raise the throughput" } else { "" };
         return (Bottleneck::TargetRate, format!("Limited by the target rate{advice}."));
@@ -47,7 +58,8 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
 
     if let Some(verdict) = saturated {
         let matches_rate = report.run.rate.is_some_and(|rate| report.metrics.requests_per_sec >= KEPT_UP * rate);
-        if matches_rate && is_rate_sustained(report).is_none() {
+        let is_rate_inconclusive = rate_sustained.is_none();
+        if matches_rate && is_rate_inconclusive {
             let text = "The limit is unknown: a resource was busy, but the throughput matched the rate; \
                         use a longer --duration.";
             return (Bottleneck::Unknown, text.to_owned());
@@ -74,10 +86,10 @@ pub(crate) fn is_limited_by_processors(report: &LoadTestReport) -> bool {
     if matches!(concurrency.limited_by, Bottleneck::TargetRate | Bottleneck::Unknown) {
         return false;
     }
-    Evidence { report, usage: &concurrency.utilization }.processors().is_some()
+    Evidence { report, usage: &concurrency.utilization }.processor_verdict().is_some()
 }
 
-/// The measurements of a run. `processors`, `workers` and `links` each return a verdict if that resource was the limit.
+/// The measurements of a run. Each `*_verdict` method returns a verdict only if its resource was the limit.
 struct Evidence<'a> {
     report: &'a LoadTestReport,
     usage: &'a Utilization,
@@ -123,6 +135,8 @@ impl Evidence<'_> {
             return None;
         }
 
+        // Placement by load steers jobs away from saturated nodes. Those nodes are therefore the limit only if the
+        // others were busy too, if placement ignored the load, or if requests waited for them anyway.
         let mean_busy = total_busy / self.running_nodes().count() as f64;
         let placement_ignores_load = self.report.conditions.placement != "load";
         let is_limit = mean_busy >= SATURATED || placement_ignores_load || self.is_significant(waiting);
@@ -133,25 +147,27 @@ impl Evidence<'_> {
         self.limiting_nodes(|node| ResourceUse { busy: node.link_busy, waiting: node.waiting_for_link })
     }
 
-    fn workers(&self) -> Option<Verdict> {
+    fn worker_verdict(&self) -> Option<Verdict> {
         let nodes = self.limiting_nodes(|node| ResourceUse {
             busy: node.workers_busy,
+            // A node with a full queue rejects jobs, so requests that are being retried count as waiting too.
             waiting: node.queued + self.usage.retrying,
         })?;
         Some((Bottleneck::Nodes, format!("Limited by the workers of {}.", format_nodes(&nodes))))
     }
 
-    fn links(&self) -> Option<Verdict> {
+    fn link_verdict(&self) -> Option<Verdict> {
         let mut links = self.running_nodes().filter(|node| self.can_blame_link(node));
         let waiting: f64 = links.clone().map(|node| node.waiting_for_link).sum();
         let sending: f64 = links.clone().map(|node| node.sending).sum();
         let transferring: f64 = links.clone().map(|node| node.transferring).sum();
 
         // Waiting alone may be caused by jitter. A link is only full if it was also sending nearly all the time.
+        // `sending` is the mean number of transfers that were not waiting, so a link that always sends has a value of
+        // 1.
         let is_full = sending >= SATURATED && waiting > SATURATED_LINK_WAIT * transferring;
         let target = if is_full && self.is_significant(waiting) {
-            // A single link is named only if nearly all the waiting happened there.
-            match links.find(|node| node.waiting_for_link >= SATURATED * waiting) {
+            match links.find(|node| node.waiting_for_link >= DOMINANT_LINK_SHARE * waiting) {
                 Some(node) => format_nodes(&[node.node]),
                 None => "the nodes".to_owned(),
             }
@@ -165,14 +181,14 @@ impl Evidence<'_> {
     fn can_blame_link(&self, node: &NodeUtilization) -> bool {
         match node.link_busy {
             Some(busy) => busy >= MIN_BLAMED_LINK_USE,
-            // Busy processors also slow down transfers, so they must have been measured. For a local node, they are
-            // the only possible cause.
+            // The link is not emulated. A local node then has no link that could be slow. For a remote node, busy
+            // processors must have been ruled out as the cause, which requires that they were measured.
             None => !node.is_local && self.usage.processors.is_some(),
         }
     }
 
     /// Processors are checked first, because busy processors make local workers and links seem saturated too.
-    fn processors(&self) -> Option<Verdict> {
+    fn processor_verdict(&self) -> Option<Verdict> {
         let shares = self.usage.processors?;
         let exhausted_quota = self.usage.cpu_quota.filter(|quota| quota.throttled > THROTTLED);
         let is_saturated = exhausted_quota.is_some() || shares.total() >= SATURATED;
@@ -184,9 +200,10 @@ impl Evidence<'_> {
             Some(quota) => format!("Limited by a CPU quota of {:.2} cores", quota.cores),
             None => format!("Limited by this computer's {}", format_count(self.report.host.cores as u64, "core")),
         };
+        // Other programs compete for the cores, but are not blamed for exhausting the demo's own quota.
         if exhausted_quota.is_none() && shares.other_programs > shares.nodes.max(shares.load_generator) {
             // A full link takes precedence over other programs.
-            if self.links().is_some() {
+            if self.link_verdict().is_some() {
                 return None;
             }
             let text = format!("{limit}, of which other programs took the largest share.");
@@ -215,7 +232,8 @@ impl Evidence<'_> {
         if !are_shared {
             return String::new();
         }
-        let option = if !self.report.run.attached.is_empty() {
+        let has_external_nodes = !self.report.run.attached.is_empty();
+        let option = if has_external_nodes {
             "`cloud-node --simulated-delay`"
         } else if self.sum(|node| node.simulated) > 0.0 {
             "a longer --delay"
@@ -241,9 +259,11 @@ impl Evidence<'_> {
                 "a node was unreachable, or too old to report its workers, so see the failures and the nodes' versions",
             );
         }
-        if self.usage.cpu_quota.is_some_and(|quota| quota.throttled > 1.0 - SATURATED) {
+        if self.usage.cpu_quota.is_some_and(|quota| quota.throttled > SOMETIMES_THROTTLED) {
             return Some("the CPU quota ran out at times, so raise it");
         }
+        // The "share" workload mostly views images, which loads the ledger (the replicated state) instead of the
+        // workers.
         if self.report.run.operation == "share" {
             return Some("the utilization of the ledger is not measured, so try more clients");
         }

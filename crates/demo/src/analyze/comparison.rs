@@ -18,6 +18,8 @@ const MIN_CHANGE: f64 = 0.05;
 pub(crate) const EQUAL_MARGIN: f64 = 2.0 * MIN_CHANGE;
 /// Minimum number of complete seconds needed to estimate noise.
 const MIN_SECONDS: usize = 5;
+/// Minimum degrees of freedom needed to estimate noise.
+const MIN_FREEDOM: f64 = 2.0;
 /// The accepted chance of mistaking noise for a difference.
 const ERROR_PROBABILITY: f64 = 0.05;
 
@@ -42,14 +44,15 @@ impl Verdict {
     }
 }
 
-/// Reads one metric of a second.
+/// Reads a metric from a one-second bucket of the timeline.
 pub(crate) type SecondMetric = fn(&TimelineBucket) -> Option<f64>;
 
 /// Returns the relative change of a metric that noise can explain, or `None` if a run has too few samples.
 pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: SecondMetric) -> Option<f64> {
     let before = relative_error(runs[0], metric)?;
     let after = relative_error(runs[1], metric)?;
-    Some(noise([before, after], 1))
+    let comparisons = 1;
+    Some(noise([before, after], comparisons))
 }
 
 /// Returns the relative difference that noise can explain in one of several `comparisons`, given two relative standard
@@ -61,6 +64,7 @@ pub(crate) fn noise(errors: [(f64, f64); 2], comparisons: usize) -> f64 {
     // The Welch–Satterthwaite equation gives the degrees of freedom of the combined error.
     let freedom = error.powi(4) / (error_a.powi(4) / freedom_a + error_b.powi(4) / freedom_b);
     let probability = ERROR_PROBABILITY / comparisons as f64;
+    // Without any variation, there is no noise, and `freedom` is NaN.
     if error > 0.0 { student_t(probability, freedom) * error } else { 0.0 }
 }
 
@@ -106,8 +110,9 @@ fn relative_error(report: &LoadTestReport, metric: SecondMetric) -> Option<(f64,
 
     // Each group has its own mean, which costs one degree of freedom.
     let freedom = groups.values().map(|values| values.len() - 1).sum::<usize>() as f64;
+    // The reported mean covers all seconds, so the count includes those that belong to no group.
     let count = seconds.iter().filter_map(metric).count();
-    if count < MIN_SECONDS || freedom < 2.0 {
+    if count < MIN_SECONDS || freedom < MIN_FREEDOM {
         return None;
     }
     let variance = groups.values().map(|values| squared_relative_deviations(values)).sum::<f64>() / freedom;
@@ -129,8 +134,9 @@ fn down_nodes_by_second(report: &LoadTestReport, seconds: usize) -> Vec<Option<B
     for failure in &report.failures {
         let from_s = failure.from_s;
         let until_s = failure.active_again_s.unwrap_or(f64::INFINITY);
-        let affected_seconds = by_second.iter_mut().enumerate().take(until_s.ceil() as usize).skip(from_s as usize);
-        for (second, down_nodes) in affected_seconds {
+        let first_second = from_s as usize;
+        let end_second = (until_s.ceil() as usize).min(seconds);
+        for (second, down_nodes) in by_second[..end_second].iter_mut().enumerate().skip(first_second) {
             let was_down_throughout = from_s <= second as f64 && second as f64 + 1.0 <= until_s;
             if !was_down_throughout {
                 *down_nodes = None;

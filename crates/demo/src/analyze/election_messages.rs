@@ -1,4 +1,6 @@
 //! Assigns the messages that the nodes have counted to the elections during which they were sent.
+//!
+//! Each sample holds the messages that one node sent between two polls, counted by message type.
 
 use std::collections::BTreeMap;
 
@@ -36,6 +38,8 @@ pub(super) fn count_messages(report: &LoadTestReport, usage: &ClusterUsage) -> B
         // The sample belongs to the first election that had not ended before it, if that election had started.
         let first_unfinished = report.elections.partition_point(|election| election.at_s + MARGIN_S < from_s);
         let Some(Election { at_s, result }) = report.elections.get(first_unfinished) else { continue };
+        // An election that replaced a failed coordinator counts from the failure. For any other, the start is
+        // calculated from its end (`at_s`) and its duration.
         let election_start_s = match failure_time_by_successor.get(&result.coordinator) {
             Some(failed_at_s) => *failed_at_s,
             None => at_s - result.took_micros as f64 / 1e6 - MARGIN_S,

@@ -3,6 +3,9 @@
 //! The run is divided into periods: one for each failure, and one for all the remaining time, called normal operation.
 //! A response counts in the period in which it arrived. A request's latency counts in every failure that it overlaps,
 //! or in normal operation if it overlaps none.
+//!
+//! A period consists of spans, which are unbroken stretches of time. A failure has at most one span, and normal
+//! operation has the spans between the failures. Failures of different nodes may overlap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +31,7 @@ pub struct FailurePeriodMetrics {
     pub failed: Option<NodeId>,
     /// Duration in seconds, truncated at the end of the load.
     pub seconds: f64,
+    /// Number of successful responses.
     pub answers: u64,
     pub answers_per_sec: f64,
     /// Median latency of successful requests.
@@ -67,6 +71,7 @@ pub(super) fn measure_impact(
         if is_successful {
             periods.count_response(finished_s);
         }
+        // A warm-up request counts toward the throughput and the gaps, but not toward latencies or affected requests.
         if record.is_warm_up {
             continue;
         }
@@ -86,6 +91,7 @@ pub(super) fn measure_impact(
         period.failed = Some(failure.node);
         failure.cluster_window_ms = period.longest_silence_ms;
     }
+    // Drop the failures that lie entirely outside the load.
     metrics.retain(|period| period.failed.is_none() || period.seconds > 0.0);
     metrics
 }
@@ -130,7 +136,7 @@ impl Periods {
 
     fn count_response(&mut self, at_s: f64) {
         for spans in self.outages.values_mut().chain([&mut self.normal]) {
-            for span in overlapping(spans, (at_s, at_s)) {
+            for span in containing(spans, at_s) {
                 span.record_response(at_s);
                 self.meters[span.period].responses += 1;
             }
@@ -147,6 +153,8 @@ impl Periods {
             }
             for span in overlapping(spans, (sent_s, finished_s)) {
                 let failure = &mut failures[span.period - FIRST_FAILURE_PERIOD];
+                // The span lasts until the node is Active again, but `failure.until_s` is when the node started to
+                // recover.
                 let was_sent_before_recovery = failure.until_s.is_none_or(|until_s| sent_s <= until_s);
                 if !was_sent_before_recovery {
                     continue;
@@ -162,12 +170,13 @@ impl Periods {
         }
     }
 
+    /// Counts a group of consecutive probe writes. Only the times of its slowest write were recorded.
     fn count_writes(&mut self, group: &WriteProbeGroup) {
         let WriteProbeSample { sent, finished, .. } = group.slowest;
         let sent_s = sent.as_secs_f64();
 
         // The writes count only once, even if they started during several failures.
-        let first_outage = self.outages.values_mut().find_map(|spans| overlapping(spans, (sent_s, sent_s)).next());
+        let first_outage = self.outages.values_mut().find_map(|spans| containing(spans, sent_s).next());
         let period = first_outage.map_or(NORMAL_PERIOD, |span| span.period);
         self.meters[period].acknowledged_writes += group.done;
         self.meters[period].failed_writes += group.failed;
@@ -197,6 +206,7 @@ impl Periods {
         for span in self.outages.values().flatten().chain(&self.normal) {
             let period = &mut metrics[span.period];
             period.seconds += span.until_s - span.from_s;
+            // The rate is final once the period's last span has been added.
             period.answers_per_sec = period.answers as f64 / period.seconds;
             if let Some(gap_ms) = span.longest_gap_ms() {
                 update_maximum(&mut period.longest_silence_ms, gap_ms);
@@ -278,6 +288,11 @@ impl Span {
 fn overlapping(spans: &mut [Span], (from_s, until_s): TimeRange) -> impl Iterator<Item = &mut Span> {
     let first = spans.partition_point(|span| span.until_s < from_s);
     spans[first..].iter_mut().take_while(move |span| span.from_s <= until_s)
+}
+
+/// Returns the spans that contain a point in time.
+fn containing(spans: &mut [Span], at_s: f64) -> impl Iterator<Item = &mut Span> {
+    overlapping(spans, (at_s, at_s))
 }
 
 fn update_maximum(maximum: &mut Option<f64>, value: f64) {

@@ -45,6 +45,7 @@ impl From<UnresponsivePeriod> for Silence {
             missed_ms: period.from_unix_ms,
             until_ms: period.until_unix_ms,
             active_ms: period.until_unix_ms,
+            // This API has no evidence on the cause, and treats every unresponsive period as a failure.
             is_down: true,
             ..Silence::default()
         }
@@ -183,6 +184,8 @@ impl DemoClusterObserver {
         let mut periods = Vec::new();
         for silence in &observations.silences {
             let end_ms = silence.until_ms.unwrap_or(observations.until_ms);
+            // The length counts from the first missed poll. The reported period starts earlier, at the last answered
+            // poll.
             if end_ms >= silence.missed_ms + MIN_SILENCE_MS {
                 periods.push(UnresponsivePeriod {
                     node: silence.node,

@@ -1,4 +1,7 @@
 //! Sums where the successful jobs spent their time.
+//!
+//! A job's service time runs from sending the request to receiving the response. Its stages are placement (choosing a
+//! node), transfer, waiting in the node's queue, and work.
 
 use std::time::Duration;
 
@@ -32,6 +35,8 @@ impl JobTimeSums {
             self.queue_s += times.queue.as_secs_f64();
             self.work_s += times.work.as_secs_f64();
         }
+
+        // `job_time` is the time that the node reported. It is zero if the node reported none.
         if let LoadRequestOutcome::Answered { job_time, .. } = record.outcome
             && record.attempts.len() == 1
             && !job_time.is_zero()

@@ -32,7 +32,8 @@ impl Election {
 /// initial coordinator.
 pub fn extract_elections(events: &[NodeEvent], start_unix_ms: u64) -> Vec<Election> {
     let TermHistory(terms) = TermHistory::from_events(events);
-    let initial = terms.partition_point(|start| start.at_ms < start_unix_ms).saturating_sub(1);
+    let terms_before_load = terms.partition_point(|start| start.at_ms < start_unix_ms);
+    let initial = terms_before_load.saturating_sub(1);
     let mut elections = Vec::new();
     for start in &terms[initial..] {
         if let Some(result) = start.election {
@@ -75,8 +76,10 @@ impl<'a> TermHistory<'a> {
         TermHistory(terms)
     }
 
-    /// Returns the term that was current at `at_ms`, if any, and all later terms. Terms up to `reached_term` count as
-    /// started, whatever their recorded time.
+    /// Returns the term that was current at `at_ms`, if any, and all later terms.
+    ///
+    /// `reached_term` is a term that some node is known to have reached by `at_ms`. Terms up to that one count as
+    /// started even if their recorded time is later, because clocks differ.
     pub fn split(&self, at_ms: u64, reached_term: Option<Term>) -> (Option<&TermStart<'a>>, &[TermStart<'a>]) {
         let TermHistory(terms) = self;
         let started = terms.partition_point(|start| {

@@ -1,4 +1,8 @@
 //! The summary of a run in sentences, and the rows that compare each failure with normal operation.
+//!
+//! An open loop sends requests on a schedule, at a target rate. In a closed loop, each client waits for a response
+//! before it sends again. A ramp raises the load gradually at the start. A period is either one failure, or all the
+//! time without a failure.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +29,8 @@ pub(crate) const HEADLINE_SENTENCES: usize = 2;
 /// A longer gap between responses during a failure causes a warning.
 const STALL_MS: f64 = 1000.0;
 
-/// The whole run's longest gap is reported if it exceeds that of every period by this factor plus this margin.
+/// The whole run's longest gap between responses gets its own sentence if it is longer than `NOTABLE_GAP_FACTOR` × the
+/// longest gap within a period + `NOTABLE_GAP_MARGIN_MS`.
 const NOTABLE_GAP_FACTOR: f64 = 1.1;
 const NOTABLE_GAP_MARGIN_MS: f64 = 50.0;
 
@@ -72,6 +77,7 @@ fn outcome_sentence(report: &LoadTestReport) -> String {
 
 /// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
 pub(crate) fn describe_load(report: &LoadTestReport) -> String {
+    // The warm-up is not measured, so a ramp affects the results only if it lasts longer.
     let ramp_outlasts_warm_up = match report.conditions.ramp_s {
         Some(ramp_s) => report.conditions.warm_up_s.is_none_or(|warm_up_s| ramp_s > warm_up_s),
         None => false,
@@ -106,6 +112,7 @@ pub(crate) fn format_workers(node: &NodeUtilization) -> String {
 fn utilization_sentence(usage: &Utilization) -> Option<String> {
     let processors = format_share(usage.processors?.total());
     let workers = usage.nodes.iter().map(format_workers).reduce(|list, busy| format!("{list}, {busy}"))?;
+    // Each link counts with its busier direction.
     let rate = usage.nodes.iter().map(|node| node.upload_bytes_per_s.max(node.download_bytes_per_s)).sum();
     Some(format!("Utilization: workers {workers}; processors {processors}; links {}.", format_bit_rate(rate)))
 }
@@ -185,11 +192,10 @@ fn election_sentence(election: &Election) -> String {
 
 /// Describes the first `limit` failures and their recoveries. Returns each text with the time of its failure.
 fn failure_sentences(report: &LoadTestReport, limit: usize) -> Vec<(f64, String)> {
-    let entries_note = if report.run.attached.is_empty() {
-        " (election records and the demo's own writes)"
-    } else {
-        " (election records and writes)"
-    };
+    // The note explains what log entries are. It is added to the first recovery that synced any.
+    let has_own_nodes = report.run.attached.is_empty();
+    let entries_note =
+        if has_own_nodes { " (election records and the demo's own writes)" } else { " (election records and writes)" };
     let mut has_explained_entries = false;
     let mut sentences = Vec::new();
     for failure in report.failures.iter().take(limit) {
@@ -272,6 +278,7 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
         return format!("{opening} Node {} took over after {delay}{reason}.", failover.coordinator.node);
     }
     match failure.role {
+        // It is certain that there was no successor only if the failure was observed to its end.
         NodeRole::Coordinator if failure.until_s.is_some() && !report.has_gaps_in_events => {
             format!("{opening} No other node took over.")
         }
@@ -301,6 +308,7 @@ fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) 
             down.insert(other.node);
         }
     }
+    // Even without an election, the coordinator may have failed too, or lost its majority.
     let is_majority_up = 2 * down.len() < report.nodes.len();
     if is_majority_up && !down.contains(&coordinator) { Some(coordinator) } else { None }
 }
@@ -320,7 +328,8 @@ pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> 
     sentences.into_iter()
 }
 
-/// Reports what clients saw during the failures, next to the values without a failure.
+/// Reports what clients saw during the failures, next to the values without a failure. If nothing was measured during a
+/// failure, reports only the longest gap in normal operation.
 fn impact_sentence(report: &LoadTestReport) -> Option<String> {
     let latency = WorstValues::of(report, |period| period.max_ms);
     let gap = WorstValues::of(report, |period| period.longest_silence_ms);

@@ -4,9 +4,17 @@
 //! Events take precedence. Quiet periods add the outages that a node could not report, e.g. because it was killed or
 //! unplugged. A part of a quiet period in which the node is not known to have been down is a connection loss.
 //!
-//! Times are milliseconds on the run's clock.
+//! Four types lead to the result:
+//! - A `Silence` is a period in which a node did not respond to status polls.
+//! - A [`QuietPeriod`] is the longest part of a silence in which the node did not complete any request either.
+//! - A [`Downtime`] estimates when the node was down in a quiet period, e.g. from a gap in its heartbeats to its peers.
+//! - An [`Outage`] combines events and downtimes. Each outage that ends after the load starts is reported as a failure.
+//!
+//! Times are milliseconds on the load generator's clock. `start_ms` is the start of the load, and `end_ms` the end of
+//! the observation.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionCause;
@@ -28,7 +36,8 @@ const MAX_DISAGREEMENT_MS: u64 = 500;
 /// A state sync belongs to a recovery if it started at most this long after the node became Active.
 const MAX_SYNC_START_LAG_MS: u64 = 100;
 
-/// A period during which a node was unavailable.
+/// A period during which a node was unavailable. The node is down from `from` to `down_until`, and then recovers until
+/// `active_again`. An end that was not observed is `None`.
 #[derive(Clone, Default)]
 struct Outage {
     kind: NodeUnavailabilityKind,
@@ -36,13 +45,13 @@ struct Outage {
     from: u64,
     /// The largest possible error of `from`, apart from that of the node's clock. `None` if `from` is only the latest
     /// possible time.
-    error: Option<u64>,
+    start_error: Option<u64>,
     /// The node is known to have still been running at this time.
     running_at: u64,
     /// The node's term when it failed, if the node reported the failure itself.
     term: Option<Term>,
     /// When the node started to recover.
-    until: Option<u64>,
+    down_until: Option<u64>,
     /// When the recovery ended.
     active_again: Option<u64>,
     recovery: Option<NodeCatchUpStats>,
@@ -55,7 +64,7 @@ impl Outage {
             kind,
             why: why.to_owned(),
             from,
-            error: Some(0),
+            start_error: Some(0),
             running_at: from,
             term: Some(event.term),
             ..Outage::default()
@@ -71,7 +80,7 @@ impl Outage {
     }
 
     fn has_unknown_start(&self) -> bool {
-        self.error.is_none()
+        self.start_error.is_none()
     }
 
     /// Returns the tolerance for comparing `from` with other times.
@@ -79,12 +88,12 @@ impl Outage {
         if self.has_unknown_start() { MAX_DISAGREEMENT_MS } else { 0 }
     }
 
-    /// Ends the outage at `at`, unless it ended earlier.
+    /// Ends both the time down and the recovery at `at`. Either keeps its end if that is earlier.
     fn end(&mut self, at: u64) {
         let at = at.max(self.from);
         let active_again = self.active_again.unwrap_or(at).min(at);
         self.active_again = Some(active_again);
-        self.until = Some(self.until.unwrap_or(active_again).min(active_again));
+        self.down_until = Some(self.down_until.unwrap_or(active_again).min(active_again));
     }
 }
 
@@ -118,11 +127,12 @@ pub(super) fn find_failures(
     let mut losses = Vec::new();
     for (node, mut evidence) in by_node {
         evidence.events.sort_by_key(|event| event.at_unix_ms);
-        let mut outages = node_outages(&evidence, node_count, start_ms, end_ms);
+        let outages = node_outages(&evidence, node_count, start_ms, end_ms);
         for period in evidence.quiet_periods {
-            losses.extend(connection_losses(period, &mut outages, manifest, end_ms));
+            losses.extend(connection_losses(period, &outages, manifest, end_ms));
         }
 
+        // The node counts as Active from time 0 until its first outage.
         let mut active_since = 0;
         for outage in outages {
             let outage_end = outage.active_again.unwrap_or(u64::MAX);
@@ -148,45 +158,52 @@ fn node_outages(evidence: &NodeEvidence<'_>, node_count: usize, start_ms: u64, e
             continue;
         }
         let Some(downtime) = period.downtime(end_ms) else { continue };
+
+        // Look for reported outages in the part of the quiet period in which the node may have been down.
         let has_known_start = downtime.error_ms.is_some();
         let from = if has_known_start { downtime.from_ms.max(period.from_ms) } else { period.from_ms };
         let until = downtime.resumed_ms.or(period.until_ms).unwrap_or(u64::MAX);
-
-        let reported = overlapping(&mut outages[..reported_count], from, until);
-        if reported.is_empty() {
+        let matching = overlapping_indices(&outages[..reported_count], from, until);
+        if matching.is_empty() {
             outages.push(silent_outage(&downtime, period, &evidence.events));
         } else {
-            widen(reported, &downtime, period);
+            widen(&mut outages[matching], &downtime, period);
         }
     }
     merge_overlapping(outages)
 }
 
-/// Returns the outages in which a node was down at some time from `from` to `until`, out of a sorted list.
-fn overlapping(outages: &mut [Outage], from: u64, until: u64) -> &mut [Outage] {
-    let first = outages.partition_point(|outage| outage.until.is_some_and(|end| end <= from));
+/// Finds the outages in which a node was down at some time from `from` to `until`, in a sorted list.
+fn overlapping_indices(outages: &[Outage], from: u64, until: u64) -> Range<usize> {
+    let first = outages.partition_point(|outage| outage.down_until.is_some_and(|end| end <= from));
     let count = outages[first..].partition_point(|outage| outage.from <= until);
-    &mut outages[first..first + count]
+    first..first + count
 }
 
-/// Extends reported outages to the gap in the node's heartbeats, if it was already or still down for another reason.
+/// Extends reported outages to cover the gap in the node's heartbeats. The gap is longer if the node was also down for
+/// a reason that it could not report, e.g. because it was killed during a simulated failure. Partitions keep their
+/// reported times.
 fn widen(outages: &mut [Outage], downtime: &Downtime, period: &QuietPeriod) {
     let Some(gap) = downtime.gap else { return };
+
+    // If the heartbeats stopped well before the reported start, the event does not describe the real start.
     if let Some(first) = outages.first_mut()
         && !first.is_partition()
         && gap.from_ms + MAX_DISAGREEMENT_MS < first.from
     {
         first.from = gap.from_ms;
-        first.error = downtime.error_ms;
+        first.start_error = downtime.error_ms;
         first.running_at = gap.from_ms;
         first.term = None;
     }
+
+    // If the heartbeats were still missing well after the reported end, that recovery was not the final one.
     if let Some(last) = outages.last_mut()
         && !last.is_partition()
-        && last.until.is_some_and(|until| until + MIN_SILENCE_MS < gap.end_ms())
+        && last.down_until.is_some_and(|until| until + MIN_SILENCE_MS < gap.end_ms())
     {
-        last.until = downtime.resumed_ms.or(period.until_ms);
-        last.active_again = last.until;
+        last.down_until = downtime.resumed_ms.or(period.until_ms);
+        last.active_again = last.down_until;
         last.recovery = None;
     }
 }
@@ -194,7 +211,7 @@ fn widen(outages: &mut [Outage], downtime: &Downtime, period: &QuietPeriod) {
 /// Returns the parts of a quiet period that no outage explains, if they are worth reporting.
 fn connection_losses(
     period: &QuietPeriod,
-    outages: &mut [Outage],
+    outages: &[Outage],
     manifest: &RunManifest,
     end_ms: u64,
 ) -> Vec<ConnectionLoss> {
@@ -207,6 +224,7 @@ fn connection_losses(
 
     let mut losses = Vec::new();
     for (from, until) in unexplained_parts(period, outages, end_ms) {
+        // Time in which the load generator itself was paused says nothing about the connection.
         let observed_ms = until.saturating_sub(from).saturating_sub(paused_ms(&manifest.pauses_ms, from, until));
         let is_whole_period = from == period.from_ms && until == period.until_ms.unwrap_or(end_ms);
         let is_notable = observed_ms >= MIN_SILENCE_MS || (matters_if_short && is_whole_period);
@@ -223,14 +241,15 @@ fn connection_losses(
     losses
 }
 
-/// Returns the start and end of each part of a quiet period in which the node was not down.
-fn unexplained_parts(period: &QuietPeriod, outages: &mut [Outage], end_ms: u64) -> Vec<(u64, u64)> {
+/// Returns the start and end of each part of a quiet period in which the node was not down. A part is empty if its end
+/// is not after its start.
+fn unexplained_parts(period: &QuietPeriod, outages: &[Outage], end_ms: u64) -> Vec<(u64, u64)> {
     let mut from = period.from_ms;
     let until = period.until_ms.unwrap_or(end_ms);
     let mut parts = Vec::new();
-    for outage in overlapping(outages, from, until) {
+    for outage in &outages[overlapping_indices(outages, from, until)] {
         parts.push((from, outage.from));
-        from = outage.until.unwrap_or(until);
+        from = outage.down_until.unwrap_or(until);
     }
     parts.push((from, until));
     parts
@@ -250,12 +269,12 @@ fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
     let mut is_isolated = false;
     for event in events {
         let at = event.at_unix_ms;
-        let open = outages.last_mut().filter(|outage| outage.active_again.is_none());
+        let ongoing = outages.last_mut().filter(|outage| outage.active_again.is_none());
         match &event.what {
             NodeEventKind::StateChanged { to: state @ (NodeState::Failed | NodeState::Stopping), why, .. } => {
-                if let Some(outage) = open {
+                if let Some(outage) = ongoing {
                     // A node that is stopped during a simulated failure just stays down.
-                    if outage.until.is_none() && !outage.is_partition() {
+                    if outage.down_until.is_none() && !outage.is_partition() {
                         continue;
                     }
                     outage.end(at);
@@ -265,19 +284,20 @@ fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
                 outages.push(Outage::reported(event, kind, why));
             }
             NodeEventKind::StateChanged { to: NodeState::Recovering, .. } => {
-                if let Some(outage) = open {
-                    outage.until.get_or_insert(at);
+                if let Some(outage) = ongoing {
+                    outage.down_until.get_or_insert(at);
                 }
             }
             NodeEventKind::StateChanged { to: NodeState::Active, .. } => {
                 // A node that becomes Active without a Recovering event has restarted, which clears its link faults.
-                let has_restarted = open.as_ref().is_none_or(|outage| outage.until.is_none());
-                if let Some(outage) = open {
+                let has_restarted = ongoing.as_ref().is_none_or(|outage| outage.down_until.is_none());
+                if let Some(outage) = ongoing {
                     outage.end(at);
                 }
                 if has_restarted {
                     is_isolated = false;
                 } else if is_isolated {
+                    // The node has recovered, but its links are still cut.
                     outages.push(Outage::partition(event));
                 }
             }
@@ -286,7 +306,7 @@ fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
                 let was_isolated = is_isolated;
                 // With only two nodes, a cut link does not single out either of them.
                 is_isolated = node_count > 2 && cut_links >= node_count - 1;
-                match open {
+                match ongoing {
                     Some(outage) if outage.is_partition() && !is_isolated => outage.end(at),
                     None if is_isolated && !was_isolated => outages.push(Outage::partition(event)),
                     _ => {}
@@ -319,14 +339,15 @@ fn recovery_at(events: &[&NodeEvent], active_ms: u64) -> Option<NodeCatchUpStats
 /// Returns the outage of a node that went down without an event.
 fn silent_outage(downtime: &Downtime, period: &QuietPeriod, events: &[&NodeEvent]) -> Outage {
     let silence = &period.silence;
+    // Use the best evidence of the node's return: its restart, else its heartbeats, else its next response.
     let until = silence.restarted_ms.or(downtime.resumed_ms).or(period.until_ms);
     let mut outage = Outage {
         kind: NodeUnavailabilityKind::Silent,
         why: NO_REASON.to_owned(),
         from: downtime.from_ms,
-        error: downtime.error_ms,
+        start_error: downtime.error_ms,
         running_at: downtime.running_ms,
-        until: until.map(|until| until.max(downtime.from_ms)),
+        down_until: until.map(|until| until.max(downtime.from_ms)),
         ..Outage::default()
     };
 
@@ -358,8 +379,10 @@ fn reported_active_time(events: &[&NodeEvent], outage: &Outage, observed_active:
         .last()
 }
 
-/// Sorts a node's outages and makes them disjoint. An outage that starts while the node is down is a duplicate, as seen
-/// by another load generator. An outage that starts during a recovery ends that recovery.
+/// Sorts a node's outages and makes them disjoint.
+///
+/// An outage that starts while the node is down is a duplicate: if a run has several load generators, each observes the
+/// same failure. An outage that starts during a recovery ends that recovery.
 fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
     outages.sort_by_key(|outage| outage.from);
     let mut merged: Vec<Outage> = Vec::new();
@@ -368,12 +391,13 @@ fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
             merged.push(next);
             continue;
         };
-        let is_duplicate = previous.until.is_none_or(|until| next.from < until + next.start_margin());
+        let is_duplicate = previous.down_until.is_none_or(|until| next.from < until + next.start_margin());
         if !is_duplicate {
             previous.end(next.from);
             merged.push(next);
-        } else if previous.until.is_none() {
-            previous.until = next.until;
+        } else if previous.down_until.is_none() {
+            // The earlier record has no end, so take the end from its duplicate.
+            previous.down_until = next.down_until;
             previous.active_again = next.active_again;
             previous.recovery = next.recovery;
         }
@@ -390,6 +414,7 @@ fn failure_report(
     manifest: &RunManifest,
 ) -> NodeFailureReport {
     let (role, next_term) = find_role(node, &outage, active_since, terms, manifest);
+    // A coordinator that won the next term itself was not replaced.
     let successor = next_term.filter(|start| start.coordinator.node != node);
     let from = match successor {
         // The node must have failed before it was replaced.
@@ -406,7 +431,7 @@ fn failure_report(
         has_unknown_start: outage.has_unknown_start(),
         why: outage.why,
         from_s: seconds(from),
-        until_s: outage.until.map(seconds),
+        until_s: outage.down_until.map(seconds),
         active_again_s: outage.active_again.map(seconds),
         recovery: outage.recovery,
         ..NodeFailureReport::default()
@@ -431,8 +456,8 @@ fn find_role<'a>(
     let is_term_known = outage.term.is_some();
     let (current, later) = terms.split(earliest, outage.term);
 
-    // A coordinator transfers leadership before a planned stop, and may exit before its Stopping event can be read.
-    // Its successor's term has then started shortly before the outage.
+    // A coordinator transfers leadership before a planned stop, and may exit before its Stopping event can be read. The
+    // outage then has no term, and the successor's term has started shortly before the outage.
     if !is_term_known && let Some(start) = current {
         let is_recent = start.at_ms >= active_since.max(outage.running_at.saturating_sub(MAX_STOP_MS));
         if is_recent && cause_of_replacing(node, start) == Some(ElectionCause::PlannedStop) {
@@ -440,6 +465,7 @@ fn find_role<'a>(
         }
     }
 
+    // Look for an election during the outage that replaced the node.
     for start in later.iter().take_while(|start| start.at_ms <= deadline) {
         if cause_of_replacing(node, start).is_some_and(is_coordinator_loss) {
             return (NodeRole::Coordinator, Some(start));
@@ -450,8 +476,9 @@ fn find_role<'a>(
         }
     }
 
-    // No record names the node, so its role depends on who led the current term. If the node's own term is unknown, a
-    // term that started within the margin counts as current.
+    // No record names the node, so its role depends on who led the term that was current when it failed. If the node
+    // reported its term, `split` advances from `earliest` to that term. Otherwise, only the time can decide, so use the
+    // best estimate without the margin.
     let failed_at = if is_term_known { earliest } else { outage.running_at };
     let (current, later) = terms.split(failed_at, outage.term);
     match current {
@@ -466,8 +493,8 @@ fn find_role<'a>(
 /// Returns the cause of a term's election, if its record names `node` as the previous coordinator.
 fn cause_of_replacing(node: NodeId, start: &TermStart<'_>) -> Option<ElectionCause> {
     let election = start.election?;
-    let vacancy = election.vacancy?;
-    if vacancy.node == node { Some(election.cause) } else { None }
+    let previous_coordinator = election.vacancy?;
+    if previous_coordinator.node == node { Some(election.cause) } else { None }
 }
 
 /// Whether the previous coordinator failed or stopped, as opposed to transferring leadership and continuing to run.
@@ -482,7 +509,8 @@ fn measure_failover(node: NodeId, outage: &Outage, successor: &TermStart<'_>, ma
 
     let clocks = &manifest.cluster.clocks;
     let clock_error = |node| clocks.iter().find(|clock| clock.node == node).map_or(0, |clock| clock.error_ms);
-    let start_error = outage.error.unwrap_or(outage.from.saturating_sub(outage.running_at));
+    // An unknown start can be anywhere between `running_at` and `from`.
+    let start_error = outage.start_error.unwrap_or(outage.from.saturating_sub(outage.running_at));
     Failover {
         coordinator: successor.coordinator,
         took_ms: elapsed_ms.max(election_ms),

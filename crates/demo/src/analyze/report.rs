@@ -3,6 +3,9 @@
 //! `report.json` is this struct serialized, with the fields of `ReportAdditions`.
 //! `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. Fields are only ever added, so a missing one has its default value.
+//!
+//! An open loop sends requests on a schedule, at a target rate. In a closed loop, each client waits for a response
+//! before it sends again.
 
 use std::collections::BTreeMap;
 
@@ -60,10 +63,11 @@ pub struct LoadTestReport {
     /// Descriptions of the first few failures.
     pub error_examples: Vec<String>,
     pub attempts: AttemptStats,
+    /// Statistics for each input image.
     pub pictures: Vec<InputImageStats>,
     /// Verification results and cost.
     pub verification: VerificationStats,
-    /// The proof that view counts are consistent. `None` without `--op share`.
+    /// The totals that show whether the view counts of shared images are consistent. `None` without `--op share`.
     pub rights: Option<ViewReconciliationTotals>,
     /// User-defined thresholds and their results.
     pub thresholds: Vec<ThresholdResult>,
@@ -117,7 +121,8 @@ impl LoadTestReport {
         self.concurrency.as_ref().map(|run| &run.utilization)
     }
 
-    /// Returns whether the run's directory has a log of each node.
+    /// Returns whether the run's directory has a log of each node. That requires that this run started the nodes
+    /// itself, instead of attaching to a running cluster or merging other runs.
     pub(crate) fn has_node_logs(&self) -> bool {
         self.run.attached.is_empty() && self.merged_from.is_empty()
     }
@@ -299,7 +304,7 @@ pub(crate) struct Backlog {
     pub growth_error: f64,
     /// A lower bound for the responses per second while at least the average number of requests were open.
     pub min_busy_rate: f64,
-    /// The time at the full rate, in multiples of the mean time of a job without queueing.
+    /// A ratio: the time at the full rate, divided by the mean time of a job without queueing.
     pub job_times: f64,
     /// The longest time of a job on a worker.
     pub longest_work_s: f64,

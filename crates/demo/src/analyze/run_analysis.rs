@@ -2,6 +2,9 @@
 //!
 //! The first pass gathers the totals, and shows when nodes were down and when the load was at its full size. The second
 //! pass measures what happened in those periods.
+//!
+//! An open loop sends requests on a schedule, at a target rate. In a closed loop, each client waits for a response
+//! before it sends again. A run may start with a warm-up, whose requests are left out of the request statistics.
 
 use std::time::Duration;
 
@@ -34,7 +37,7 @@ use crate::record::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
 use crate::record::run_record::{MANIFEST_FILE, MAX_DURATION, RunRecord, SCHEMA_VERSION};
 
 /// A timed run gets a note if its last responses extend it beyond this multiple of its duration.
-const MAX_UNNOTED_OVERRUN: f64 = 1.1;
+const NOTABLE_OVERRUN: f64 = 1.1;
 
 /// Returns the report of a run directory.
 pub(crate) fn report_of(record: &RunRecord) -> RunReport {
@@ -66,42 +69,45 @@ fn repeat_command(manifest: &RunManifest) -> Option<String> {
 }
 
 pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &dyn RequestSource) -> LoadTestReport {
-    let totals = FirstPass::run(manifest, requests);
+    let first_pass = FirstPass::run(manifest, requests);
     let (mut failures, connection_losses) =
-        find_failures(manifest, events, &totals.quiet_periods, totals.observed_until_ms);
+        find_failures(manifest, events, &first_pass.quiet_periods, first_pass.observed_until_ms);
 
     // In the second pass, both meters see the records as `measure_impact` reads them, which saves a third pass.
-    let full_load = totals.load.full_load(manifest, totals.end_s);
+    let full_load = first_pass.load.full_load(manifest, first_pass.end_s);
     let mut utilization = UtilizationMeter::new(manifest, full_load);
     let mut backlog = BacklogMeter::new(full_load);
     let is_open_loop = manifest.run.rate.is_some();
     let records = timeline(requests, manifest.conditions.warm_up()).inspect(|record| {
+        // Utilization also uses requests that ended in the warm-up, because they show how fast a transfer can be.
         utilization.add(record);
         if is_open_loop && ends_in_run(record) && record.successful_node().is_some() {
             backlog.add(record);
         }
     });
-    let periods = measure_impact(&mut failures, records.filter(ends_in_run), totals.end_s, &manifest.writes);
+    let periods = measure_impact(&mut failures, records.filter(ends_in_run), first_pass.end_s, &manifest.writes);
 
-    let duration_s = totals.statistics.duration.as_secs_f64();
-    let requests_per_sec = if duration_s > 0.0 { totals.load.responses as f64 / duration_s } else { 0.0 };
-    let metrics = LoadTestMetrics { requests_per_sec, ..totals.statistics.metrics() };
+    // Replace the throughput of the statistics with one that includes warm-up requests that completed in the run.
+    let duration_s = first_pass.statistics.duration.as_secs_f64();
+    let requests_per_sec = if duration_s > 0.0 { first_pass.load.responses as f64 / duration_s } else { 0.0 };
+    let metrics = LoadTestMetrics { requests_per_sec, ..first_pass.statistics.metrics() };
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {
         elections: extract_elections(events, manifest.run.started_unix_ms),
         failures,
         connection_losses,
         periods,
-        longest_gap_ms: totals.longest_gap_ms,
-        ..summarize_requests(manifest, &totals.statistics, metrics, &thresholds)
+        longest_gap_ms: first_pass.longest_gap_ms,
+        ..summarize_requests(manifest, &first_pass.statistics, metrics, &thresholds)
     };
-    report.attempts.retries = totals.load.retries;
+    // `summarize_requests` can only derive the retries from totals, but the first pass counted them per request.
+    report.attempts.retries = first_pass.load.retries;
 
     if duration_s > 0.0 {
-        report.concurrency = Some(concurrency(manifest, &totals, utilization.finish(&report), &backlog));
+        report.concurrency = Some(concurrency(manifest, &first_pass, utilization.finish(&report), &backlog));
         fill_in_bottleneck(&mut report);
     }
-    report.notes.extend(notes(manifest, totals.end_s));
+    report.notes.extend(notes(manifest, first_pass.end_s));
     report.story = narrative::summarize(&report);
     report
 }
@@ -111,7 +117,9 @@ struct FirstPass {
     statistics: RequestStatistics,
     job_times: JobTimeSums,
     load: OfferedLoad,
+    /// The periods in which a node responded neither to status polls nor to requests.
     quiet_periods: Vec<QuietPeriod>,
+    /// The longest time without a successful response.
     longest_gap_ms: Option<f64>,
     /// When the last request completed, in seconds since the load started.
     end_s: f64,
@@ -165,18 +173,22 @@ impl FirstPass {
 /// Returns the measurements from which `fill_in_bottleneck` later derives the bottleneck.
 fn concurrency(
     manifest: &RunManifest,
-    totals: &FirstPass,
+    first_pass: &FirstPass,
     utilization: Utilization,
     backlog: &BacklogMeter,
 ) -> Concurrency {
     let is_ramped_closed_loop = manifest.conditions.ramp_s.is_some() && manifest.target_in_flight.is_some();
     Concurrency {
-        mean_in_flight: totals.load.total_service_time.as_secs_f64() / totals.statistics.duration.as_secs_f64(),
+        mean_in_flight: first_pass.load.total_service_time.as_secs_f64() / first_pass.statistics.duration.as_secs_f64(),
         target_in_flight: manifest.target_in_flight,
         // Most requests of the "share" workload are views, which do not report their time on the node.
-        on_node_fraction: if manifest.run.operation == "share" { None } else { totals.job_times.on_node_fraction() },
-        job_time: totals.job_times.means(),
-        peak_clients: is_ramped_closed_loop.then(|| totals.load.peak_clients()),
+        on_node_fraction: if manifest.run.operation == "share" {
+            None
+        } else {
+            first_pass.job_times.on_node_fraction()
+        },
+        job_time: first_pass.job_times.means(),
+        peak_clients: is_ramped_closed_loop.then(|| first_pass.load.peak_clients()),
         limited_by: Bottleneck::Unknown,
         explanation: String::new(),
         utilization,
@@ -209,6 +221,7 @@ pub(super) fn summarize_requests(
     }
     let nodes = with_response_counts(cluster.nodes, statistics);
 
+    let first_attempts = statistics.requests - statistics.not_sent;
     let by_operation = statistics.by_operation.iter();
     LoadTestReport {
         schema_version: SCHEMA_VERSION,
@@ -225,7 +238,7 @@ pub(super) fn summarize_requests(
         error_examples: statistics.failure_examples.clone(),
         attempts: AttemptStats {
             total: statistics.attempts,
-            retries: statistics.attempts.saturating_sub(statistics.requests - statistics.not_sent),
+            retries: statistics.attempts.saturating_sub(first_attempts),
             failed_by_reason: statistics.retries.clone(),
         },
         pictures: images,
@@ -281,7 +294,7 @@ fn with_response_counts(mut rows: Vec<NodeReportRow>, statistics: &RequestStatis
 fn notes(manifest: &RunManifest, end_s: f64) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(duration_s) = manifest.conditions.duration_s
-        && end_s > duration_s * MAX_UNNOTED_OVERRUN
+        && end_s > duration_s * NOTABLE_OVERRUN
         && manifest.merged_from.is_empty()
     {
         notes.push(format!(

@@ -4,6 +4,9 @@
 //! A silence is a period in which a node did not respond to status polls. The node may still have served requests, so
 //! [`SilenceNarrower`] first narrows each silence to a [`QuietPeriod`], in which it did not do that either. If there is
 //! evidence that the node failed, the quiet period then yields a [`Downtime`].
+//!
+//! A silence has two start times: `from_ms` is the last poll that the node answered, and `missed_ms` is the first poll
+//! that it missed. Its `is_down` flag means that the node had accepted a command to simulate a failure.
 
 use std::collections::BTreeMap;
 
@@ -97,6 +100,7 @@ impl QuietPeriod {
     /// Whether the node restarted, failed on command, or was unreachable for both its peers and the load generator.
     fn shows_failure(&self, gap: Option<HeartbeatGap>, until_ms: u64) -> bool {
         let silence = &self.silence;
+        // The command explains the silence only if the node's heartbeats stopped too.
         let failed_on_command = silence.is_down && !silence.had_heartbeats;
         if failed_on_command || silence.restarted_ms.is_some() {
             return true;
@@ -107,6 +111,7 @@ impl QuietPeriod {
 
     /// Whether a heartbeat gap shows when the node failed. It does not if the node still responded well into the gap.
     fn starts_at_failure(&self, gap: HeartbeatGap) -> bool {
+        // For a node that never answered a poll, both start times of the silence are equal.
         let has_ever_responded = self.silence.from_ms < self.silence.missed_ms;
         let responded_during_gap = has_ever_responded && self.from_ms > gap.from_ms + MAX_TRANSIT_MS;
         !responded_during_gap
@@ -115,6 +120,8 @@ impl QuietPeriod {
     /// Estimates when the node failed from the load generator's own observations.
     fn downtime_from_polls(&self) -> Downtime {
         let silence = &self.silence;
+        // The node was running when it answered its last poll, and when it sent its last response to a request. That
+        // response arrived at `self.from_ms`, and may have been in transit for a while.
         let running_ms = silence.from_ms.max(self.from_ms.saturating_sub(MAX_TRANSIT_MS));
 
         // A command to fail or a refused connection shows that the node was down by the first missed poll. Otherwise,
@@ -122,13 +129,15 @@ impl QuietPeriod {
         let was_down_at_missed_poll = silence.is_down || silence.was_refused;
         let mut latest_failure_ms = silence.missed_ms;
         if !was_down_at_missed_poll && let Some(restarted_ms) = silence.restarted_ms {
+            // If the restart came much later, the time of the failure is unknown. Report the latest possible time.
             if restarted_ms > silence.missed_ms + MIN_SILENCE_MS {
                 return Downtime { from_ms: restarted_ms, error_ms: None, running_ms, gap: None, resumed_ms: None };
             }
             latest_failure_ms = restarted_ms;
         }
 
-        // The node failed between the last poll that it answered and `latest_failure_ms`.
+        // The estimate is the start of the quiet period. The node failed between the last poll that it answered and
+        // `latest_failure_ms`, so the error is the distance to the farther of these two times.
         let since_last_poll_ms = self.from_ms - silence.from_ms;
         let error_ms = latest_failure_ms.abs_diff(self.from_ms).max(since_last_poll_ms);
         Downtime { from_ms: self.from_ms, error_ms: Some(error_ms), running_ms, gap: None, resumed_ms: None }
@@ -137,6 +146,7 @@ impl QuietPeriod {
 
 /// Narrows silences to quiet periods, in one pass over the requests.
 pub(super) struct SilenceNarrower {
+    /// The start of the load, from which the times of requests count.
     start_ms: u64,
     /// Each node's silences, in order.
     by_node: BTreeMap<NodeId, Vec<SplitSilence>>,
@@ -148,8 +158,8 @@ impl SilenceNarrower {
         for &silence in silences {
             by_node.entry(silence.node).or_default().push(SplitSilence {
                 silence,
-                open_ms: silence.from_ms,
-                longest: None,
+                current_part_from_ms: silence.from_ms,
+                longest_ended_part: None,
             });
         }
         for splits in by_node.values_mut() {
@@ -158,6 +168,7 @@ impl SilenceNarrower {
         SilenceNarrower { start_ms, by_node }
     }
 
+    /// Splits the silences of the responding node at the time of a successful response.
     pub fn add(&mut self, record: &LoadRequestRecord) {
         let Some(node) = record.successful_node() else { return };
         let Some(splits) = self.by_node.get_mut(&node) else { return };
@@ -178,32 +189,33 @@ impl SilenceNarrower {
 struct SplitSilence {
     silence: Silence,
     /// The start of the part that no response has ended yet.
-    open_ms: u64,
+    current_part_from_ms: u64,
     /// The start and end of the longest earlier part.
-    longest: Option<(u64, u64)>,
+    longest_ended_part: Option<(u64, u64)>,
 }
 
 impl SplitSilence {
     fn record_response(&mut self, at_ms: u64) {
-        let is_in_open_part = at_ms > self.open_ms && self.silence.until_ms.is_none_or(|until_ms| at_ms < until_ms);
-        if !is_in_open_part {
+        let is_in_current_part =
+            at_ms > self.current_part_from_ms && self.silence.until_ms.is_none_or(|until_ms| at_ms < until_ms);
+        if !is_in_current_part {
             return;
         }
-        let length_ms = at_ms - self.open_ms;
-        if self.longest.is_none_or(|(from_ms, until_ms)| length_ms >= until_ms - from_ms) {
-            self.longest = Some((self.open_ms, at_ms));
+        let length_ms = at_ms - self.current_part_from_ms;
+        if self.longest_ended_part.is_none_or(|(from_ms, until_ms)| length_ms >= until_ms - from_ms) {
+            self.longest_ended_part = Some((self.current_part_from_ms, at_ms));
         }
-        self.open_ms = at_ms;
+        self.current_part_from_ms = at_ms;
     }
 
     fn longest_part(self, end_ms: u64) -> QuietPeriod {
         let silence = self.silence;
-        let last_length_ms = silence.until_ms.unwrap_or(end_ms).saturating_sub(self.open_ms);
-        match self.longest {
+        let last_length_ms = silence.until_ms.unwrap_or(end_ms).saturating_sub(self.current_part_from_ms);
+        match self.longest_ended_part {
             Some((from_ms, until_ms)) if until_ms - from_ms > last_length_ms => {
                 QuietPeriod { silence, from_ms, until_ms: Some(until_ms) }
             }
-            _ => QuietPeriod { silence, from_ms: self.open_ms, until_ms: silence.until_ms },
+            _ => QuietPeriod { silence, from_ms: self.current_part_from_ms, until_ms: silence.until_ms },
         }
     }
 }

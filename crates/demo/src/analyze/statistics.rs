@@ -31,6 +31,7 @@ pub struct PlacementCounts {
 pub struct TimelineBucket {
     /// Start of this one-second bucket, in seconds since the load started.
     pub t: u64,
+    /// Number of successful requests.
     pub completed: u64,
     pub failed: u64,
     /// Successful requests per node.
@@ -107,6 +108,7 @@ impl RequestStatistics {
     fn add_attempts(&mut self, record: &LoadRequestRecord) {
         for attempt in &record.attempts {
             self.attempts += 1;
+            // Only image jobs are placed on a node. Other requests always go to the coordinator.
             if attempt.node.is_some() && record.kind.is_job() {
                 self.decisions.total += 1;
                 match attempt.placed_by {
@@ -148,8 +150,9 @@ impl RequestStatistics {
             LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
             LoadRequestOutcome::NotSent => self.not_sent += 1,
             LoadRequestOutcome::Failed { .. } => {
-                // A request without attempts timed out while it waited for the link. The exception is a record that
-                // was estimated from a histogram, which has neither attempts nor an image.
+                // A request without attempts timed out in the client before it could be sent. This does not hold for a
+                // run that stored only a latency histogram: its records are reconstructed, and have neither attempts
+                // nor an image.
                 if record.attempts.is_empty() && record.picture != UNKNOWN_IMAGE {
                     self.not_sent += 1;
                 }
@@ -239,7 +242,8 @@ impl StatisticsBuilder {
         };
         bucket.completed += 1;
         *bucket.by_node.entry(node).or_default() += 1;
-        let is_in_last_bucket = second + 1 >= known_seconds;
+        let last_second = self.statistics.seconds.len() as u64 - 1;
+        let is_in_last_bucket = second == last_second;
         if is_in_last_bucket && !record.is_warm_up {
             self.current_latencies.get_or_insert_with(LatencyDistribution::compact).record(record.latency());
         }

@@ -2,6 +2,9 @@
 //!
 //! If the rate exceeds the cluster's capacity, requests pile up and the latency grows: an overload of 5% adds 0.05 s of
 //! latency per second. A rate counts as sustained only if the run rules out such growth.
+//!
+//! The job time is the mean time of one job without queueing. `Backlog::job_times` is the length of the run in that
+//! unit.
 
 use super::report::{Backlog, LoadTestReport};
 use crate::load::generator_limits::{GeneratorLimitHit, MAX_OPEN_LOOP_IN_FLIGHT};
@@ -10,11 +13,18 @@ use crate::load::generator_limits::{GeneratorLimitHit, MAX_OPEN_LOOP_IN_FLIGHT};
 const MIN_SUSTAINED_SUCCESS_RATE: f64 = 0.99;
 /// The smallest overload that a run must rule out, as a fraction of the capacity.
 const MIN_OVERLOAD: f64 = 0.05;
-/// Slower growth of the latency may be a drift of the job time.
+/// The latency must grow faster than this to show an overload. Slower growth may just mean that jobs became slower.
 const MIN_GROWTH: f64 = MIN_OVERLOAD / 10.0;
 /// The shortest conclusive run, in multiples of the mean job time. In a shorter run, the smallest overload delays even
 /// the last request by less than half a job time.
 const MIN_JOB_TIMES: f64 = 0.5 / MIN_OVERLOAD;
+/// The error of the measured growth is assumed to be at least this large when ruling out an overload.
+const MIN_GROWTH_ERROR: f64 = MIN_OVERLOAD / 2.0;
+/// The cluster has collapsed if the latency grows faster than this, by more than `COLLAPSE_JOB_TIMES` in total.
+const COLLAPSE_GROWTH: f64 = 2.0 * MIN_OVERLOAD;
+const COLLAPSE_JOB_TIMES: f64 = MIN_JOB_TIMES;
+/// Runs from several client machines count as simultaneous if each starts late by at most this fraction of its length.
+const MAX_START_DELAY: f64 = MIN_OVERLOAD;
 /// A rate does not count as sustained if responses paused for this much longer than a job explains.
 const MAX_SUSTAINED_GAP_S: f64 = 2.0;
 /// A pause between random arrivals counts as part of the schedule if it is expected once in this many runs.
@@ -44,6 +54,7 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
         return RateVerdict::NotSustained;
     }
 
+    // The "share" workload does not accept `--duration`.
     let run_longer = if report.run.operation == "share" { "use more --requests" } else { "use a longer --duration" };
     let Some(backlog) = report.concurrency.as_ref().and_then(|concurrency| concurrency.backlog) else {
         return RateVerdict::Inconclusive(run_longer);
@@ -51,7 +62,9 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
     if shows_overload(&backlog) {
         return RateVerdict::NotSustained;
     }
-    if has_stalled(report, &backlog, rate) || !report.generator_limits.is_empty() {
+    // `schedule_problem` has ruled out every other limit of the load generator.
+    let reached_in_flight_limit = !report.generator_limits.is_empty();
+    if has_stalled(report, &backlog, rate) || reached_in_flight_limit {
         return RateVerdict::Inconclusive(
             "requests piled up for a while, so repeat the run without failures or other load",
         );
@@ -61,12 +74,14 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
 
 /// Returns advice if the load was not sent at the full rate for a known time.
 fn schedule_problem(report: &LoadTestReport) -> Option<&'static str> {
-    if report.run.partial || !report.generator_limits.iter().all(is_caused_by_overload) {
+    let was_interrupted = report.run.partial;
+    let has_unrelated_limit = report.generator_limits.iter().any(|hit| !is_caused_by_overload(hit));
+    if was_interrupted || has_unrelated_limit {
         return Some("the load was not sent as planned, so remove the cause and repeat the run");
     }
     for part in &report.merged_from {
         let delay_s = part.started_unix_ms.saturating_sub(report.run.started_unix_ms) as f64 / 1000.0;
-        if delay_s > MIN_OVERLOAD * part.duration_s {
+        if delay_s > MAX_START_DELAY * part.duration_s {
             return Some("start the merged runs together");
         }
     }
@@ -90,18 +105,19 @@ fn is_caused_by_overload(hit: &GeneratorLimitHit) -> bool {
 fn shows_overload(backlog: &Backlog) -> bool {
     let grows_steadily = backlog.growth - backlog.growth_error > MIN_GROWTH;
 
-    // If the cluster collapses late in the run, the latency does not follow a line, and the large error hides the growth.
-    // This test therefore replaces the measured error with the largest one that a steady run may have: `MIN_OVERLOAD`.
-    let grows_steeply = backlog.growth > 2.0 * MIN_OVERLOAD;
+    // If the cluster collapses late in the run, the latency does not follow a line, and the large error hides the
+    // growth. Steep growth therefore counts whatever its error.
+    let grows_steeply = backlog.growth > COLLAPSE_GROWTH;
     let added_latency_in_job_times = backlog.growth * backlog.job_times;
-    let has_collapsed = grows_steeply && added_latency_in_job_times > MIN_JOB_TIMES;
+    let has_collapsed = grows_steeply && added_latency_in_job_times > COLLAPSE_JOB_TIMES;
 
     grows_steadily || has_collapsed
 }
 
 fn rules_out_overload(backlog: &Backlog, rate: f64) -> bool {
-    let highest_growth = backlog.growth + backlog.growth_error.max(MIN_OVERLOAD / 2.0);
+    let highest_growth = backlog.growth + backlog.growth_error.max(MIN_GROWTH_ERROR);
     let is_long_enough = backlog.job_times >= MIN_JOB_TIMES;
+    // `min_busy_rate` is a lower bound for the capacity: the throughput while many requests were waiting.
     let has_capacity = rate < backlog.min_busy_rate * (1.0 + MIN_OVERLOAD);
     highest_growth < MIN_OVERLOAD && is_long_enough && has_capacity
 }
@@ -122,6 +138,7 @@ fn has_stalled(report: &LoadTestReport, backlog: &Backlog, rate: f64) -> bool {
     let slowest_ms = latencies.map(|latency| latency.max).fold(0.0, f64::max);
     let stall_ms = slowest_ms.min(unexplained_gap_ms);
 
+    // A single job explains a gap as long as the longest work, or as the fastest response, which includes the network.
     let fastest_ms = report.metrics.latency_ms.as_ref().map_or(0.0, |latency| latency.min);
     let job_ms = fastest_ms.max(1000.0 * backlog.longest_work_s);
     stall_ms > 1000.0 * MAX_SUSTAINED_GAP_S + job_ms

@@ -1,5 +1,8 @@
 //! Puts all requests of a run on one time axis, including those of the warm-up and those that failed, and finds the
 //! period in which the load was at its full size.
+//!
+//! An open loop sends requests on a schedule, at a target rate. In a closed loop, each client waits for a response
+//! before it sends again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,14 +19,16 @@ const MIN_FULL_LOAD_S: f64 = 1.0;
 
 /// Returns the requests in order of completion. Times count from the end of the warm-up, and earlier ones are zero.
 ///
-/// A warm-up request can complete after the warm-up. It is stored without waiting for verification, so it may precede
-/// measured requests that completed sooner. Such a request is held back here until its turn.
+/// A warm-up request can complete after the warm-up. Measured requests are stored only once their responses have been
+/// verified, but warm-up requests are stored immediately, and can appear too early. This function restores the order.
 pub(super) fn timeline(requests: &dyn RequestSource, warm_up: Duration) -> impl Iterator<Item = LoadRequestRecord> {
     let is_unsent_warm_up = |row: &LoadRequestRecord| row.is_warm_up && row.outcome == LoadRequestOutcome::NotSent;
     let mut rows = requests.rows().filter(move |row| !is_unsent_warm_up(row)).enumerate().peekable();
     // Ordered by completion time, and then by stored position.
     let mut held_back = BTreeMap::new();
     std::iter::from_fn(move || {
+        // Consume the warm-up rows up to the next measured row. Their stored times count from the start of the warm-up.
+        // A row that completed within the warm-up is returned immediately, and any other is held back.
         while let Some((position, mut row)) = rows.next_if(|(_, row)| row.is_warm_up) {
             row.intended = row.intended.saturating_sub(warm_up);
             row.sent = row.sent.saturating_sub(warm_up);
@@ -34,6 +39,7 @@ pub(super) fn timeline(requests: &dyn RequestSource, warm_up: Duration) -> impl 
             held_back.insert((row.finished, position), row);
         }
 
+        // Return whichever completed first: the earliest held-back row, or the next measured row.
         let next_finished = rows.peek().map_or(Duration::MAX, |(_, row)| row.finished);
         if let Some(earliest) = held_back.first_entry()
             && earliest.get().finished <= next_finished
@@ -53,9 +59,11 @@ pub(super) fn ends_in_run(record: &LoadRequestRecord) -> bool {
 #[derive(Default)]
 pub(super) struct OfferedLoad {
     clients: BTreeMap<u32, ClientActivity>,
-    last_send: Duration,
+    last_scheduled_send: Duration,
     pub total_service_time: Duration,
+    /// Successful responses, including those to warm-up requests.
     pub responses: u64,
+    /// Retries of measured requests only.
     pub retries: u64,
 }
 
@@ -76,9 +84,10 @@ impl OfferedLoad {
         let client = self.clients.entry(record.client).or_insert(first_activity);
         client.last_result = record.finished;
 
-        self.last_send = self.last_send.max(record.intended);
+        self.last_scheduled_send = self.last_scheduled_send.max(record.intended);
         self.total_service_time += record.service_time();
         if !record.is_warm_up {
+            // Every attempt after the first is a retry.
             self.retries += record.attempts.len().saturating_sub(1) as u64;
         }
         if record.successful_node().is_some() {
@@ -106,7 +115,8 @@ impl OfferedLoad {
                 }
                 ClientChange::End => {
                     running = running.saturating_sub(1);
-                    counts.push((at.as_secs_f64(), running + 1));
+                    let including_ended_client = running + 1;
+                    counts.push((at.as_secs_f64(), including_ended_client));
                 }
             }
         }
@@ -121,7 +131,7 @@ impl OfferedLoad {
     /// Returns the period in which nearly all clients ran, or in which an open loop had its full rate, in seconds.
     pub fn full_load(&self, manifest: &RunManifest, end_s: f64) -> (f64, f64) {
         let (from_s, until_s) = match manifest.run.rate {
-            Some(_) => (manifest.conditions.ramp_end_s(), self.last_send.as_secs_f64()),
+            Some(_) => (manifest.conditions.ramp_end_s(), self.last_scheduled_send.as_secs_f64()),
             None => self.period_near_peak(end_s),
         };
         // Extend the period to the minimum length, as far as the run allows.

@@ -2,7 +2,10 @@
 //! waited for them. By Little's law, that number is the total time of waiting divided by the length of the period.
 //!
 //! Waiting for a link cannot be observed directly. The fastest transfer of each size shows what an idle link needs, and
-//! any time beyond that counts as waiting.
+//! any time beyond that counts as waiting. Handshakes and TCP slow start delay the first transfers on any link, so the
+//! steady transfers, which start in the last third of the period, are also summed separately.
+//!
+//! A merged run combines the runs of several client machines. Each machine has its own link to each node.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +21,11 @@ use crate::record::settings::value_for_node;
 
 /// A shorter measurement has too few readings, so its result counts as unknown.
 const MIN_MEASURED_MS: f64 = 450.0;
+
+/// A node that failed and was up for less than this counts as down for the whole period.
+const MIN_UPTIME_MS: f64 = 2.0 * MIN_MEASURED_MS;
+
+const NO_OUTAGES: &[(f64, f64)] = &[];
 
 /// Transfers are grouped into size classes, each this factor larger than the previous one.
 const SIZE_STEP: f64 = 1.1;
@@ -48,10 +56,10 @@ struct Transfers {
     fastest_s: f64,
     /// Transfers per second.
     rate: f64,
-    /// The number of late transfers: those that started in the last third of the period.
-    late_count: f64,
-    /// The total time of the late transfers.
-    late_s: f64,
+    /// The number of steady transfers: those that started in the last third of the period.
+    steady_count: f64,
+    /// The total time of the steady transfers.
+    steady_s: f64,
 }
 
 /// The transfers on all links of one node, compared with what idle links would need.
@@ -61,10 +69,10 @@ struct TransferTotals {
     rate: f64,
     /// The mean number of requests that would be in transfer on idle links.
     transferring_if_idle: f64,
-    /// The total time of the late transfers.
-    late_s: f64,
-    /// The time that the late transfers would take on idle links.
-    late_s_if_idle: f64,
+    /// The total time of the steady transfers.
+    steady_s: f64,
+    /// The time that the steady transfers would take on idle links.
+    steady_s_if_idle: f64,
 }
 
 impl<'a> UtilizationMeter<'a> {
@@ -88,7 +96,7 @@ impl<'a> UtilizationMeter<'a> {
     }
 
     pub fn finish(self, report: &LoadTestReport) -> Utilization {
-        let nodes = report.nodes.iter().map(|row| self.node(report, row.node)).collect();
+        let nodes = report.nodes.iter().map(|row| self.node_utilization(report, row.node)).collect();
         Utilization { nodes, cpu_quota: self.cpu_quota(), processors: self.processors(), ..self.sums }
     }
 
@@ -122,7 +130,9 @@ impl<'a> UtilizationMeter<'a> {
             node_sums.download_bytes_per_s += bytes_out as f64 / length_s;
         }
 
-        // Divide `in_flight` among the job's stages. `rate` is what this request adds to the requests per second.
+        // Divide `in_flight` among the job's stages, in proportion to their times. By Little's law, `rate` is what this
+        // request adds to the requests per second, and `rate` × a stage's time is what it adds to the requests in that
+        // stage.
         let Some(times) = record.times else { return };
         let placement_s = times.placement.as_secs_f64();
         let transfer_s = times.transfer.as_secs_f64();
@@ -138,14 +148,15 @@ impl<'a> UtilizationMeter<'a> {
 
         let machine = self.machine_of(record.client);
         let link = self.links.entry(node).or_default().entry(machine).or_default();
+        // Adding one byte avoids the logarithm of zero.
         let size_class = ((record.bytes_in + bytes_out + 1) as f64).log(SIZE_STEP) as i32;
         let transfers = link.entry(size_class).or_insert(Transfers { fastest_s: transfer_s, ..Transfers::default() });
         transfers.fastest_s = transfers.fastest_s.min(transfer_s);
         transfers.rate += rate;
         let last_third = (until_s - length_s / 3.0)..=until_s;
         if last_third.contains(&record.sent.as_secs_f64()) {
-            transfers.late_count += 1.0;
-            transfers.late_s += transfer_s;
+            transfers.steady_count += 1.0;
+            transfers.steady_s += transfer_s;
         }
     }
 
@@ -162,18 +173,20 @@ impl<'a> UtilizationMeter<'a> {
         machine
     }
 
-    fn node(&self, report: &LoadTestReport, node: NodeId) -> NodeUtilization {
+    fn node_utilization(&self, report: &LoadTestReport, node: NodeId) -> NodeUtilization {
         let sums = self.nodes.get(&node).cloned().unwrap_or_default();
         let outages = self.outages(report, node);
         let down_s: f64 = outages.iter().map(|(from_s, until_s)| (until_s - from_s).max(0.0)).sum();
         let up_s = self.sums.until_s - self.sums.from_s - down_s;
-        let was_barely_up = up_s * 1000.0 < 2.0 * MIN_MEASURED_MS;
+        let was_barely_up = up_s * 1000.0 < MIN_UPTIME_MS;
 
-        // Handshakes and slow start delay the first transfers on any link. The time without waiting is therefore also
-        // estimated from the late transfers alone, and the estimate that leaves less waiting is used.
+        // Estimate how many of the transferring requests were not waiting: once from all transfers, and once from the
+        // steady ones alone. Using the larger estimate keeps a slow start from counting as a full link.
         let transfers = self.transfer_totals(node);
-        let late_estimate = sums.transferring * transfers.late_s_if_idle / transfers.late_s.max(NANOSECOND);
-        let waiting = sums.transferring - transfers.transferring_if_idle.max(late_estimate);
+        let steady_estimate = sums.transferring * transfers.steady_s_if_idle / transfers.steady_s.max(NANOSECOND);
+        let not_waiting = transfers.transferring_if_idle.max(steady_estimate);
+        let waiting = sums.transferring - not_waiting;
+        // Each transfer includes a round trip, in which it does not occupy the link.
         let sending = transfers.transferring_if_idle - transfers.rate * self.round_trip_s(node);
 
         // An unsent request has no node, so each node gets an equal part.
@@ -192,7 +205,8 @@ impl<'a> UtilizationMeter<'a> {
         }
     }
 
-    /// Returns the start and end of each failure in which the node could not run jobs, clipped to the period.
+    /// Returns the start and end of each failure in which the node could not run jobs, clipped to the period. A node
+    /// that is partitioned from its peers still runs jobs.
     fn outages(&self, report: &LoadTestReport, node: NodeId) -> Vec<(f64, f64)> {
         let Utilization { from_s, until_s, .. } = self.sums;
         let mut outages = Vec::new();
@@ -210,15 +224,16 @@ impl<'a> UtilizationMeter<'a> {
             for (&size_class, transfers) in link {
                 let idle_s = idle_transfer_s(link, size_class);
                 totals.transferring_if_idle += transfers.rate * idle_s;
-                totals.late_s_if_idle += transfers.late_count * idle_s;
-                totals.late_s += transfers.late_s;
+                totals.steady_s_if_idle += transfers.steady_count * idle_s;
+                totals.steady_s += transfers.steady_s;
                 totals.rate += transfers.rate;
             }
         }
         totals
     }
 
-    /// Returns the fastest round trip to a node, which is twice the error of its clock's measured offset.
+    /// Returns the fastest round trip to a node. Comparing two clocks leaves an error of half a round trip, so the
+    /// round trip can be derived from the recorded error.
     fn round_trip_s(&self, node: NodeId) -> f64 {
         let clock = self.manifest.cluster.clocks.iter().find(|clock| clock.node == node);
         clock.map_or(0.0, |clock| 2.0 * clock.error_ms as f64 / 1000.0)
@@ -228,7 +243,8 @@ impl<'a> UtilizationMeter<'a> {
     fn is_local(&self, report: &LoadTestReport, node: NodeId) -> bool {
         let was_started_by_demo = report.run.attached.is_empty();
         let local_nodes = &self.manifest.processors.local_nodes;
-        // The other machines of a merged run reach this computer's node over the network.
+        // In a merged run, other machines reach this computer's nodes over the network. Such a run counts as local only
+        // if the whole cluster runs here.
         let is_one_machine = report.merged_from.is_empty() || local_nodes.len() == report.nodes.len();
         was_started_by_demo || (is_one_machine && local_nodes.contains(&node))
     }
@@ -262,7 +278,7 @@ impl<'a> UtilizationMeter<'a> {
 
     fn cpu_quota(&self) -> Option<QuotaUse> {
         let cores = self.manifest.processors.quota_cores?;
-        let throttled = self.mean_busy(&self.manifest.processors.throttled, &[])?;
+        let throttled = self.mean_busy(&self.manifest.processors.throttled, NO_OUTAGES)?;
         Some(QuotaUse { cores, throttled: throttled.min(1.0) })
     }
 
@@ -273,6 +289,7 @@ impl<'a> UtilizationMeter<'a> {
         for time in processors.local_nodes.iter().filter_map(|node| cluster.usage.processors.get(node)) {
             nodes += self.share_of_cores(time).unwrap_or(0.0);
         }
+        // The shares are measured separately, so their sum could otherwise exceed 1.
         nodes = nodes.min(1.0 - load_generator);
         let idle = self.share_of_cores(&processors.idle)?;
         let other_programs = (1.0 - idle - nodes - load_generator).max(0.0);
@@ -280,12 +297,13 @@ impl<'a> UtilizationMeter<'a> {
     }
 
     fn share_of_cores(&self, time: &BusyTime) -> Option<f64> {
-        let busy_cores = self.mean_busy(time, &[])?;
+        let busy_cores = self.mean_busy(time, NO_OUTAGES)?;
         let cores = self.manifest.host.cores.max(1) as f64;
         Some((busy_cores / cores).min(1.0))
     }
 
-    /// Returns the mean number of busy workers or cores, except during `outages`.
+    /// Returns the counted time per unit of elapsed time, leaving out `outages`. For the busy time of workers or cores,
+    /// that is the mean number that were busy.
     fn mean_busy(&self, time: &BusyTime, outages: &[(f64, f64)]) -> Option<f64> {
         let at_ms = |at_s: f64| self.manifest.run.started_unix_ms as f64 + at_s * 1000.0;
         let (mut busy_ms, mut measured_ms) = time.during(at_ms(self.sums.from_s), at_ms(self.sums.until_s));

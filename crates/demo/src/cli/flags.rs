@@ -53,6 +53,7 @@ fn accept_list(argument: Arg) -> Arg {
 /// Returns a warning if a value of `--clients` is one number but could have been meant as a list.
 pub fn ambiguity_warning(matches: &ArgMatches) -> Option<String> {
     for text in matches.get_raw("clients")?.filter_map(OsStr::to_str) {
+        // `parse_clients` reads "1,100" as 1100, while `parse_client_list` splits at every comma.
         if let Ok([number]) = parse_clients(text).as_deref()
             && let Ok([first, second]) = parse_client_list(text).as_deref()
         {

@@ -81,6 +81,8 @@ pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -
         return Ok(());
     }
 
+    // Fail early if no node is up and there is specific advice: a plaintext cluster can be started with `cloud-node
+    // up`, and a user who has several clusters may have meant another one.
     let knows_other_clusters = !other_cluster_hints.is_empty();
     let should_probe = is_plaintext || knows_other_clusters;
     if should_probe && !attach.iter().any(|url| is_up(url)) {

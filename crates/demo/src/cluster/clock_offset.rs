@@ -40,7 +40,8 @@ pub(crate) struct OffsetBounds {
 impl OffsetBounds {
     /// Narrows `previous` with a query in which the node's time was within `clock`.
     pub fn narrow(previous: Option<OffsetBounds>, exchange: Exchange, clock: &RangeInclusive<u64>) -> OffsetBounds {
-        // Both clocks round down to milliseconds.
+        // The offset is lowest if the node read its clock just as the response arrived, and highest if it did so just
+        // as the query was sent. Each bound is widened by 1 ms, because both clocks round down to milliseconds.
         let low = *clock.start() as f64 - exchange.received_ms as f64 - 1.0;
         let high = *clock.end() as f64 - exchange.sent_ms as f64 + 1.0;
         let measured = OffsetBounds { low, high, at_ms: exchange.received_ms };

@@ -81,7 +81,8 @@ impl EventLog {
         let node = event.node;
         match &event.what {
             StateChanged { to: NodeState::Failed, why, .. } => {
-                // The reason states the planned length, but the demo may end a failure earlier.
+                // The reason for a simulated failure states its planned length. Omit that, because the demo may end the
+                // failure earlier.
                 let why = if why.starts_with("simulated") { "simulated" } else { why };
                 let outage = Outage::Confirmed { since_ms: event.at_unix_ms };
                 self.mark_down(node, outage, &format!("failed ({})", printable(why)))
@@ -95,6 +96,7 @@ impl EventLog {
                 }
                 Some(format!("node {node} is active: {}", printable(why)))
             }
+            // Apart from its changes of state, nothing that a node records while it is failed is shown.
             _ if event.state == NodeState::Failed => None,
             Recovered { from, entries, took_ms } => Some(narration::recovery(node, *from, *entries, *took_ms)),
             Elected(result) => Some(self.mark_elected(event, result)),

@@ -2,7 +2,8 @@
 //!
 //! The coordinator fails from 25% to 45% of the requests. From 65%, once every node is Active again, another node fails
 //! for the same fraction of the requests. Each failure lasts one to five seconds, and failures never overlap.
-//! A timed run uses the same percentages of its duration. A fixed failure duration overrides the 20% span.
+//! A timed run, which sends for a given duration, uses the same percentages of that duration. The user can also give
+//! the failures a fixed length.
 //!
 //! A node that simulates a failure ignores the network, so the demo's own nodes receive the recover command on stdin.
 //! That is not possible for an attached cluster, which the demo did not start. There, the fail command includes a
@@ -155,6 +156,7 @@ impl FailureScenario {
         let victim = if completed_failures == 0 { observed.coordinator } else { self.second_victim(observed) };
         let Some(node) = victim else { return Vec::new() };
         let duration = match self.settings.ending {
+            // This is only an upper limit, because the recover command ends the failure.
             FailureEndTrigger::OnCommand => MAX_FAILURE_DURATION,
             FailureEndTrigger::Estimated => self.fixed_duration.unwrap_or_else(|| self.estimate_duration(observed)),
         };
@@ -177,12 +179,12 @@ impl FailureScenario {
         follower.or_else(|| candidates.next())
     }
 
-    /// Returns whether to end a failure that has lasted for `elapsed`.
+    /// Returns whether to end a failure that has lasted for `elapsed`. A failure ends when it has spanned its share of
+    /// the requests, but not before the minimum duration and not after the maximum.
     fn is_recovery_due(&self, completed_failures: u64, elapsed: Duration, observed: &ScenarioObservation) -> bool {
         let end_percent = Self::start_percent(completed_failures) + FAILURE_SPAN_PERCENT;
         let is_span_complete = self.percent_done(observed) >= end_percent;
-        let required = if is_span_complete { MIN_FAILURE_DURATION } else { MAX_FAILURE_DURATION };
-        elapsed >= required
+        (is_span_complete && elapsed >= MIN_FAILURE_DURATION) || elapsed >= MAX_FAILURE_DURATION
     }
 
     fn timed_failure_duration(run_duration: Duration) -> Duration {
@@ -203,6 +205,7 @@ impl FailureScenario {
 
     /// Estimates how long the next 20% of the requests will take at the current rate with one node down.
     fn estimate_duration(&self, observed: &ScenarioObservation) -> Duration {
+        // Assume at least two nodes, so that the division by the remaining nodes is defined.
         let nodes = observed.nodes.len().max(2) as f64;
         let span_requests = self.settings.total as f64 * FAILURE_SPAN_PERCENT as f64 / 100.0;
         let seconds_per_request = observed.now.as_secs_f64() / observed.done.max(1) as f64;

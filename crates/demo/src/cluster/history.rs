@@ -27,11 +27,15 @@ use super::usage::ClusterUsage;
 const MAX_RECORDS: usize = 50_000;
 /// A shorter silence is retained only if the node was down or refused connections.
 const MIN_RETAINED_MS: u64 = 1000;
+/// Heartbeats in this first part of a silence do not show that the node kept running.
+const HEARTBEAT_GRACE_MS: u64 = MIN_RETAINED_MS;
 /// An event's time is unreliable if it needs a larger correction than this. Smaller ones are normal for a node whose
-/// clock is known only from the `Date` header.
+/// clock is known only to the second, from the HTTP `Date` header.
 const MAX_CORRECTION_MS: u64 = 3000;
 /// A node counts as running while its heartbeats are no further apart than this.
 pub(crate) const MAX_HEARTBEAT_GAP_MS: u64 = 1500;
+/// The sequence number of an event that the demo records on behalf of a node.
+const SYNTHETIC_SEQ: u64 = 0;
 
 /// Everything that the load generator has learned about a cluster.
 #[derive(Debug, Default)]
@@ -94,12 +98,13 @@ impl ClusterHistory {
 
         let history = self.nodes.entry(node).or_default();
         let has_restarted = history.has_restarted(&status, sent_ms);
+        // A restart is recorded as a silence even if it was so quick that the node missed no query.
         if has_restarted {
             let silence = history.ensure_silence(node, sent_ms);
             silence.restarted_ms = Some(received_ms.saturating_sub(status.uptime_ms));
         }
         if let Some(clock) = clock {
-            history.offset = Some(OffsetBounds::narrow(history.offset, exchange, &clock));
+            history.clock_offset = Some(OffsetBounds::narrow(history.clock_offset, exchange, &clock));
         }
 
         self.usage.record(received_ms, &status, counters, has_restarted);
@@ -123,8 +128,9 @@ impl ClusterHistory {
         }
 
         if let Some(silence) = history.silence_to_retain(received_ms) {
-            history.recovering_from = Some(self.silences.len());
-            if self.silences.len() < MAX_RECORDS {
+            let index = self.silences.len();
+            history.silence_awaiting_active = Some(index);
+            if index < MAX_RECORDS {
                 self.silences.push(Silence { until_ms: Some(received_ms), ..silence });
             } else {
                 self.has_gaps = true;
@@ -134,10 +140,12 @@ impl ClusterHistory {
         history.is_overdue = false;
         history.answered_ms = Some(sent_ms);
 
+        // A node responds while it is still recovering, so it may become Active several polls after its silence ended.
         if history.reachable_state() == Some(NodeState::Active)
-            && let Some(index) = history.recovering_from
+            && let Some(index) = history.silence_awaiting_active
         {
-            history.recovering_from = None;
+            history.silence_awaiting_active = None;
+            // The silence is missing if the list was already full.
             if let Some(silence) = self.silences.get_mut(index) {
                 silence.active_ms = Some(received_ms);
             }
@@ -152,6 +160,7 @@ impl ClusterHistory {
     /// Records a node's new events, and converts their times to the run's clock.
     pub fn events_received(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
         let history = self.nodes.entry(node).or_default();
+        // A node numbers its events consecutively, so a skipped number means that events were lost.
         if let Some(previous) = &history.last_event
             && let Some(first) = events.first()
             && first.seq > previous.seq + 1
@@ -173,14 +182,14 @@ impl ClusterHistory {
     /// Converts the times of a node's new events from its own clock to the run's clock, and marks the events as read.
     fn convert_event_times(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
         let history = self.nodes.entry(node).or_default();
-        let offset_ms = history.offset.map_or(0, |bounds| bounds.estimate(node).offset_ms);
+        let offset_ms = history.clock_offset.map_or(0, |bounds| bounds.estimate(node).offset_ms);
         for event in events {
             let estimated_ms = event.at_unix_ms.saturating_add_signed(offset_ms.saturating_neg());
             // Whatever the clocks say, the event happened after everything that was read earlier, and before this
             // response arrived.
-            let corrected_ms = estimated_ms.max(history.unread_from_ms).min(exchange.received_ms);
+            let corrected_ms = estimated_ms.max(history.events_read_until_ms).min(exchange.received_ms);
             event.at_unix_ms = corrected_ms;
-            history.unread_from_ms = corrected_ms;
+            history.events_read_until_ms = corrected_ms;
 
             // A large correction means that a clock was set or a computer slept, so the event's time is lost.
             let is_time_lost = estimated_ms.abs_diff(corrected_ms) > MAX_CORRECTION_MS;
@@ -190,7 +199,7 @@ impl ClusterHistory {
                 self.has_gaps = true;
             }
         }
-        history.unread_from_ms = history.unread_from_ms.max(exchange.sent_ms);
+        history.events_read_until_ms = history.events_read_until_ms.max(exchange.sent_ms);
     }
 
     /// Adds an event for the coordinator in a node's last status, if no event names that coordinator. This happens
@@ -216,14 +225,14 @@ impl ClusterHistory {
         }
     }
 
-    /// Records and returns an event on behalf of a node that has responded before. Its sequence number is 0.
+    /// Records and returns an event on behalf of a node that has responded before.
     pub fn add_event_for(&mut self, node: NodeId, at_ms: u64, what: NodeEventKind) -> Option<NodeEvent> {
         let status = self.nodes.get(&node)?.last_status()?;
         let state = match what {
             NodeEventKind::StateChanged { to, .. } => to,
             _ => status.state,
         };
-        let event = NodeEvent { seq: 0, at_unix_ms: at_ms, node, term: status.term, state, what };
+        let event = NodeEvent { seq: SYNTHETIC_SEQ, at_unix_ms: at_ms, node, term: status.term, state, what };
         self.add_event(event.clone());
         Some(event)
     }
@@ -254,7 +263,14 @@ impl ClusterHistory {
             if let Some(first_mention) = unreported.remove(&record.coordinator) {
                 let ElectedCoordinator { term, node } = record.coordinator;
                 let what = NodeEventKind::Elected(record);
-                self.add_event(NodeEvent { seq: 0, node, term, state: NodeState::Active, what, ..first_mention });
+                self.add_event(NodeEvent {
+                    seq: SYNTHETIC_SEQ,
+                    node,
+                    term,
+                    state: NodeState::Active,
+                    what,
+                    ..first_mention
+                });
             }
         }
     }
@@ -277,7 +293,7 @@ impl ClusterHistory {
     /// Returns whether every reachable node's events up to `at_ms` have been read.
     pub fn has_events_until(&self, at_ms: u64) -> bool {
         let mut reachable = self.nodes.values().filter(|history| history.reachable_status().is_some());
-        reachable.all(|history| history.unread_from_ms >= at_ms)
+        reachable.all(|history| history.events_read_until_ms >= at_ms)
     }
 
     pub fn is_reachable(&self, node: NodeId) -> bool {
@@ -334,7 +350,7 @@ impl ClusterHistory {
                 is_coordinator: coordinator == Some(node),
                 ..history.meter.row(measured_ms)
             });
-            if let Some(bounds) = history.offset {
+            if let Some(bounds) = history.clock_offset {
                 clocks.push(bounds.estimate(node));
             }
         }
@@ -439,14 +455,14 @@ struct NodeHistory {
     /// When the node last accepted a command to fail, or 0.
     injected_ms: u64,
     /// The index in [`ClusterHistory::silences`] of the silence after which the node has not been Active yet.
-    recovering_from: Option<usize>,
+    silence_awaiting_active: Option<usize>,
     /// The time of the node's last heartbeat that any peer reported, or 0 before the first report.
     last_heartbeat_ms: u64,
-    offset: Option<OffsetBounds>,
+    clock_offset: Option<OffsetBounds>,
     /// The last event, as the node reported it.
     last_event: Option<NodeEvent>,
     /// All of the node's events before this time have been read.
-    unread_from_ms: u64,
+    events_read_until_ms: u64,
     meter: NodeMeter,
 }
 
@@ -473,13 +489,15 @@ impl NodeHistory {
     fn has_restarted(&self, status: &NodeStatus, sent_ms: u64) -> bool {
         let started_ms = sent_ms.saturating_sub(status.uptime_ms);
         let Some(last) = &self.last else {
+            // The node has never responded. Its process is new if it started after the first missed query.
             return self.current_silence.is_some_and(|silence| started_ms > silence.missed_ms);
         };
         if status.uptime_ms < last.status.uptime_ms {
             return true;
         }
-        // Neither sign is enough alone. The start seems later after a computer has slept, because the uptime stands
-        // still. The CPU time drops to zero if it cannot be measured.
+        // A new process can also have a longer uptime than the old one last reported. Two signs together show that
+        // case: a later start and lower counters. A later start alone also occurs after the computer has slept, because
+        // the uptime stands still. A lower CPU time alone also occurs if measuring it fails.
         let started_after_last_status = started_ms > last.received_ms;
         let has_lower_counts = status.cpu_ms < last.status.cpu_ms || status.jobs_done < last.status.jobs_done;
         started_after_last_status && has_lower_counts
@@ -492,6 +510,7 @@ impl NodeHistory {
             node,
             from_ms,
             missed_ms: at_ms,
+            // This is assumed until `record_heartbeat` or `silence_to_retain` finds that heartbeats were missing.
             had_heartbeats: true,
             ..Silence::default()
         })
@@ -507,14 +526,21 @@ impl NodeHistory {
             return None;
         }
 
-        // A failing node sends heartbeats for a moment longer, so only those after a grace period show that it kept
-        // running. A node that has exited stops immediately, so the period can be shorter if an exit is suspected.
+        let had_heartbeats = self.had_heartbeats_throughout(&silence, at_ms);
+        Some(Silence { had_heartbeats, ..silence })
+    }
+
+    /// Returns whether the node's peers received its heartbeats from the start of a silence until `at_ms`.
+    fn had_heartbeats_throughout(&self, silence: &Silence, at_ms: u64) -> bool {
+        let length_ms = at_ms.saturating_sub(silence.missed_ms);
+        // A node that is about to fail may send heartbeats for a moment longer, so only those after a grace period
+        // count. Refused connections without a command to fail suggest that the process exited. That would stop the
+        // heartbeats immediately, so a heartbeat in the second half of even a short silence disproves it.
         let may_have_exited = silence.was_refused && !silence.is_down;
-        let grace_ms = if may_have_exited { (length_ms / 2).min(MIN_RETAINED_MS) } else { MIN_RETAINED_MS };
+        let grace_ms = if may_have_exited { (length_ms / 2).min(HEARTBEAT_GRACE_MS) } else { HEARTBEAT_GRACE_MS };
         let has_heartbeat_after_grace = self.last_heartbeat_ms > silence.missed_ms + grace_ms;
         let has_recent_heartbeat = at_ms.saturating_sub(self.last_heartbeat_ms) <= MAX_HEARTBEAT_GAP_MS;
-        let had_heartbeats = silence.had_heartbeats && has_heartbeat_after_grace && has_recent_heartbeat;
-        Some(Silence { had_heartbeats, ..silence })
+        silence.had_heartbeats && has_heartbeat_after_grace && has_recent_heartbeat
     }
 
     /// Records what a peer, the `reporter`, said about this node in response to a query sent at `at_ms`. `age_ms` is
@@ -534,6 +560,12 @@ impl NodeHistory {
         if heartbeat_interval_ms > MAX_HEARTBEAT_GAP_MS {
             silence.had_heartbeats = false;
         }
+        self.update_longest_gap(at_ms, reporter);
+    }
+
+    /// Updates the longest heartbeat gap of the current silence, after a peer's report at `at_ms`.
+    fn update_longest_gap(&mut self, at_ms: u64, reporter: &NodeStatus) {
+        let Some(silence) = &mut self.current_silence else { return };
         if let Some(gap) = &mut silence.heartbeat_gap
             && self.last_heartbeat_ms > gap.end_ms()
         {
@@ -543,7 +575,8 @@ impl NodeHistory {
         // A reporter without a majority may itself be partitioned. It is believed only if this node has also refused
         // connections, which such a partition would not explain.
         let is_credible = is_connected_to_majority(reporter) || silence.was_refused;
-        // The gap can be shorter than `age_ms`, because another peer may have reported a more recent heartbeat.
+        // The gap runs from the latest heartbeat that any peer received. The reporter can confirm it only for as long
+        // as the reporter itself has been running.
         let length_ms = at_ms.saturating_sub(self.last_heartbeat_ms).min(reporter.uptime_ms);
         let is_longest = silence.heartbeat_gap.is_none_or(|gap| length_ms > gap.length_ms);
         if is_credible && is_longest {
@@ -557,7 +590,8 @@ fn is_connected_to_majority(status: &NodeStatus) -> bool {
     let heartbeat_ages = status.peers.iter().filter_map(|peer| peer.last_seen_ms);
     let connected_peers = heartbeat_ages.filter(|age_ms| *age_ms <= MAX_HEARTBEAT_GAP_MS).count();
     let cluster_size = status.peers.len() + 1;
-    connected_peers + 1 > cluster_size / 2
+    let connected_including_self = connected_peers + 1;
+    connected_including_self > cluster_size / 2
 }
 
 /// Returns the coordinator that an event confirms, if any.

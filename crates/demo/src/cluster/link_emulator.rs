@@ -29,8 +29,8 @@ const WINDOW_CHUNKS: usize = 256;
 
 /// A connection that has waited this long for data counts as idle.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(1);
-/// Limits the burst after a late timer, e.g. after a suspend.
-const MAX_BACKLOG: Duration = Duration::from_millis(50);
+/// A connection whose timer fires late makes up for at most this much lost time, which limits the resulting burst.
+const MAX_CATCH_UP: Duration = Duration::from_millis(50);
 
 /// A small receive buffer lets a sender see the progress of its upload.
 const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;
@@ -129,6 +129,7 @@ impl Link {
         let starts_at = self.free_at[direction].max(ready_at);
         let sent_at = starts_at + Duration::from_secs_f64(seconds);
         self.free_at[direction] = sent_at;
+        // `sent_at` is in the past if the connection is catching up. The chunk still gets the full latency.
         let arrives_at = sent_at.max(now) + self.shape.round_trip / 2;
         (sent_at, arrives_at)
     }
@@ -178,9 +179,10 @@ async fn forward(
                 Ok(bytes) => bytes,
             };
 
-            // A busy connection continues from the end of its last chunk, so that a late timer costs no bandwidth.
+            // `woken_at` is when the sleep for the previous chunk ended. If more data was ready by then, the new chunk
+            // is backdated to the end of the previous one, so that oversleeping costs no bandwidth.
             let was_idle = now().since(woken_at) >= MIN_IDLE_TIME;
-            let ready_at = if was_idle { now() } else { last_sent_at.max(now() - MAX_BACKLOG) };
+            let ready_at = if was_idle { now() } else { last_sent_at.max(now() - MAX_CATCH_UP) };
             let (sent_at, arrives_at) = link.lock().send(now(), ready_at, direction, bytes);
             if sender.send((arrives_at, chunk)).await.is_err() {
                 break;

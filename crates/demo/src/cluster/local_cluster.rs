@@ -92,7 +92,7 @@ pub enum NodeLogEcho {
 pub struct LocalCluster {
     directory: PathBuf,
     config: ClusterConfig,
-    plan: LocalClusterSettings,
+    settings: LocalClusterSettings,
     log: CombinedNodeLog,
     /// Created before the nodes start so that the demo's clients can use them too.
     secrets: NodeSecrets,
@@ -106,8 +106,8 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.
-    pub fn start(plan: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
-        Self::start_with_jobs(plan, &[])
+    pub fn start(settings: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
+        Self::start_with_jobs(settings, &[])
     }
 
     /// Like [`start`](LocalCluster::start), with individual job settings for the first `node_jobs.len()` nodes.
@@ -115,36 +115,42 @@ impl LocalCluster {
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.
     pub fn start_with_jobs(
-        plan: &LocalClusterSettings,
+        settings: &LocalClusterSettings,
         node_jobs: &[JobsConfig],
     ) -> Result<LocalCluster, LocalClusterError> {
-        Self::start_configured(plan, node_jobs, NodeSettings::default())
+        Self::start_configured(settings, node_jobs, NodeSettings::default())
     }
 
     /// Like [`start_with_jobs`](LocalCluster::start_with_jobs), with settings from the user's configuration.
     pub(crate) fn start_configured(
-        plan: &LocalClusterSettings,
+        settings: &LocalClusterSettings,
         node_jobs: &[JobsConfig],
-        settings: NodeSettings,
+        node_settings: NodeSettings,
     ) -> Result<LocalCluster, LocalClusterError> {
-        let nodes = allocate_nodes(plan.nodes)?;
-        let log = match plan.echo {
+        let nodes = allocate_nodes(settings.nodes)?;
+        let log = match settings.echo {
             NodeLogEcho::On => CombinedNodeLog::new(std::io::stderr()),
             NodeLogEcho::Off => CombinedNodeLog::new(std::io::sink()),
         };
         let log = log.map_err(system_error("spawning the log thread"))?;
 
-        let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
+        let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", settings.run_id));
         let lock = create_locked_directory(&directory).map_err(system_error(directory.display().to_string()))?;
         // Skip disk syncs in this directory. Raft still syncs its log, because that time is part of the results.
         mark_temporary(&directory);
         let config = ClusterConfig {
             data: directory.join(DATA_DIRECTORY),
             nodes,
-            jobs: JobsConfig { workers: plan.workers, cover: settings.jobs.cover.clone(), ..JobsConfig::default() },
-            failures: plan.failures.clone(),
-            ..settings.into_config()
+            jobs: JobsConfig {
+                workers: settings.workers,
+                cover: node_settings.jobs.cover.clone(),
+                ..JobsConfig::default()
+            },
+            failures: settings.failures.clone(),
+            ..node_settings.into_config()
         };
+        // This call creates the cluster's secrets. The demo needs only the parts that all nodes share, so any node ID
+        // works.
         let secrets = match config.node_secrets(NodeId(1)) {
             Ok(secrets) => secrets,
             Err(error) => {
@@ -158,7 +164,7 @@ impl LocalCluster {
         let mut cluster = LocalCluster {
             directory,
             config,
-            plan: plan.clone(),
+            settings: settings.clone(),
             log,
             secrets,
             processes: NodeProcesses::default(),
@@ -181,7 +187,7 @@ impl LocalCluster {
 
     /// Starts every node with an empty log file.
     fn start_nodes(&mut self) -> Result<(), LocalClusterError> {
-        for id in (1..=self.plan.nodes).map(NodeId) {
+        for id in (1..=self.settings.nodes).map(NodeId) {
             let path = self.log_path(id);
             File::create(&path).map_err(system_error(path.display().to_string()))?;
             self.restart(id)?;
@@ -196,7 +202,7 @@ impl LocalCluster {
     pub fn restart(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
         let path = self.log_path(node);
         let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
-        let seed = self.plan.seed.wrapping_mul(NODE_SEED_FACTOR).wrapping_add(u64::from(node.0));
+        let seed = self.settings.seed.wrapping_mul(NODE_SEED_FACTOR).wrapping_add(u64::from(node.0));
         let program = own_program().map_err(system_error("locating the current executable"))?;
         let mut command = Command::new(&program);
         command
@@ -212,7 +218,7 @@ impl LocalCluster {
     }
 
     fn log_path(&self, id: NodeId) -> PathBuf {
-        self.plan.logs.join(format!("node-{id}.log"))
+        self.settings.logs.join(format!("node-{id}.log"))
     }
 
     /// Returns client settings with all node addresses and the admin token.
@@ -398,7 +404,8 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
 
 /// Like [`run_as_node`], for paths that need not be UTF-8.
 pub(crate) fn run_node_process(arguments: &[OsString]) -> ExitCode {
-    daemon::init_logging(None);
+    let default_level = None;
+    daemon::init_logging(default_level);
     let Some(NodeArguments { id, seed, directory, cover }) = NodeArguments::parse(arguments) else {
         print_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead"));
         return ExitCode::from(EXIT_USAGE);
@@ -418,6 +425,7 @@ struct NodeArguments<'a> {
     id: NodeId,
     seed: u64,
     directory: &'a Path,
+    /// The cover image, in which the node hides encrypted images.
     cover: Option<PathBuf>,
 }
 
@@ -441,6 +449,7 @@ fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> 
             return ExitCode::from(EXIT_USAGE);
         }
     };
+    // The paths in the file may have been converted lossily, so use the exact ones from the arguments.
     config.data = directory.join(DATA_DIRECTORY);
     if cover.is_some() {
         config.jobs.cover = cover;
@@ -451,6 +460,7 @@ fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> 
         config,
         first_start: BootstrapMode::Everybody,
         place: addresses,
+        // No access from the LAN.
         home: None,
         secrets_from: None,
         seed,

@@ -78,8 +78,8 @@ impl NodePoller {
             let poller = self.clone();
             let address = address.clone();
             spawn(async move {
-                let mut waiter = Some(sender);
-                poller.query_node(&address, &mut waiter).await;
+                let mut poll_blocker = Some(sender);
+                poller.query_node(&address, &mut poll_blocker).await;
                 if let Some(target) = poller.state.lock().targets.get_mut(&address) {
                     target.is_busy = false;
                 }
@@ -89,9 +89,9 @@ impl NodePoller {
     }
 
     /// Fetches and records a node's status, and then its new events.
-    async fn query_node(&self, address: &str, waiter: &mut Option<oneshot::Sender<()>>) {
+    async fn query_node(&self, address: &str, poll_blocker: &mut Option<oneshot::Sender<()>>) {
         let request_status = || fetch_status(&self.cluster, address);
-        let Some((response, exchange)) = self.query(address, waiter, request_status).await else { return };
+        let Some((response, exchange)) = self.query(address, poll_blocker, request_status).await else { return };
         let node = response.status.node;
         let last_event = {
             let mut state = self.state.lock();
@@ -99,13 +99,13 @@ impl NodePoller {
             if !state.targets.contains_key(address) {
                 return;
             }
-            state.follow_membership(address, &response);
+            state.update_targets(address, &response);
             state.history.status_received(address, response, exchange);
             state.history.last_event(node)
         };
 
         let request_events = || fetch_new_events(&self.cluster, address, last_event.as_ref());
-        let Some((mut events, exchange)) = self.query(address, waiter, request_events).await else { return };
+        let Some((mut events, exchange)) = self.query(address, poll_blocker, request_events).await else { return };
         let mut state = self.state.lock();
         if !state.targets.contains_key(address) {
             return;
@@ -114,12 +114,13 @@ impl NodePoller {
         state.new_events.append(&mut events);
     }
 
-    /// Sends a request, and retries in parallel once it is overdue. At that point, it drops the sender in `waiter`, so
-    /// that [`Self::poll`] stops waiting. Returns the first response, or `None` after an error or [`QUERY_TIMEOUT`].
+    /// Sends a request, and retries in parallel once it is overdue. At that point, it drops the sender in
+    /// `poll_blocker`, so that [`Self::poll`] stops waiting. Returns the first response, or `None` after an error or
+    /// [`QUERY_TIMEOUT`].
     async fn query<T, F: Future<Output = Result<T, NodeRequestError>>>(
         &self,
         address: &str,
-        waiter: &mut Option<oneshot::Sender<()>>,
+        poll_blocker: &mut Option<oneshot::Sender<()>>,
         request: impl Fn() -> F,
     ) -> Option<(T, Exchange)> {
         let started_ms = self.now_ms();
@@ -133,8 +134,9 @@ impl NodePoller {
         };
         let retry = async {
             sleep(soft_timeout).await;
-            self.state.lock().record_miss(address, started_ms, None);
-            *waiter = None;
+            let no_error = None;
+            self.state.lock().record_miss(address, started_ms, no_error);
+            *poll_blocker = None;
             loop {
                 if let Ok(result) = timeout(soft_timeout, send()).await {
                     return result;
@@ -143,6 +145,7 @@ impl NodePoller {
         };
         let result = tokio::select! {
             biased;
+            // On a timeout, `retry` has already recorded the miss.
             result = timeout(QUERY_TIMEOUT, send()) => result.ok()?,
             result = retry => result,
         };
@@ -178,7 +181,7 @@ pub(super) struct PollState {
 
 impl PollState {
     /// Makes `address` the responding node's only address, and adds the addresses of its unreachable peers.
-    fn follow_membership(&mut self, address: &str, response: &ClockedStatus) {
+    fn update_targets(&mut self, address: &str, response: &ClockedStatus) {
         let node = Some(response.status.node);
         self.targets.retain(|other_address, target| other_address == address || target.node != node);
         self.targets.entry(address.to_owned()).or_default().node = node;

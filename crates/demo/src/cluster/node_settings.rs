@@ -91,6 +91,7 @@ fn invalid_variable(name: &str, text: &OsStr, expected: &str) -> ConfigError {
     ConfigError::Variable(format!("{name}: {text:?} is not valid; hint: use {expected}"))
 }
 
+/// Warns about settings that the demo's nodes ignore, and about values in the file that were replaced by defaults.
 fn unused_setting_warnings(config: &ClusterConfig) -> Vec<String> {
     let ignored = differences(&ignored_sections(config), &ignored_sections(&ClusterConfig::default()));
     let mut warnings: Vec<String> = ignored.keys().map(|key| format!("the demo's own nodes ignore {key}")).collect();

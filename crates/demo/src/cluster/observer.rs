@@ -79,11 +79,13 @@ impl DemoClusterObserver {
 
     /// Yields the latest observations for the live page. It polls the nodes only if nothing else has done so recently.
     pub(crate) fn shared_polls(self: Arc<Self>) -> BoxStream<'static, ClusterPollResult> {
-        let polls = stream::unfold((self, 0), |(observer, seen_events)| async move {
+        let seen_events = 0;
+        let polls = stream::unfold((self, seen_events), |(observer, seen_events)| async move {
             let polled_ms = observer.poller.state.lock().polled_ms;
             let is_stale = observer.now_ms() > polled_ms + MAX_SHARED_AGE_MS;
             if is_stale {
                 let _guard = observer.poll_lock.lock().await;
+                // Unlike `Self::poll`, this leaves the new events for the task that prints them.
                 observer.poller.poll().await;
             }
             let result = observer.latest_poll_result(seen_events);
@@ -105,6 +107,7 @@ impl DemoClusterObserver {
     /// `start_unix_ms`, the start of the load.
     pub(crate) async fn poll_lines(&self, start_unix_ms: u64) -> Vec<String> {
         let polled_ms = self.now_ms();
+        // Read the coordinator before polling, so that the line about a failure can state the node's former role.
         let coordinator = self.history().coordinator().map(|elected| elected.node);
         let events = self.poll().await;
         let mut event_log = self.event_log.lock();
@@ -117,7 +120,8 @@ impl DemoClusterObserver {
 
     /// Returns the lines that [`poll_lines`](Self::poll_lines) is still holding back.
     pub(crate) fn flush_lines(&self, start_unix_ms: u64) -> Vec<String> {
-        self.event_log.lock().release(u64::MAX, start_unix_ms)
+        let end_of_time_ms = u64::MAX;
+        self.event_log.lock().release(end_of_time_ms, start_unix_ms)
     }
 
     /// Adds one of the demo's own actions to the lines to print.
@@ -286,7 +290,8 @@ impl PolledClusterState {
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
 pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
-    let text = EventLog::default().describe(event, &[])?;
+    let other_events = [];
+    let text = EventLog::default().describe(event, &other_events)?;
     Some(format_line(start_unix_ms, event.at_unix_ms, &text))
 }
 

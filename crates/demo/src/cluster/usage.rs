@@ -10,7 +10,8 @@ use image_cloud_base::protocol::node_counters::{MessageCounts, NodeCounters};
 use image_cloud_base::protocol::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
-/// Readings are kept at least 1/`RESOLUTION` of the elapsed time apart, so a day needs fewer than a thousand.
+/// [`BusyTime`] keeps its readings at least 1/`RESOLUTION` of the elapsed time apart. The spacing thus grows with the
+/// run, and a whole day needs fewer than a thousand readings.
 const RESOLUTION: u64 = 100;
 const MAX_MESSAGE_SAMPLES: usize = 50_000;
 
@@ -105,6 +106,8 @@ impl BusyTime {
             Some((_, last_total)) => last_total.saturating_add(increase_ms),
             None => 0,
         };
+        // The newest reading is always stored, and is thinned out only when the next one arrives. Readings are totals,
+        // so removing one loses no busy time.
         if self.is_last_reading_too_close() {
             self.0.pop();
         }

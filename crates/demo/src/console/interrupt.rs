@@ -25,6 +25,7 @@ pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
 pub(crate) fn listen_with_parent() -> std::io::Result<ShutdownSignalWatcher> {
     listen_with(|sender| {
         std::thread::spawn(move || {
+            // This blocks until stdin is closed.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
             request_termination(&sender);
         });
@@ -38,6 +39,7 @@ fn listen_with(
     let mut signals = ShutdownSignalListener::listen()?;
     let (sender, receiver) = watch::channel(None);
     add_source(sender.clone());
+    // Under `nohup`, the run is meant to outlive its terminal.
     if !ignores_hangup() {
         let mut hangup = Signal::listen(SignalKind::Hangup)?;
         let sender = sender.clone();

@@ -1,4 +1,7 @@
 //! The `crash` lesson: kills nodes during writes to demonstrate durability.
+//!
+//! The lesson runs on five local nodes. Each step first presents a [`LessonStep`], in which `done` describes the
+//! experiment, `watch_for` is the expected result, and `by_hand` lists commands that reproduce it.
 
 use std::time::Duration;
 
@@ -17,51 +20,53 @@ use super::transcript::{LessonStep, LessonTranscript};
 const PREFIX: &str = "crash/";
 /// Number of values written before each kill, and again after it.
 const WRITES_PER_PHASE: usize = 50;
+const WRITES_PER_STEP: usize = 2 * WRITES_PER_PHASE;
 const MAX_IN_FLIGHT_WRITES: usize = 8;
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let mut acknowledged = RevisionsByKey::new();
     let victim = nodes_except(&[lab.initial_leader.node])[0];
-    kill_follower(lab, notes, victim, &mut acknowledged).await?;
-    kill_coordinator(lab, notes, victim, &mut acknowledged).await?;
+    kill_follower(lab, transcript, victim, &mut acknowledged).await?;
+    kill_coordinator(lab, transcript, victim, &mut acknowledged).await?;
     let mut killed = [lab.initial_leader.node, victim];
     killed.sort_unstable();
-    verify_survivors(lab, notes, &killed, &acknowledged).await?;
-    restart_killed_nodes(lab, notes, &killed, &acknowledged).await
+    verify_survivors(lab, transcript, &killed, &acknowledged).await?;
+    restart_killed_nodes(lab, transcript, &killed, &acknowledged).await
 }
 
 async fn kill_follower(
     lab: &mut LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     victim: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
+    let first_key = 1;
     let step = LessonStep {
         title: "Kill a follower",
         done: format!(
-            "The client writes {} values. After half of them are acknowledged, node {victim} is killed without \
-             warning. A write is acknowledged once a majority has stored it on disk. Four of \
-             five nodes are still a majority, so writes do not wait for node {victim}.",
-            2 * WRITES_PER_PHASE
+            "The client writes {WRITES_PER_STEP} values. After half of them are acknowledged, node {victim} is \
+             killed without warning. A write is acknowledged once a majority has stored it on disk. Four of \
+             five nodes are still a majority, so writes do not wait for node {victim}."
         ),
         watch_for: "all writes are still acknowledged",
-        by_hand: manual_commands(victim, 1),
+        by_hand: manual_commands(victim, first_key),
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
-    write_and_kill(lab, notes, victim, acknowledged).await?;
-    notes.pass(format!("All {} writes were acknowledged.", acknowledged.len()));
+    write_and_kill(lab, transcript, victim, acknowledged).await?;
+    transcript.pass(format!("All {} writes were acknowledged.", acknowledged.len()));
     Ok(())
 }
 
 async fn kill_coordinator(
     lab: &mut LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     killed_follower: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     let first = lab.initial_leader;
+    let first_key = WRITES_PER_STEP + 1;
     let step = LessonStep {
         title: "Kill the coordinator too",
         done: format!(
@@ -71,14 +76,14 @@ async fn kill_coordinator(
             first.node
         ),
         watch_for: "another node becomes coordinator, and all writes are acknowledged",
-        by_hand: manual_commands(first.node, 2 * WRITES_PER_PHASE + 1),
+        by_hand: manual_commands(first.node, first_key),
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
-    write_and_kill(lab, notes, first.node, acknowledged).await?;
+    write_and_kill(lab, transcript, first.node, acknowledged).await?;
     let next = lab.wait_for_coordinator(&nodes_except(&[first.node, killed_follower]), Some(first)).await?;
-    notes.pass(format!(
+    transcript.pass(format!(
         "Node {} is the coordinator in term {}, and {} writes were acknowledged in total.",
         next.node,
         next.term,
@@ -89,7 +94,7 @@ async fn kill_coordinator(
 
 async fn verify_survivors(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     killed: &[NodeId],
     acknowledged: &RevisionsByKey,
 ) -> Result<()> {
@@ -106,16 +111,16 @@ async fn verify_survivors(
         by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
-    verify_no_data_loss(lab, notes, &survivors, acknowledged).await?;
-    notes.pass(format!("No values are missing on nodes {}.", format_list(&survivors)));
+    verify_no_data_loss(lab, transcript, &survivors, acknowledged).await?;
+    transcript.pass(format!("No values are missing on nodes {}.", format_list(&survivors)));
     Ok(())
 }
 
 async fn restart_killed_nodes(
     lab: &mut LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     killed: &[NodeId],
     acknowledged: &RevisionsByKey,
 ) -> Result<()> {
@@ -130,23 +135,23 @@ async fn restart_killed_nodes(
         by_hand: vec![format!("cloud-node up --nodes {} --detach", format_node_list(killed)), "client hash".to_owned()],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     for node in killed {
         lab.local.restart(*node)?;
     }
     for line in lab.wait_for_catch_up(killed).await? {
-        notes.observe(line);
+        transcript.observe(line);
     }
-    verify_no_data_loss(lab, notes, killed, acknowledged).await?;
-    notes.pass(lab.verify_replicas().await?);
+    verify_no_data_loss(lab, transcript, killed, acknowledged).await?;
+    transcript.pass(lab.verify_replicas().await?);
     Ok(())
 }
 
 /// Returns the commands for reproducing a step manually. The `lock` file in a node's directory contains its PID, but
 /// Windows does not let other processes read it.
 fn manual_commands(victim: NodeId, first_key: usize) -> Vec<String> {
-    let last = first_key + 2 * WRITES_PER_PHASE - 1;
+    let last = first_key + WRITES_PER_STEP - 1;
     if !HAS_POSIX_SHELL {
         let port = ConfiguredNode::localhost(victim.0).http.port();
         return vec![
@@ -163,13 +168,13 @@ fn manual_commands(victim: NodeId, first_key: usize) -> Vec<String> {
 /// Writes values and kills `victim` once half of them are acknowledged.
 async fn write_and_kill(
     lab: &mut LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     victim: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     let cluster = lab.cluster.clone();
     let initial_count = acknowledged.len();
-    let key_numbers = initial_count + 1..=initial_count + 2 * WRITES_PER_PHASE;
+    let key_numbers = initial_count + 1..=initial_count + WRITES_PER_STEP;
     let mut writes = stream::iter(key_numbers)
         .map(async |number| {
             let key = format!("{PREFIX}{number}");
@@ -178,21 +183,22 @@ async fn write_and_kill(
         })
         .buffer_unordered(MAX_IN_FLIGHT_WRITES);
 
+    let mut ack_count = 0;
     let mut last_ack = now();
     let mut longest_gap = Duration::ZERO;
     while let Some((result, key)) = writes.next().await {
-        let ack_count = acknowledged.len() - initial_count;
         let written =
-            result.with_context(|| format!("only {ack_count} of {} writes were acknowledged", 2 * WRITES_PER_PHASE))?;
+            result.with_context(|| format!("only {ack_count} of {WRITES_PER_STEP} writes were acknowledged"))?;
         acknowledged.insert(key, written.revision);
         longest_gap = longest_gap.max(now().since(last_ack));
         last_ack = now();
-        if ack_count + 1 == WRITES_PER_PHASE {
+        ack_count += 1;
+        if ack_count == WRITES_PER_PHASE {
             lab.local.kill(victim)?;
-            notes.observe(format!("{WRITES_PER_PHASE} writes were acknowledged before node {victim} was killed"));
+            transcript.observe(format!("{WRITES_PER_PHASE} writes were acknowledged before node {victim} was killed"));
         }
     }
-    notes.observe(format!(
+    transcript.observe(format!(
         "{WRITES_PER_PHASE} more were acknowledged afterward; longest gap: {} ms",
         longest_gap.as_millis()
     ));
@@ -202,13 +208,17 @@ async fn write_and_kill(
 /// Checks that each of `nodes` has every acknowledged value.
 async fn verify_no_data_loss(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     nodes: &[NodeId],
     acknowledged: &RevisionsByKey,
 ) -> Result<()> {
     for node in nodes {
         let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, acknowledged).await?;
-        notes.observe(format!("node {node} has {} of {} values", acknowledged.len() - lost.len(), acknowledged.len()));
+        transcript.observe(format!(
+            "node {node} has {} of {} values",
+            acknowledged.len() - lost.len(),
+            acknowledged.len()
+        ));
         ensure!(lost.is_empty(), "node {node} is missing {}", lost.join(", "));
     }
     Ok(())

@@ -1,4 +1,7 @@
 //! The `election` lesson: fails the coordinator and observes the failover.
+//!
+//! The lesson runs on five local nodes. Each step first presents a [`LessonStep`], in which `done` describes the
+//! experiment, `watch_for` is the expected result, and `by_hand` lists commands that reproduce it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,17 +26,22 @@ pub const LOADS: [f64; 5] = [3.0, 0.8, 2.0, 0.2, 4.0];
 const FAILURE_DURATION: Duration = SimulateFailureRequest::MAX_DURATION;
 /// Attempts to fetch an election record, which is replicated through the log shortly after the new coordinator is
 /// known.
-const MAX_ATTEMPTS: u32 = 100;
+const MAX_RECORD_ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Lets `wait_for_coordinator` accept any coordinator, instead of only a successor of a given one.
+const ANY_TERM: Option<ElectedCoordinator> = None;
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    let first = show_initial_coordinator(lab, notes).await?;
-    let second = fail_coordinator(lab, notes, first).await?;
-    recover_failed_node(lab, notes, first.node, second).await?;
-    verify_one_coordinator_per_term(lab, notes).await
+pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
+    let first = show_initial_coordinator(lab, transcript).await?;
+    let second = fail_coordinator(lab, transcript, first).await?;
+    recover_failed_node(lab, transcript, first.node, second).await?;
+    verify_one_coordinator_per_term(lab, transcript).await
 }
 
-async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<ElectedCoordinator> {
+async fn show_initial_coordinator(
+    lab: &LessonCluster,
+    transcript: &mut LessonTranscript,
+) -> Result<ElectedCoordinator> {
     let step = LessonStep {
         title: "The first election",
         done: "The nodes have just started and elected a coordinator. Each has a different simulated load \
@@ -48,11 +56,11 @@ async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscr
         by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
-    let first = lab.wait_for_coordinator(&all_nodes(), None).await?;
-    explain_election(lab, notes, first).await?;
-    notes.pass(format!(
+    let first = lab.wait_for_coordinator(&all_nodes(), ANY_TERM).await?;
+    explain_election(lab, transcript, first).await?;
+    transcript.pass(format!(
         "Nodes {} report node {} as coordinator in term {}.",
         format_list(all_nodes()),
         first.node,
@@ -61,17 +69,17 @@ async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscr
     Ok(first)
 }
 
-/// Adds the `client explain-election` output for `leadership` to the notes.
+/// Adds the `client explain-election` output for `leadership` to the transcript.
 async fn explain_election(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     leadership: ElectedCoordinator,
 ) -> Result<()> {
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_RECORD_ATTEMPTS {
         let elections = lab.cluster.elections().await?;
         if let Some(election) = elections.into_iter().find(|result| result.coordinator == leadership) {
             for line in election.to_string().lines() {
-                notes.observe(line);
+                transcript.observe(line);
             }
             return Ok(());
         }
@@ -82,7 +90,7 @@ async fn explain_election(
 
 async fn fail_coordinator(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     first: ElectedCoordinator,
 ) -> Result<ElectedCoordinator> {
     let step = LessonStep {
@@ -102,13 +110,13 @@ async fn fail_coordinator(
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let failed_at = unix_millis();
     lab.cluster.fail(SimulatedFailureTarget::Node(first.node), FAILURE_DURATION).await?;
     let survivors = nodes_except(&[first.node]);
     let second = lab.wait_for_coordinator(&survivors, Some(first)).await?;
-    explain_election(lab, notes, second).await?;
+    explain_election(lab, transcript, second).await?;
     // Use the winner's own event timestamp, since an external observer sees the election later.
     let events = lab.events().await;
     let election_event = events
@@ -116,9 +124,9 @@ async fn fail_coordinator(
         .find(|event| matches!(&event.what, NodeEventKind::Elected(result) if result.coordinator == second));
     if let Some(event) = election_event {
         let failover_ms = event.at_unix_ms.saturating_sub(failed_at);
-        notes.observe(format!("elected {failover_ms} ms after node {} failed", first.node));
+        transcript.observe(format!("elected {failover_ms} ms after node {} failed", first.node));
     }
-    notes.pass(format!(
+    transcript.pass(format!(
         "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
         first.node,
         first.term,
@@ -131,7 +139,7 @@ async fn fail_coordinator(
 
 async fn recover_failed_node(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     failed: NodeId,
     second: ElectedCoordinator,
 ) -> Result<()> {
@@ -146,17 +154,19 @@ async fn recover_failed_node(
         by_hand: vec!["client status".to_owned()],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
+    // The failed node ignores the network, so the command goes to its stdin.
     lab.local.inputs().end_failure(failed)?;
-    let current = lab.wait_for_coordinator(&all_nodes(), None).await?;
+    let current = lab.wait_for_coordinator(&all_nodes(), ANY_TERM).await?;
     // Coordinators are ordered by their terms.
     ensure!(current >= second, "node {} is coordinator in stale term {}", current.node, current.term);
-    notes.pass(format!("Node {failed} also reports node {} as coordinator in term {}.", current.node, current.term));
+    transcript
+        .pass(format!("Node {failed} also reports node {} as coordinator in term {}.", current.node, current.term));
     Ok(())
 }
 
-async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+async fn verify_one_coordinator_per_term(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "At most one coordinator per term",
         done: "Each node votes for at most one candidate per term. Any two majorities of the same five nodes \
@@ -168,7 +178,7 @@ async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut Lesson
         by_hand: vec!["client events".to_owned()],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let mut terms: BTreeMap<Term, BTreeSet<NodeId>> = BTreeMap::new();
     for event in lab.events().await {
@@ -179,9 +189,9 @@ async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut Lesson
         }
     }
     for (term, nodes) in &terms {
-        notes.observe(format!("term {term}: node {}", format_list(nodes)));
+        transcript.observe(format!("term {term}: node {}", format_list(nodes)));
     }
     ensure!(terms.values().all(|nodes| nodes.len() == 1), "a term had two coordinators");
-    notes.pass(format!("{} terms, each with exactly one coordinator.", terms.len()));
+    transcript.pass(format!("{} terms, each with exactly one coordinator.", terms.len()));
     Ok(())
 }

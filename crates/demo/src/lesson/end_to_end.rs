@@ -1,5 +1,9 @@
 //! The `integration` lesson: keys and an encrypted ("sealed") image stay available while two successive coordinators
 //! shut down.
+//!
+//! Each step first announces a [`LessonStep`], in which `done` describes the experiment, `watch_for` is the expected
+//! result and `by_hand` lists the equivalent commands. It then runs the experiment on `lab`, the lesson's five nodes,
+//! whose client is `lab.cluster`. Any error fails the step.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -23,6 +27,7 @@ use super::transcript::{LessonStep, LessonTranscript};
 use crate::console::terminal::error_reason;
 
 const PREFIX: &str = "message/";
+/// Bob's view quota. He spends one view after each of the two shutdowns.
 const VIEWS: u64 = 2;
 
 /// The data written by the lesson so far.
@@ -33,16 +38,17 @@ struct IntegrationLessonState {
     bob: Arc<UserRequestSigner>,
 }
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let first = lab.initial_leader;
-    let mut data = store_initial_data(lab, notes).await?;
-    let second = shut_down_coordinator(lab, notes, &[], first, &mut data).await?;
-    shut_down_coordinator(lab, notes, &[first.node], second, &mut data).await?;
-    verify_quota_exhausted(lab, notes, &data).await?;
-    restart_old_coordinators(lab, notes, &[first.node, second.node], &data).await
+    let mut data = store_initial_data(lab, transcript).await?;
+    let none_stopped = [];
+    let second = shut_down_coordinator(lab, transcript, &none_stopped, first, &mut data).await?;
+    shut_down_coordinator(lab, transcript, &[first.node], second, &mut data).await?;
+    verify_quota_exhausted(lab, transcript, &data).await?;
+    restart_old_coordinators(lab, transcript, &[first.node, second.node], &data).await
 }
 
-async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<IntegrationLessonState> {
+async fn store_initial_data(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<IntegrationLessonState> {
     let step = LessonStep {
         title: "Store a key and encrypt an image",
         done: format!(
@@ -58,10 +64,10 @@ async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let mut revisions = RevisionsByKey::new();
-    write_and_read_key(lab, notes, &mut revisions).await?;
+    write_and_read_key(lab, transcript, &mut revisions).await?;
     let alice = register(lab, "alice").await?;
     let bob = register(lab, "bob").await?;
     let original = generate_photo()?;
@@ -69,7 +75,7 @@ async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -
     let photo = ("photo.png", original.clone());
     let response = sharing::seal_on_node(&lab.cluster, &alice, photo, &options, new_request_id()).await?;
     let sealed = SealedImageFile::parse(response.image, ImageSizeLimits::default())?;
-    notes.pass(format!("Node {} encrypted the image, and the key is stored.", response.node));
+    transcript.pass(format!("Node {} encrypted the image, and the key is stored.", response.node));
     Ok(IntegrationLessonState { revisions, sealed, original, bob })
 }
 
@@ -91,7 +97,7 @@ async fn register(lab: &LessonCluster, name: &str) -> Result<Arc<UserRequestSign
 /// Writes the next key and reads it back.
 async fn write_and_read_key(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     revisions: &mut RevisionsByKey,
 ) -> Result<()> {
     let key = format!("{PREFIX}{}", revisions.len() + 1);
@@ -99,7 +105,7 @@ async fn write_and_read_key(
     let written = write(&lab.cluster, vec![put(&key, "hello")]).await?;
     let value = get(&lab.cluster, &key).await?;
     ensure!(value == "hello", "{key} is \"{value}\", expected \"hello\"");
-    notes.observe(format!("{key} written and read back in {} ms: {value}", now().since(start).as_millis()));
+    transcript.observe(format!("{key} written and read back in {} ms: {value}", now().since(start).as_millis()));
     revisions.insert(key, written.revision);
     Ok(())
 }
@@ -127,12 +133,13 @@ async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Resu
 /// Shuts down `leader` and returns its successor. `stopped` lists the nodes that earlier steps shut down.
 async fn shut_down_coordinator(
     lab: &mut LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     stopped: &[NodeId],
     leader: ElectedCoordinator,
     data: &mut IntegrationLessonState,
 ) -> Result<ElectedCoordinator> {
     let key_number = data.revisions.len() + 1;
+    // Bob has viewed the image once for each earlier shutdown.
     let view_number = stopped.len() + 1;
     let mut remaining = nodes_except(stopped);
     remaining.retain(|node| *node != leader.node);
@@ -152,24 +159,24 @@ async fn shut_down_coordinator(
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     lab.cluster.shut_down(leader.node).await?;
-    write_and_read_key(lab, notes, &mut data.revisions).await?;
+    write_and_read_key(lab, transcript, &mut data.revisions).await?;
     match view_as_bob(lab, data).await? {
         ViewResult::Granted { views_left } => {
-            notes.observe(format!("Bob viewed the image and has {views_left} of {VIEWS} views left"));
+            transcript.observe(format!("Bob viewed the image and has {views_left} of {VIEWS} views left"));
         }
         ViewResult::Denied { reason } => bail!("Bob was denied access: {reason}"),
     }
     let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
-    notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
+    transcript.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
     Ok(next)
 }
 
 async fn verify_quota_exhausted(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     data: &IntegrationLessonState,
 ) -> Result<()> {
     let step = LessonStep {
@@ -182,18 +189,18 @@ async fn verify_quota_exhausted(
         by_hand: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     match view_as_bob(lab, data).await? {
         ViewResult::Granted { .. } => bail!("Bob was able to exceed his quota"),
-        ViewResult::Denied { reason } => notes.pass(format!("Bob was denied access: {reason}.")),
+        ViewResult::Denied { reason } => transcript.pass(format!("Bob was denied access: {reason}.")),
     }
     Ok(())
 }
 
 async fn restart_old_coordinators(
     lab: &mut LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     stopped: &[NodeId],
     data: &IntegrationLessonState,
 ) -> Result<()> {
@@ -207,23 +214,23 @@ async fn restart_old_coordinators(
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     for node in stopped {
         lab.cluster.restart(*node).await?;
     }
     for line in lab.wait_for_catch_up(stopped).await? {
-        notes.observe(line);
+        transcript.observe(line);
     }
     for node in stopped {
         let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, &data.revisions).await?;
-        notes.observe(format!(
+        transcript.observe(format!(
             "node {node} has {} of {} keys",
             data.revisions.len() - lost.len(),
             data.revisions.len()
         ));
         ensure!(lost.is_empty(), "node {node} is missing {}", lost.join(", "));
     }
-    notes.pass(lab.verify_replicas().await?);
+    transcript.pass(lab.verify_replicas().await?);
     Ok(())
 }

@@ -43,7 +43,8 @@ pub async fn get(cluster: &Cluster, key: &str) -> Result<String> {
 
 /// Lists the keys that start with `prefix`, with their revisions.
 pub async fn list(cluster: &Cluster, prefix: &str) -> Result<RevisionsByKey> {
-    let page = cluster.list_keys(prefix, None, MAX_LISTED_KEYS, ReadConsistency::Linearizable).await?;
+    let resume_after = None;
+    let page = cluster.list_keys(prefix, resume_after, MAX_LISTED_KEYS, ReadConsistency::Linearizable).await?;
     Ok(page.items.into_iter().map(|item| (item.key, item.mod_revision)).collect())
 }
 

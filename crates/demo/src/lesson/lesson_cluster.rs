@@ -42,7 +42,7 @@ impl DerefMut for LessonCluster {
 }
 
 impl LessonCluster {
-    /// Starts the nodes and waits until they are ready.
+    /// Starts the nodes and waits until they are ready. `loads` holds the simulated loads of the first nodes.
     pub async fn start(run_id: &str, logs: &Path, loads: &[f64]) -> Result<LessonCluster> {
         let mut nodes = ScriptedCluster::start(NODE_COUNT, loads, SEED, run_id, logs)?;
         let initial_leader = nodes.wait_until_ready().await?;
@@ -66,6 +66,7 @@ impl LessonCluster {
 
     /// Returns the last log entries and the nodes that have each one.
     pub async fn log_rows(&self) -> Vec<RaftLogComparisonRow> {
+        // Leave out the entries that only advance the cluster's time.
         let include_all = false;
         let responses = self.status_client.log_tails(MAX_LOG_ENTRIES, include_all).await;
         let tails: Vec<_> = responses.into_iter().filter_map(|(_address, tail)| tail.ok()).collect();
@@ -77,7 +78,9 @@ impl LessonCluster {
     /// # Errors
     /// Fails on timeout.
     pub async fn wait_for_catch_up(&self, nodes: &[NodeId]) -> Result<Vec<String>> {
-        self.wait_for_coordinator(&all_nodes(), None).await?;
+        // This also waits until every node is Active, which a restarted node is only after it has caught up.
+        let previous_coordinator = None;
+        self.wait_for_coordinator(&all_nodes(), previous_coordinator).await?;
         let events = self.events().await;
         let recovered = events.iter().filter(|event| matches!(event.what, NodeEventKind::Recovered { .. }));
         let relevant = recovered.filter(|event| nodes.contains(&event.node));

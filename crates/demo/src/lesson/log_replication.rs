@@ -1,4 +1,8 @@
 //! The `log` lesson: every node replicates the same log.
+//!
+//! Each step first announces a [`LessonStep`], in which `done` describes the experiment, `watch_for` is the expected
+//! result and `by_hand` lists the equivalent commands. It then runs the experiment on `lab`, the lesson's five nodes,
+//! whose client is `lab.cluster`. Any error fails the step.
 
 use std::collections::BTreeSet;
 
@@ -23,15 +27,19 @@ const COLOR_KEY: &str = "color";
 const SHOWN_ENTRIES: usize = 3;
 const INCREMENTS_PER_NODE: usize = 10;
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let follower = nodes_except(&[lab.initial_leader.node])[0];
-    write_through_follower(lab, notes, follower).await?;
-    compare_logs(lab, notes).await?;
-    increment_concurrently(lab, notes).await?;
-    race_compare_and_swap(lab, notes, follower).await
+    write_through_follower(lab, transcript, follower).await?;
+    compare_logs(lab, transcript).await?;
+    increment_concurrently(lab, transcript).await?;
+    race_compare_and_swap(lab, transcript, follower).await
 }
 
-async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscript, follower: NodeId) -> Result<()> {
+async fn write_through_follower(
+    lab: &LessonCluster,
+    transcript: &mut LessonTranscript,
+    follower: NodeId,
+) -> Result<()> {
     let other_nodes = nodes_except(&[follower]);
     let step = LessonStep {
         title: "Write to one node, read from the others",
@@ -48,31 +56,32 @@ async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscrip
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let written = write(&lab.cluster.for_node(follower).await?, vec![put(COLOR_KEY, "blue")]).await?;
-    notes.observe(format!("node {follower}: committed as log entry {}", written.commit));
-    verify_color(lab, notes, &other_nodes, "blue").await?;
-    notes.pass(format!("The value was written via node {follower} and read from nodes {}.", format_list(&other_nodes)));
+    transcript.observe(format!("node {follower}: committed as log entry {}", written.commit));
+    verify_color(lab, transcript, &other_nodes, "blue").await?;
+    transcript
+        .pass(format!("The value was written via node {follower} and read from nodes {}.", format_list(&other_nodes)));
     Ok(())
 }
 
 /// Checks that each of `nodes` returns the expected color.
 async fn verify_color(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     nodes: &[NodeId],
     expected: &str,
 ) -> Result<()> {
     for node in nodes {
         let actual = get(&lab.cluster.for_node(*node).await?, COLOR_KEY).await?;
-        notes.observe(format!("node {node}: {actual}"));
+        transcript.observe(format!("node {node}: {actual}"));
         ensure!(actual == expected, "node {node} returned {actual}, expected {expected}");
     }
     Ok(())
 }
 
-async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+async fn compare_logs(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "Compare the logs",
         done: "A node's state comes only from applying the committed entries of its log in order, so \
@@ -84,18 +93,18 @@ async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Resu
         by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let rows = lab.log_rows().await;
     let first_shown = rows.len().saturating_sub(SHOWN_ENTRIES);
     for row in &rows[first_shown..] {
-        notes.observe(format!("entry {}, term {}: {}", row.entry, row.term, row.does));
+        transcript.observe(format!("entry {}, term {}: {}", row.entry, row.term, row.does));
     }
-    notes.pass(lab.verify_replicas().await?);
+    transcript.pass(lab.verify_replicas().await?);
     Ok(())
 }
 
-async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+async fn increment_concurrently(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "Write to all nodes concurrently",
         done: format!(
@@ -114,41 +123,55 @@ async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscrip
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let start = now();
     let tasks = all_nodes().into_iter().map(async |node| increment_counter(&lab.cluster.for_node(node).await?).await);
-    let sums: Vec<i64> = try_join_all(tasks).await?.concat();
+    let counter_values: Vec<i64> = try_join_all(tasks).await?.concat();
     let elapsed_ms = now().since(start).as_millis();
 
-    let distinct: BTreeSet<i64> = sums.iter().copied().collect();
+    let distinct: BTreeSet<i64> = counter_values.iter().copied().collect();
     let (Some(&first), Some(&last)) = (distinct.first(), distinct.last()) else {
         bail!("no increments completed");
     };
-    notes.observe(format!("{} responses in {elapsed_ms} ms, with values from {first} to {last}", sums.len()));
+    transcript
+        .observe(format!("{} responses in {elapsed_ms} ms, with values from {first} to {last}", counter_values.len()));
     // N increments must return each of the values 1 to N exactly once.
-    let is_complete = distinct.len() == sums.len() && first == 1 && last == sums.len() as i64;
-    ensure!(is_complete, "{} increments returned {} distinct values, up to {last}", sums.len(), distinct.len());
+    let is_complete = distinct.len() == counter_values.len() && first == 1 && last == counter_values.len() as i64;
+    ensure!(
+        is_complete,
+        "{} increments returned {} distinct values, up to {last}",
+        counter_values.len(),
+        distinct.len()
+    );
     let replica_summary = lab.verify_replicas().await?;
-    notes.pass(format!("{} increments, {} distinct values. {replica_summary}", sums.len(), distinct.len()));
+    transcript.pass(format!(
+        "{} increments, {} distinct values. {replica_summary}",
+        counter_values.len(),
+        distinct.len()
+    ));
     Ok(())
 }
 
 /// Increments the counter sequentially and returns its value after each increment.
 async fn increment_counter(cluster: &Cluster) -> Result<Vec<i64>> {
-    let mut sums = Vec::new();
+    let mut counter_values = Vec::new();
     for _ in 0..INCREMENTS_PER_NODE {
         let written =
             write(cluster, vec![KvBatchOperation::Add { key: "visits".to_owned(), by: 1, floor: None }]).await?;
         match written.results[..] {
-            [KvOperationResult::Sum(sum)] => sums.push(sum),
+            [KvOperationResult::Sum(sum)] => counter_values.push(sum),
             _ => bail!("unexpected response to an increment: {:?}", written.results),
         }
     }
-    Ok(sums)
+    Ok(counter_values)
 }
 
-async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript, first_node: NodeId) -> Result<()> {
+async fn race_compare_and_swap(
+    lab: &LessonCluster,
+    transcript: &mut LessonTranscript,
+    first_node: NodeId,
+) -> Result<()> {
     let second_node = nodes_except(&[first_node])[0];
     let step = LessonStep {
         title: "Race two compare-and-swap writes",
@@ -163,7 +186,7 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let writers = [(first_node, "red"), (second_node, "green")];
     let swaps = writers.map(async |(node, color)| {
@@ -175,19 +198,19 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
     for (node, color, outcome) in try_join_all(swaps).await? {
         match outcome {
             Ok(written) => {
-                notes.observe(format!("node {node}: {color} committed as log entry {}", written.commit));
+                transcript.observe(format!("node {node}: {color} committed as log entry {}", written.commit));
                 winners.push(color);
             }
             Err(error) if error.problem_code() == Some(ProblemCode::Conflict) => {
-                notes.observe(format!("node {node}: {color} rejected: {}", error_reason(error.reason())));
+                transcript.observe(format!("node {node}: {color} rejected: {}", error_reason(error.reason())));
             }
             Err(error) => return Err(error.into()),
         }
     }
     let [winner] = winners[..] else { bail!("{} of the two writes succeeded, expected exactly one", winners.len()) };
-    verify_color(lab, notes, &all_nodes(), winner).await?;
+    verify_color(lab, transcript, &all_nodes(), winner).await?;
     let replica_summary = lab.verify_replicas().await?;
-    notes.pass(format!("The color is {winner} on every node. {replica_summary}"));
+    transcript.pass(format!("The color is {winner} on every node. {replica_summary}"));
     Ok(())
 }
 

@@ -94,6 +94,7 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
 
 /// Returns the exit code.
 async fn run_lessons(arguments: &LessonArguments) -> Result<u8> {
+    // `demo lesson inside` asks for the election walkthrough, which is a static page and needs no cluster.
     if catalog::wants_inside(&arguments.lessons) {
         save_walkthrough(arguments)?;
         return Ok(0);
@@ -141,6 +142,7 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
     for (index, lesson) in lessons.iter().enumerate() {
         let logs = directory.join(lesson.name());
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
+        // Only the election lesson gives its nodes simulated loads, which decide the winner.
         let loads: &[f64] = if matches!(lesson, DemoLesson::Election) { &election::LOADS } else { &[] };
         let mut lab = match LessonCluster::start(&run_id, &logs, loads).await {
             Ok(lab) => lab,
@@ -156,11 +158,14 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
         }
 
         // The first lesson opens the page, and the later ones reuse it.
-        let settings = lab.local.client_settings(0);
+        let client_seed = 0;
+        let settings = lab.local.client_settings(client_seed);
         match &mut page {
             Some(page) => page.switch_cluster(settings)?,
             None if arguments.page => {
-                let live_page = dashboard::open(dashboard::DEFAULT_PORT, settings, None, DashboardButtonSet::None)?;
+                let request_stats = None;
+                let live_page =
+                    dashboard::open(dashboard::DEFAULT_PORT, settings, request_stats, DashboardButtonSet::None)?;
                 print::print_page_url(&live_page.address);
                 page = Some(live_page);
             }
@@ -168,20 +173,24 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
         }
 
         let panel = page.as_ref().map(|page| page.board.clone());
-        let mut notes = LessonTranscript::new(*lesson, print::print_update, panel);
+        let mut transcript = LessonTranscript::new(*lesson, print::print_update, panel);
         let result = match lesson {
-            DemoLesson::Election => election::run(&mut lab, &mut notes).await,
-            DemoLesson::Log => log_replication::run(&mut lab, &mut notes).await,
-            DemoLesson::Crash => crash::run(&mut lab, &mut notes).await,
-            DemoLesson::Partition => partition::run(&mut lab, &mut notes).await,
-            DemoLesson::Integration => end_to_end::run(&mut lab, &mut notes).await,
+            DemoLesson::Election => election::run(&mut lab, &mut transcript).await,
+            DemoLesson::Log => log_replication::run(&mut lab, &mut transcript).await,
+            DemoLesson::Crash => crash::run(&mut lab, &mut transcript).await,
+            DemoLesson::Partition => partition::run(&mut lab, &mut transcript).await,
+            DemoLesson::Integration => end_to_end::run(&mut lab, &mut transcript).await,
         };
         if let Err(error) = result {
-            notes.fail(format!("{}. Node logs are in {}", error_reason(format_args!("{error:#}")), logs.display()));
+            transcript.fail(format!(
+                "{}. Node logs are in {}",
+                error_reason(format_args!("{error:#}")),
+                logs.display()
+            ));
         }
         let is_last = index + 1 == lessons.len();
-        notes.wait_for_button(if is_last { END_LABEL } else { "Next lesson" }).await;
-        completed.push(notes);
+        transcript.wait_for_button(if is_last { END_LABEL } else { "Next lesson" }).await;
+        completed.push(transcript);
     }
     print::print_summary(&completed);
     Ok(completed.iter().all(LessonTranscript::has_passed))

@@ -1,4 +1,8 @@
 //! The `partition` lesson: splits the cluster into a majority and a minority.
+//!
+//! Each step first announces a [`LessonStep`], in which `done` describes the experiment, `watch_for` is the expected
+//! result and `by_hand` lists the equivalent commands. It then runs the experiment on `lab`, the lesson's five nodes,
+//! whose client is `lab.cluster`. Any error fails the step.
 
 use std::time::Duration;
 
@@ -24,25 +28,25 @@ const MAJORITY_KEY: &str = "side/larger";
 /// How long to wait for the write that the partitioned coordinator cannot commit.
 const STALE_WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let coordinator = lab.initial_leader.node;
     let follower = nodes_except(&[coordinator])[0];
     let mut minority = [coordinator, follower];
     minority.sort_unstable();
     let majority = nodes_except(&minority);
-    partition_coordinator(lab, notes, &minority, &majority).await?;
-    verify_minority_rejects_writes(lab, notes, &minority).await?;
-    verify_majority_accepts_writes(lab, notes, &majority).await?;
-    heal_partition(lab, notes).await
+    partition_coordinator(lab, transcript, &minority, &majority).await?;
+    verify_minority_rejects_writes(lab, transcript, &minority).await?;
+    verify_majority_accepts_writes(lab, transcript, &majority).await?;
+    heal_partition(lab, transcript).await
 }
 
 async fn partition_coordinator(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     minority: &[NodeId],
     majority: &[NodeId],
 ) -> Result<()> {
-    let first = lab.initial_leader;
+    let old_leader = lab.initial_leader;
     let step = LessonStep {
         title: "Partition the coordinator",
         done: format!(
@@ -51,17 +55,17 @@ async fn partition_coordinator(
              and appends it to its log. Clients can still reach every node.",
             format_list(minority),
             format_list(majority),
-            first.node
+            old_leader.node
         ),
         watch_for: "the majority elects a new coordinator in a later term",
         by_hand: vec![
             format!("client partition {}/{}", format_node_list(minority), format_node_list(majority)),
-            format!("client set {MINORITY_KEY} early --node {} --timeout 1s", first.node),
+            format!("client set {MINORITY_KEY} early --node {} --timeout 1s", old_leader.node),
             "client status".to_owned(),
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     // Cut each link at both ends.
     let cuts = all_nodes().into_iter().map(async |node| {
@@ -72,16 +76,16 @@ async fn partition_coordinator(
     try_join_all(cuts).await?;
 
     // The old coordinator has not detected the partition yet. It appends this write to its log but can never commit it.
-    let old_leader = lab.cluster.for_node(first.node).await?;
-    let _ = timeout(STALE_WRITE_TIMEOUT, write(&old_leader, vec![put(MINORITY_KEY, "early")])).await;
-    let second = lab.wait_for_coordinator(majority, Some(first)).await?;
-    notes.pass(format!(
+    let client = lab.cluster.for_node(old_leader.node).await?;
+    let _ = timeout(STALE_WRITE_TIMEOUT, write(&client, vec![put(MINORITY_KEY, "early")])).await;
+    let new_leader = lab.wait_for_coordinator(majority, Some(old_leader)).await?;
+    transcript.pass(format!(
         "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
-        first.node,
-        first.term,
+        old_leader.node,
+        old_leader.term,
         format_list(majority),
-        second.node,
-        second.term
+        new_leader.node,
+        new_leader.term
     ));
     Ok(())
 }
@@ -93,7 +97,7 @@ fn cut_link_to(peer: NodeId) -> NetworkLinkFault {
 
 async fn verify_minority_rejects_writes(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     minority: &[NodeId],
 ) -> Result<()> {
     let target = lab.initial_leader.node;
@@ -109,7 +113,7 @@ async fn verify_minority_rejects_writes(
         by_hand: vec![format!("client set {MINORITY_KEY} here --node {target}")],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     // Wait until the old coordinator has detected the loss of quorum.
     let has_no_quorum = |status: &NodeStatus| status.node == target && status.without_quorum_ms.is_some();
@@ -118,7 +122,7 @@ async fn verify_minority_rejects_writes(
     match write(&lab.cluster.for_node(target).await?, vec![put(MINORITY_KEY, "here")]).await {
         Ok(written) => bail!("node {target} committed the write as log entry {}", written.commit),
         Err(error) if matches!(error.problem_code(), Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) => {
-            notes.observe(format!("node {target}: {}", error_reason(error.reason())));
+            transcript.observe(format!("node {target}: {}", error_reason(error.reason())));
         }
         Err(error) => return Err(error.into()),
     }
@@ -127,13 +131,13 @@ async fn verify_minority_rejects_writes(
     let statuses_after = lab.wait_until(minority, |statuses| Some(statuses.to_vec())).await?;
     for (before, after) in statuses_before.iter().zip(&statuses_after) {
         let node = after.node;
-        notes.observe(format!(
+        transcript.observe(format!(
             "node {node} had {} committed entries before the write and has {} now",
             before.commit, after.commit
         ));
         ensure!(before.commit == after.commit, "node {node} committed an entry without a majority");
     }
-    notes.pass(format!(
+    transcript.pass(format!(
         "Node {target} did not acknowledge the write, and nodes {} committed nothing.",
         format_list(minority)
     ));
@@ -142,7 +146,7 @@ async fn verify_minority_rejects_writes(
 
 async fn verify_majority_accepts_writes(
     lab: &LessonCluster,
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     majority: &[NodeId],
 ) -> Result<()> {
     let target = majority[0];
@@ -159,19 +163,19 @@ async fn verify_majority_accepts_writes(
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
     let written = write(&lab.cluster.for_node(target).await?, vec![put(MAJORITY_KEY, "here")]).await?;
-    notes.observe(format!("node {target}: committed as log entry {}", written.commit));
+    transcript.observe(format!("node {target}: committed as log entry {}", written.commit));
     for node in majority {
         let value = get(&lab.cluster.for_node(*node).await?, MAJORITY_KEY).await?;
-        notes.observe(format!("node {node}: {MAJORITY_KEY} is {value}"));
+        transcript.observe(format!("node {node}: {MAJORITY_KEY} is {value}"));
     }
-    notes.pass(format!("The value was written via node {target} and read from nodes {}.", format_list(majority)));
+    transcript.pass(format!("The value was written via node {target} and read from nodes {}.", format_list(majority)));
     Ok(())
 }
 
-async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
+async fn heal_partition(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "Heal the partition",
         done: "The two sides can communicate again. The old coordinator sees the later term and becomes a follower. \
@@ -187,22 +191,22 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
         ],
         ..LessonStep::default()
     };
-    notes.start_step(step).await;
+    transcript.start_step(step).await;
 
-    let stale_entry = show_stale_entry(notes, lab.log_rows().await)?;
+    let stale_entry = show_stale_entry(transcript, lab.log_rows().await)?;
 
     // An empty list of faults restores all links of a node.
     try_join_all(all_nodes().into_iter().map(|node| lab.cluster.set_faults(node, &[]))).await?;
     let leader = lab.wait_for_coordinator(&all_nodes(), Some(lab.initial_leader)).await?;
     let replica_summary = lab.verify_replicas().await?;
-    verify_entry_replaced(notes, &lab.log_rows().await, &stale_entry)?;
+    verify_entry_replaced(transcript, &lab.log_rows().await, &stale_entry)?;
 
     for node in all_nodes() {
         let keys: Vec<String> = list(&lab.cluster.for_node(node).await?, PREFIX).await?.into_keys().collect();
-        notes.observe(format!("node {node} has {}", keys.join(", ")));
+        transcript.observe(format!("node {node} has {}", keys.join(", ")));
         ensure!(keys == [MAJORITY_KEY], "node {node} should have only {MAJORITY_KEY}");
     }
-    notes.pass(format!(
+    transcript.pass(format!(
         "All nodes report node {} as coordinator in term {}. {replica_summary}",
         leader.node, leader.term
     ));
@@ -211,11 +215,12 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
 
 /// Returns whether a log entry holds the write that the old coordinator appended but could not commit.
 fn is_stale_write(row: &RaftLogComparisonRow) -> bool {
+    // `does` describes the entry's command, and only the stale write has the value "early".
     row.does.contains("early")
 }
 
 /// Shows which nodes have the stale write in their logs, and returns its entry.
-fn show_stale_entry(notes: &mut LessonTranscript, log: Vec<RaftLogComparisonRow>) -> Result<RaftLogComparisonRow> {
+fn show_stale_entry(transcript: &mut LessonTranscript, log: Vec<RaftLogComparisonRow>) -> Result<RaftLogComparisonRow> {
     let stale_entry = log
         .into_iter()
         .find(is_stale_write)
@@ -225,7 +230,7 @@ fn show_stale_entry(notes: &mut LessonTranscript, log: Vec<RaftLogComparisonRow>
         .iter()
         .filter(|(_, status)| **status != EntryReplicationStatus::Missing)
         .map(|(node, _)| *node);
-    notes.observe(format!(
+    transcript.observe(format!(
         "before: entry {} of term {} is “{}”, only on {}",
         stale_entry.entry,
         stale_entry.term,
@@ -237,13 +242,13 @@ fn show_stale_entry(notes: &mut LessonTranscript, log: Vec<RaftLogComparisonRow>
 
 /// Checks that the stale write is gone from the log, and shows the entry that took its place.
 fn verify_entry_replaced(
-    notes: &mut LessonTranscript,
+    transcript: &mut LessonTranscript,
     log: &[RaftLogComparisonRow],
     stale_entry: &RaftLogComparisonRow,
 ) -> Result<()> {
     ensure!(!log.iter().any(is_stale_write), "an uncommitted entry from the minority is still in the log");
     if let Some(replacement) = log.iter().find(|row| row.entry == stale_entry.entry) {
-        notes.observe(format!(
+        transcript.observe(format!(
             "after: entry {} of term {} is “{}”, on all nodes",
             replacement.entry, replacement.term, replacement.does
         ));

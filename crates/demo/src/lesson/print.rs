@@ -53,17 +53,18 @@ pub fn print_walkthrough_path(file: &Path) {
 }
 
 /// Prints an update to the current step.
-pub fn print_update(notes: &LessonTranscript, update: LessonStepUpdate) {
-    let Some(step) = notes.steps.last() else { return };
+pub fn print_update(transcript: &LessonTranscript, update: LessonStepUpdate) {
+    let Some(step) = transcript.steps.last() else { return };
     match update {
         LessonStepUpdate::Started => {
-            if notes.steps.len() == 1 {
-                let heading = format!("LESSON {}: {}", notes.lesson.name(), notes.lesson.guarantee());
+            if transcript.steps.len() == 1 {
+                let heading = format!("LESSON {}: {}", transcript.lesson.name(), transcript.lesson.guarantee());
                 print_result(&format!("\n{}\n", paint(&heading, TerminalTextStyle::Bold, detect_color_mode())));
             }
-            print_step_intro(notes.steps.len(), step);
+            print_step_intro(transcript.steps.len(), step);
         }
         LessonStepUpdate::Observed => {
+            // Only the first observation of a step is labeled.
             let label = if step.seen.len() == 1 { "observed" } else { "" };
             if let Some(text) = step.seen.last() {
                 print_labeled(label, text);
@@ -73,6 +74,7 @@ pub fn print_update(notes: &LessonTranscript, update: LessonStepUpdate) {
     }
 }
 
+/// Prints a step's title, description (`done`), expected result (`watch_for`) and equivalent commands (`by_hand`).
 fn print_step_intro(number: usize, step: &LessonStep) {
     print_result(&format!("\n{number}. {}\n", step.title));
     print_paragraph("   ", &step.done);
@@ -108,17 +110,17 @@ fn print_verdict(step: &LessonStep) {
 /// Prints each lesson's verdict and the totals.
 pub fn print_summary(completed: &[LessonTranscript]) {
     print_result("\n");
-    for notes in completed {
+    for transcript in completed {
         let (label, style) =
-            if notes.has_passed() { ("PASS", TerminalTextStyle::Good) } else { ("FAIL", TerminalTextStyle::Bad) };
+            if transcript.has_passed() { ("PASS", TerminalTextStyle::Good) } else { ("FAIL", TerminalTextStyle::Bad) };
         print_result(&format!(
             "{}  {:<13}{}\n",
             paint(label, style, detect_color_mode()),
-            notes.lesson.name(),
-            notes.lesson.guarantee()
+            transcript.lesson.name(),
+            transcript.lesson.guarantee()
         ));
     }
-    let passed = completed.iter().filter(|notes| notes.has_passed()).count();
+    let passed = completed.iter().filter(|transcript| transcript.has_passed()).count();
     print_result(&format!("{passed} of {} lessons passed\n", completed.len()));
     if passed < completed.len() {
         print_paragraph("", "A lesson can time out on a very busy machine. If that happened, run it again.");

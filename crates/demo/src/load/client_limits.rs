@@ -1,5 +1,5 @@
 //! The limits that all clients of a run share: its duration and shape, the requests in flight and the verification
-//! sample.
+//! sample. The *shape* says how the load is spread over time.
 //!
 //! A *timed run* has a `--duration` instead of a number of requests. In the open-loop model, where clients send on a
 //! schedule, each request in flight holds one of a fixed number of *slots*.
@@ -58,10 +58,11 @@ impl SharedClientLimits {
 
     /// Returns the limits of the warm-up that precedes this load. Both use the same slots.
     pub(crate) fn for_warm_up(&self) -> Arc<SharedClientLimits> {
+        let warm_up_length = self.shape.head_start;
         // Inverting the seed's bits gives the warm-up different random arrivals than the measured load.
         let poisson_seed = self.shape.poisson_seed.map(|seed| !seed);
         Arc::new(SharedClientLimits {
-            duration: Some(self.shape.head_start),
+            duration: Some(warm_up_length),
             shape: LoadShape { head_start: Duration::ZERO, poisson_seed, ..self.shape },
             is_warm_up: true,
             slots: self.slots.clone(),
@@ -84,7 +85,8 @@ impl SharedClientLimits {
         self.duration.is_some_and(|duration| elapsed >= duration)
     }
 
-    /// Waits until `intended` and then for a slot. Returns `None` if the request is too late or a timed run is over.
+    /// Waits until `intended`, the scheduled send time, and then for a slot. Returns `None` if the request is too late
+    /// or a timed run is over. `start` is when the load started.
     pub(super) async fn take_slot(
         &self,
         start: MonotonicTime,
@@ -102,12 +104,14 @@ impl SharedClientLimits {
             return None;
         }
         let elapsed = now().since(start);
+        // A request that has a slot may still be sent during `LATE_SEND_WINDOW` after the end of the run.
         if self.is_over(elapsed.saturating_sub(LATE_SEND_WINDOW)) {
             return None;
         }
         Some(slot)
     }
 
+    /// Takes a free slot, or else waits for one until the request is too late or a timed run ends.
     async fn wait_for_slot(&self, start: MonotonicTime, intended: MonotonicTime) -> Option<OwnedSemaphorePermit> {
         if let Ok(slot) = self.slots.clone().try_acquire_owned() {
             return Some(slot);
@@ -127,7 +131,7 @@ impl SharedClientLimits {
     }
 
     /// Decides whether to verify a response. A timed run does not know its `total` number of requests, so it spreads a
-    /// sample over its duration instead.
+    /// sample over its duration instead. That counts each selected response, so call this only once per response.
     pub(super) fn selects(&self, verify: ResponseVerifyMode, record: &LoadRequestRecord, total: u64) -> bool {
         if let ResponseVerifyMode::Sample(size) = verify
             && let Some(duration) = self.duration

@@ -86,7 +86,7 @@ impl<S: LoadTestTarget> Handler<SendAllRequests> for LoadTestClient<S> {
         if is_first_caller {
             self.next_sequence = Some(0);
             self.watch_stop_signal(context);
-            self.wait_for_start(context);
+            self.delay_until_start(context);
             self.advance(context);
         }
         Box::pin(sender_dropped(finished))
@@ -105,7 +105,8 @@ impl<S: LoadTestTarget> Handler<RequestFinished> for LoadTestClient<S> {
 impl<S: LoadTestTarget> LoadTestClient<S> {
     /// Creates the client with the given zero-based index.
     pub fn new(client_index: u32, load: Arc<LoadTestContext<S>>) -> Self {
-        Self::with_limits(client_index, load, SharedClientLimits::new(None, MAX_IN_FLIGHT_PER_CLIENT))
+        let duration = None;
+        Self::with_limits(client_index, load, SharedClientLimits::new(duration, MAX_IN_FLIGHT_PER_CLIENT))
     }
 
     /// Creates a client that shares `limits` with the other clients of the run.
@@ -125,8 +126,10 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
     }
 
     /// Holds a closed-loop client back until its start time. With `--ramp`, the clients start one after another.
-    fn wait_for_start(&mut self, context: &mut Context<Self>) {
-        let starts_at = self.load.start + self.limits.clamp(self.schedule.start());
+    fn delay_until_start(&mut self, context: &mut Context<Self>) {
+        // `clamp` keeps the client from waiting beyond the end of a timed run.
+        let start_offset = self.limits.clamp(self.schedule.start());
+        let starts_at = self.load.start + start_offset;
         let delay = starts_at.since(now());
         if self.load.model == RequestArrivalModel::Closed && !delay.is_zero() {
             let timer = context.run_later(delay, |client, context| {
@@ -145,7 +148,9 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
                     if self.in_flight.len() >= self.closed_loop_concurrency() {
                         break;
                     }
-                    self.send(planned, None, None, context);
+                    let due = None;
+                    let slot = None;
+                    self.send(planned, due, slot, context);
                 }
                 Some(NextRequest::OpenLoop { planned, due }) => self.send_when_due(planned, due, context),
                 None => {
@@ -160,6 +165,7 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
             if let Some(watcher) = self.stop_watcher.take() {
                 context.cancel_future(watcher);
             }
+            // Dropping the senders wakes the waiters.
             self.waiters.clear();
         }
     }

@@ -1,5 +1,8 @@
 //! The load generator's own limits: requests in flight, open files, verification and pauses. The report names each
 //! limit that a run hit, so that nobody mistakes the generator's limit for the cluster's.
+//!
+//! A *pause* is a period in which this process did not run. [`GeneratorMonitor`] finds pauses with a periodic *probe*,
+//! which checks how late it woke up and whether it can still open a file.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::sync::Arc;
@@ -40,6 +43,8 @@ pub struct GeneratorLimitHit {
     // The full path to `str` keeps Serde from borrowing the field from its input.
     #[serde(deserialize_with = "static_text::deserialize")]
     pub name: &'static core::primitive::str,
+    /// The limit's value: a number of requests, files or threads, or for `paused` the shortest pause that counts, in
+    /// milliseconds. Zero for `machine_lost`.
     pub limit: u64,
     /// Number of requests that the limit delayed, if known.
     pub requests: Option<u64>,
@@ -50,6 +55,7 @@ pub struct GeneratorLimitHit {
 impl GeneratorLimitHit {
     /// Describes open-loop requests that could not be sent on schedule.
     pub fn in_flight(limit: u32, delayed: u64) -> GeneratorLimitHit {
+        // A limit below the maximum was imposed by the open file limit; see `open_loop_in_flight`.
         let next_step = if limit < MAX_OPEN_LOOP_IN_FLIGHT {
             format!("Raise the open file limit ({OPEN_FILE_LIMIT_SETTING}) or lower --rate.")
         } else {
@@ -108,7 +114,8 @@ pub fn files_needed(in_flight: u32, nodes: usize) -> u64 {
 
 /// Returns the open-loop limit on requests in flight, given a limit of `open_files`.
 pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
-    let files_for_requests = open_files.saturating_sub(files_needed(0, nodes));
+    let files_without_requests = files_needed(0, nodes);
+    let files_for_requests = open_files.saturating_sub(files_without_requests);
     let affordable = files_for_requests / u64::from(CONNECTIONS_PER_REQUEST);
     let maximum = MAX_OPEN_LOOP_IN_FLIGHT.max(clients);
     affordable.clamp(1, maximum.into()) as u32
@@ -171,6 +178,7 @@ impl GeneratorMonitor {
                 tokio::time::sleep(PROBE_INTERVAL).await;
                 let mut results = shared.lock();
                 results.record(now(), System::uptime());
+                // Opening a pipe tests whether any file descriptors are left.
                 if let Err(error) = io::pipe()
                     && is_out_of_files(&error)
                 {

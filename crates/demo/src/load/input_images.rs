@@ -1,4 +1,7 @@
 //! Input images for the load: eight photo-like images generated from the seed, or the user's own files.
+//!
+//! A job either seals (encrypts) an image or labels it. A *label* is a list of user names and a view quota that is
+//! embedded in the image, so an image can be labeled only if it has enough capacity.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -86,6 +89,7 @@ const MIN_LABEL_CAPACITY_BYTES: u64 = 64;
 /// # Errors
 /// Fails if the directory cannot be read, or contains no usable images.
 pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
+    // Both mixes accept the same images, but only `Mix` checks their label capacity.
     let mix = if check_label_capacity { OperationMix::Mix } else { OperationMix::Seal };
     let mut skipped = Vec::new();
     let pictures = load_usable(directory, mix, &ImageSizeLimits::default(), &mut |name, _| skipped.push(name))?;
@@ -169,6 +173,7 @@ fn read_image(
     bytes.reserve_exact(unread as usize);
     file.take(unread).read_to_end(&mut bytes).map_err(unreadable)?;
 
+    // Finding the capacity decodes the image, so it is skipped unless the run labels images.
     let takes_label = matches!(mix, OperationMix::Label | OperationMix::Mix)
         && capacity(&bytes, limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);
     if mix == OperationMix::Label && !takes_label {

@@ -51,6 +51,7 @@ pub(crate) struct LoadShape {
     pub head_start: Duration,
     /// Makes the arrivals of an open loop a Poisson process.
     pub poisson_seed: Option<u64>,
+    /// The clients that this machine runs. `None` if it runs all of them.
     pub share: Option<MachineShare>,
 }
 
@@ -62,9 +63,12 @@ impl LoadShape {
         // Mixing the rank into the seed's high bits gives each client its own random sequence.
         let client_bits = u64::from(rank).rotate_right(20);
         let random = self.poisson_seed.map(|seed| Xoshiro256PlusPlus::seed_from_u64(seed ^ client_bits));
-        let mut schedule = ClientSchedule { shape: self, share, rank, random, position: f64::from(rank) };
+
+        // With uniform arrivals, the clients send their first requests in order of rank. With Poisson arrivals, each
+        // client starts after a random gap instead.
+        let mut schedule = ClientSchedule { shape: self, share, rank, random, requests_before_next: f64::from(rank) };
         if let Some(gap) = schedule.random_gap() {
-            schedule.position = gap;
+            schedule.requests_before_next = gap;
         }
         schedule
     }
@@ -72,6 +76,7 @@ impl LoadShape {
     /// Returns when a request is due that would be due after `unramped_s` seconds without a ramp.
     fn apply_ramp(self, unramped_s: f64) -> Duration {
         let ramp_s = self.ramp.as_secs_f64();
+        // Only the part of the warm-up that lies within the ramp matters, because the rate is constant afterwards.
         let head_start_s = self.head_start.min(self.ramp).as_secs_f64();
 
         // Work is measured in seconds of sending at the full rate. Because the rate rises linearly, the first t seconds
@@ -96,9 +101,10 @@ pub(crate) struct ClientSchedule {
     shape: LoadShape,
     share: MachineShare,
     rank: u32,
+    /// The generator for Poisson arrivals. `None` for uniform arrivals.
     random: Option<Xoshiro256PlusPlus>,
     /// The number of requests that all clients are expected to send before this client's next one.
-    position: f64,
+    requests_before_next: f64,
 }
 
 impl ClientSchedule {
@@ -111,17 +117,18 @@ impl ClientSchedule {
     /// Returns when the next request of an open loop is due, and moves on to the one after it. `rate` is this machine's
     /// part of the total rate, in requests per second.
     pub fn next_arrival(&mut self, rate: f64) -> Duration {
-        let sent_by_this_machine = self.position * self.share.fraction();
+        let sent_by_this_machine = self.requests_before_next * self.share.fraction();
         let due = self.shape.apply_ramp(sent_by_this_machine / rate);
 
         // With uniform arrivals, every client sends one request per round.
         let uniform_gap = f64::from(self.share.all_clients);
         let gap = self.random_gap().unwrap_or(uniform_gap);
-        self.position += gap;
+        self.requests_before_next += gap;
         due
     }
 
-    /// Draws the distance to the client's next `position` for Poisson arrivals. Returns `None` for uniform arrivals.
+    /// Draws the gap between two of this client's Poisson arrivals, measured in requests of all clients. Returns `None`
+    /// for uniform arrivals.
     fn random_gap(&mut self) -> Option<f64> {
         let generator = self.random.as_mut()?;
         let uniform: f64 = generator.random();

@@ -15,6 +15,7 @@ use crate::cluster::usage::BusyTime;
 /// `sysinfo` needs 200 ms between measurements.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The measurements of one run. A [`BusyTime`] is a series of readings of a growing total, here also of idle time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessorUsage {
@@ -24,7 +25,7 @@ pub(crate) struct ProcessorUsage {
     pub idle: BusyTime,
     /// The CPU quota of the process's control group, if it has one.
     pub quota_cores: Option<f64>,
-    /// The periods in which the CPU quota ran out.
+    /// The time for which the CPU quota was used up.
     pub throttled: BusyTime,
     /// The nodes that run on this computer.
     pub local_nodes: BTreeSet<NodeId>,
@@ -65,6 +66,7 @@ fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) 
     let mut system = System::new();
     let mut usage = ProcessorUsage::default();
     let pid = Pid::from_u32(std::process::id());
+    // `cpu_ms` can start at zero, because `BusyTime::add` takes its first reading as the baseline.
     let mut last = Sample { at_ms: now_ms(), cpu_ms: 0, idle_time: system_idle_time() };
     let mut last_quota = cpu_quota();
     loop {
@@ -97,7 +99,8 @@ fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) 
 
 fn process_cpu_ms(system: &mut System, pid: Pid) -> Option<u64> {
     let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, kind);
+    let remove_dead_processes = false;
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), remove_dead_processes, kind);
     Some(system.process(pid)?.accumulated_cpu_time())
 }
 

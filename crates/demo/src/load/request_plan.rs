@@ -75,6 +75,7 @@ impl LoadTestPlan {
 
         if self.is_label_request(index) && !self.labelled.is_empty() {
             let picture = self.labelled[pick_index(random, self.labelled.len())];
+            // The label's contents are arbitrary, except that the quota makes it unique to this request.
             let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
             let work = JobSpec::Label(ImageLabel { usernames, quota: index + 1 });
             PlannedRequest { index, client, id, picture, work }

@@ -1,5 +1,8 @@
 //! Moves request records from the clients to a [`RecordSink`] on a dedicated thread, so that no client waits for
 //! formatting or the disk. Records reach the sink in order of completion, with the result of their verification.
+//!
+//! That result is the record's *verdict*. The verification workers post it on a [`VerdictBoard`], often after the
+//! record has arrived here.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -33,7 +36,8 @@ pub(crate) struct RequestRecorder<S> {
 }
 
 impl<S: RecordSink> RequestRecorder<S> {
-    /// Starts the thread, and returns the channel for the clients' records.
+    /// Starts the thread, and returns the channel for the clients' records. The thread also updates `live_stats` for
+    /// the live page. `warm_up` is the length of the warm-up.
     pub fn start(
         sink: S,
         verdicts: VerdictBoard,
@@ -46,12 +50,14 @@ impl<S: RecordSink> RequestRecorder<S> {
             while let Some(record) = receiver.blocking_recv() {
                 if record.is_warm_up {
                     let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
+                    // This is `None` unless the request finished after the warm-up had ended.
                     let time_after_warm_up = record.finished.checked_sub(warm_up);
                     record_warm_up(&live_stats, latency, time_after_warm_up);
                     // Warm-up records are neither verified nor measured, so they bypass the buffer.
                     buffer.sink.accept(record);
                 } else {
-                    live_stats.record(record.successful_node().map(|node| (node, record.latency())));
+                    let success = record.successful_node().map(|node| (node, record.latency()));
+                    live_stats.record(success);
                     buffer.push(record);
                 }
             }

@@ -43,10 +43,11 @@ impl LoadTestTarget for Cluster {
             Ok(output) => return Ok(output),
             Err(error) => FailedRequestError::from(error),
         };
-        if let Some(link) = self.link_status().describe_congestion()
+        // If the network link is congested, name it as the likely cause of a timeout.
+        if let Some(congestion) = self.link_status().describe_congestion()
             && error.reason == "timeout"
         {
-            error.detail += &format!("; {link}, too little for this load and --timeout");
+            error.detail += &format!("; {congestion}, too little for this load and --timeout");
         }
         Err(error)
     }
@@ -77,8 +78,10 @@ pub struct LoadTestCounters {
 
 /// State shared by all clients of a run.
 pub struct LoadTestContext<S> {
+    /// The target of the load.
     pub service: Arc<S>,
     pub plan: LoadTestPlan,
+    /// The input images, which requests refer to by their `picture` index.
     pub pictures: Vec<InputImage>,
     pub model: RequestArrivalModel,
     /// Selects the responses to verify.
@@ -115,8 +118,10 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             () = interrupted => Err(abandoned("interrupted", "no response when the run was interrupted")),
         };
         record.finished = now().since(self.start);
+        // A closed-loop request has no schedule, so its intended send time is the actual one.
         record.intended = due.map_or(record.sent, |due| due.since(self.start));
 
+        // `check` is the data to verify. It is kept only if `--verify` selects this response.
         let mut check = store_outcome(&mut record, result);
         if check.is_some() && !limits.selects(self.verify, &record, self.plan.total()) {
             check = None;
@@ -126,7 +131,7 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         if check.is_some() {
             self.queue.verdicts.announce(index);
         }
-        self.record(record).await;
+        self.submit_record(record).await;
         if let Some(SealedImageCheck { sealed, picture, work, key }) = check {
             let waited = self.queue.submit(VerificationJob { index, work, picture, answer: sealed, key }).await;
             self.counters.waited_for_checks_micros.fetch_add(waited.as_micros() as u64, Ordering::Relaxed);
@@ -139,10 +144,12 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         due: MonotonicTime,
         limits: &SharedClientLimits,
     ) {
-        self.record(LoadRequestRecord { intended: due.since(self.start), ..self.new_record(planned, limits) }).await;
+        self.submit_record(LoadRequestRecord { intended: due.since(self.start), ..self.new_record(planned, limits) })
+            .await;
     }
 
-    async fn record(&self, record: LoadRequestRecord) {
+    /// Counts a finished request, and passes its record to the recorder thread.
+    async fn submit_record(&self, record: LoadRequestRecord) {
         self.counters.done.fetch_add(1, Ordering::Relaxed);
         if record.failure().is_some() {
             self.counters.failed.fetch_add(1, Ordering::Relaxed);
@@ -180,6 +187,7 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             bytes_in: record.bytes_in,
             bytes_out: output.image.len() as u64,
             attempts: output.attempts,
+            // Despite its name, `sealed` is any job's output. Only a view of a shared image has a `key`.
             check: Some(SealedImageCheck { sealed: output.image, picture, work, key: None }),
         })
     }

@@ -3,6 +3,9 @@
 //!
 //! The work queue is bounded in bytes. When it is full, backpressure delays the client's next request, and the delay is
 //! recorded.
+//!
+//! A sealed image is an encrypted one. The result for each response, its *verdict*, goes on a [`VerdictBoard`]. The
+//! recorder thread takes it from there before it writes the request's record.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -154,23 +157,23 @@ pub(crate) struct VerdictBoard(Arc<Mutex<PostedVerdicts>>);
 
 #[derive(Debug, Default)]
 struct PostedVerdicts {
-    /// The verdicts that are pending, or wrong and not yet taken.
-    open: BTreeMap<u64, Verdict>,
+    /// The verdicts that are pending, or wrong and not yet taken. A response without an entry counts as accepted.
+    by_request: BTreeMap<u64, Verdict>,
     wrong_count: u64,
 }
 
 impl VerdictBoard {
     /// Marks a response as pending. Call this before the recorder receives its record.
     pub fn announce(&self, index: u64) {
-        self.0.lock().open.insert(index, Verdict::Pending);
+        self.0.lock().by_request.insert(index, Verdict::Pending);
     }
 
     /// Posts the result for an announced response.
     pub fn post(&self, index: u64, result: Result<(), String>) {
         let mut verdicts = self.0.lock();
-        let was_announced = verdicts.open.remove(&index).is_some();
+        let was_announced = verdicts.by_request.remove(&index).is_some();
         if was_announced && let Err(reason) = result {
-            verdicts.open.insert(index, Verdict::Wrong(reason));
+            verdicts.by_request.insert(index, Verdict::Wrong(reason));
             verdicts.wrong_count += 1;
         }
     }
@@ -178,9 +181,9 @@ impl VerdictBoard {
     /// Returns a response's verdict, and forgets it unless it is pending.
     pub fn take(&self, index: u64) -> Verdict {
         let mut verdicts = self.0.lock();
-        match verdicts.open.get(&index) {
+        match verdicts.by_request.get(&index) {
             Some(Verdict::Pending) => Verdict::Pending,
-            _ => verdicts.open.remove(&index).unwrap_or(Verdict::Accepted),
+            _ => verdicts.by_request.remove(&index).unwrap_or(Verdict::Accepted),
         }
     }
 
@@ -278,8 +281,10 @@ impl VerificationQueue {
     /// Queues a response for verification and returns the time spent blocked by backpressure.
     pub async fn submit(&self, job: VerificationJob) -> Duration {
         let started_at = now();
+        // The budget counts the response's whole buffer, which may be larger than the response.
         let buffer_bytes = max_capacity(job.answer.len() as u64);
         let size_kib = buffer_bytes.div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
+        // Only a wait for a full queue counts as backpressure, not the ordinary cost of queueing.
         let is_full = self.sender.capacity() == 0 || self.memory_budget.available_permits() < size_kib as usize;
         if let Ok(permit) = self.memory_budget.clone().acquire_many_owned(size_kib).await {
             // The send cannot fail: workers exit only after all queue handles, including this one, are dropped.

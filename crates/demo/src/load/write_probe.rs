@@ -1,5 +1,7 @@
 //! Measures write availability under node failures by repeatedly setting a key in the demo's own cluster during the
 //! load.
+//!
+//! To bound its memory in a long run, the probe merges consecutive writes into *groups*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,6 +73,7 @@ impl Merge for Option<WriteProbeGroup> {
 }
 
 struct WriteHistory {
+    /// One group per time interval, or `None` if no write started in that interval.
     groups: BoundedSeries<Option<WriteProbeGroup>>,
     /// When the next write starts, or when the pending write started.
     next_write: Duration,
@@ -110,6 +113,7 @@ impl WriteProbe {
     pub fn finish_grouped(self) -> Vec<WriteProbeGroup> {
         self.task.abort();
         let mut history = self.history.lock();
+        // If no write is pending, `next_write` lies in the future and the latency is zero.
         let pending =
             WriteProbeSample { sent: history.next_write, finished: now().since(self.load_start), is_done: false };
         if pending.latency() > PENDING_WRITE_TIMEOUT {

@@ -61,6 +61,7 @@ impl<'a> MergedRun<'a> {
     pub fn new(first: &'a RunRecord, others: &'a [RunRecord], id: &str) -> Result<MergedRun<'a>, MergeError> {
         let merged = MergedRun::started_together(first, others, id);
         check_distinct(&merged.parts)?;
+        // Only the error matters here. `started_together` has already added any warning about a short overlap.
         check_overlap(&merged.manifest.merged_from, merged.manifest.run.started_unix_ms)?;
         Ok(merged)
     }
@@ -76,11 +77,12 @@ impl<'a> MergedRun<'a> {
         let mut warnings = collect_warnings(&parts, &merged_from, start_ms);
         let mut manifest = merge_manifests(&parts, merged_from, id, start_ms);
         let mut events = Vec::new();
-        if all_share_cluster(&parts) {
+        if all_used_same_cluster(&parts) {
             manifest.cluster = merge_observations(&parts, start_ms);
             events = merge_events(&parts);
         } else {
             warnings.push(DIFFERENT_CLUSTERS.to_owned());
+            // The clusters' histories cannot be combined, so mark the empty history as incomplete.
             manifest.cluster.has_gaps = true;
             manifest.conditions.nodes.clear();
         }
@@ -88,7 +90,7 @@ impl<'a> MergedRun<'a> {
         manifest.notes = warnings.clone();
         for part in &parts {
             for note in &part.record.manifest.notes {
-                manifest.notes.push(part.attribute(note));
+                manifest.notes.push(part.prefix_with_directory(note));
             }
         }
         MergedRun { parts, warnings, manifest, events }
@@ -98,6 +100,7 @@ impl<'a> MergedRun<'a> {
     /// was written completely.
     pub fn write(self, directory: &Path) -> anyhow::Result<(RunRecord, anyhow::Result<()>)> {
         let mut csv = run_directory::start_recording(directory, &self.manifest.images)?;
+        // The rows of the warm-up come before those of the measured load.
         for is_warm_up in [true, false] {
             for record in self.requests(is_warm_up) {
                 csv.accept(record);
@@ -121,7 +124,7 @@ impl<'a> MergedRun<'a> {
             let image_indices: Vec<usize> = manifest.images.iter().map(|image| self.image_index(image)).collect();
             let rows = || requests.rows().filter(move |record| record.is_warm_up == is_warm_up);
             let index_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
-            // The numbers stay below the maximum, so that adding 1 to count them cannot overflow.
+            // `requests.csv` stores each request and client number plus 1, so both must stay below their maximum.
             let renumbered = rows().map(move |record| LoadRequestRecord {
                 index: record.index.saturating_add(first_index).min(u64::MAX - 1),
                 client: record.client.saturating_add(first_client).min(u32::MAX - 1),
@@ -181,7 +184,8 @@ impl<'a> Part<'a> {
         let shift_ms = clock_shift_ms(&record.manifest, reference);
         let mut original_runs = record.manifest.merged_from.clone();
         let mut has_lost_contact = false;
-        if original_runs.is_empty() {
+        let is_single_run = original_runs.is_empty();
+        if is_single_run {
             let report = report_of(record).base;
             has_lost_contact = !report.connection_losses.is_empty();
             original_runs.push(MergedRunSummary {
@@ -206,7 +210,7 @@ impl<'a> Part<'a> {
     }
 
     /// Prefixes a remark with the directory of the run that it is about.
-    fn attribute(&self, remark: &str) -> String {
+    fn prefix_with_directory(&self, remark: &str) -> String {
         format!("{}: {remark}", self.record.directory.display())
     }
 
@@ -223,6 +227,7 @@ impl<'a> Part<'a> {
     fn utilization(&self) -> f64 {
         let manifest = &self.record.manifest;
         let cores = manifest.host.cores.max(1) as f64;
+        // The period from 0 to `f64::MAX` covers the whole run. The idle time is summed over all cores.
         let (idle_time, measured_time) = manifest.processors.idle.during(0.0, f64::MAX);
         let machine_busy = if measured_time > 0.0 { 1.0 - idle_time / measured_time / cores } else { 0.0 };
         let quota_used = manifest.demo_process.cpu_cores / manifest.processors.quota_cores.unwrap_or(cores);
@@ -245,10 +250,11 @@ fn manifests<'a>(parts: &[Part<'a>]) -> impl Iterator<Item = &'a RunManifest> {
 
 /// Returns how far the clock of `reference` is ahead of the clock of `manifest`, or 0 if that is unknown.
 fn clock_shift_ms(manifest: &RunManifest, reference: &RunManifest) -> i64 {
-    if !share_cluster(manifest, reference) {
+    if !used_same_cluster(manifest, reference) {
         return 0;
     }
-    // Each node that both runs measured gives one estimate.
+    // Each node that both runs measured gives one estimate. An offset is the node's clock minus the run's clock, so the
+    // node's clock cancels out in the difference of two offsets.
     let mut estimates = Vec::new();
     for own in &manifest.cluster.clocks {
         if let Some(other) = reference.cluster.clocks.iter().find(|other| other.node == own.node) {
@@ -261,10 +267,10 @@ fn clock_shift_ms(manifest: &RunManifest, reference: &RunManifest) -> i64 {
     estimates.into_iter().min().map_or(0, |(_, shift_ms)| shift_ms)
 }
 
-fn all_share_cluster(parts: &[Part<'_>]) -> bool {
+fn all_used_same_cluster(parts: &[Part<'_>]) -> bool {
     for (index, left) in manifests(parts).enumerate() {
         for right in manifests(&parts[index + 1..]) {
-            if !share_cluster(left, right) {
+            if !used_same_cluster(left, right) {
                 return false;
             }
         }
@@ -274,7 +280,7 @@ fn all_share_cluster(parts: &[Part<'_>]) -> bool {
 
 /// Returns whether two runs used the same cluster. Earlier releases did not record the cluster's ID, so their runs are
 /// assumed to share a cluster if both used `--attach`.
-fn share_cluster(left: &RunManifest, right: &RunManifest) -> bool {
+fn used_same_cluster(left: &RunManifest, right: &RunManifest) -> bool {
     match (&left.cluster.cluster_id, &right.cluster.cluster_id) {
         (Some(left), Some(right)) => left == right,
         _ => !left.run.attached.is_empty() && !right.run.attached.is_empty(),
@@ -298,7 +304,8 @@ fn check_distinct(parts: &[Part<'_>]) -> Result<(), MergeError> {
     Ok(())
 }
 
-/// Checks that all runs were active together at some time. Returns a warning if that time was short.
+/// Checks that all runs were active together at some time. Returns a warning if that time was short. `start_ms` is
+/// when the first run started.
 fn check_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Result<Option<String>, MergeError> {
     let start = |run: &MergedRunSummary| run.started_unix_ms.saturating_sub(start_ms) as f64 / 1000.0;
     let end = |run: &MergedRunSummary| start(run) + run.duration_s;
@@ -327,12 +334,13 @@ fn check_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Result<Option<Stri
 
 fn collect_warnings(parts: &[Part<'_>], merged_from: &[MergedRunSummary], start_ms: u64) -> Vec<String> {
     let mut warnings: Vec<String> = parts.iter().flat_map(|part| part.record.warnings.clone()).collect();
+    // Runs that do not overlap at all are rejected by `MergedRun::new`, but accepted by `started_together`.
     if let Ok(Some(short_overlap)) = check_overlap(merged_from, start_ms) {
         warnings.push(short_overlap);
     }
     for part in parts {
         if part.has_lost_contact {
-            warnings.push(part.attribute(LOST_CONTACT));
+            warnings.push(part.prefix_with_directory(LOST_CONTACT));
         }
     }
 
@@ -404,6 +412,7 @@ fn merge_settings(parts: &[Part<'_>], id: &str, start_ms: u64) -> LoadTestSettin
         model: if rate.is_some() { "open" } else { "closed" },
         rate,
         clients: manifests(parts).map(|manifest| manifest.run.clients).fold(0, u32::saturating_add),
+        // Zero means that there is no fixed number, as in a run with a `--duration`.
         requests_each: if have_same_length(parts) { first.requests_each } else { 0 },
         operation: if is_mix { "mix".to_owned() } else { first.operation.clone() },
         failures: failure_injector(parts).run.failures.clone(),
@@ -466,7 +475,7 @@ fn merge_generator_limits(parts: &[Part<'_>]) -> Vec<GeneratorLimitHit> {
     for part in parts {
         for limit in &part.record.manifest.generator_limits {
             if limit.limits_load() {
-                limits.push(GeneratorLimitHit { message: part.attribute(&limit.message), ..limit.clone() });
+                limits.push(GeneratorLimitHit { message: part.prefix_with_directory(&limit.message), ..limit.clone() });
             }
         }
     }
@@ -489,7 +498,7 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
     let Some(base) = parts.iter().max_by_key(|part| part.jobs_done()) else { return ClusterObservations::default() };
     let mut merged = ClusterObservations { silences: Vec::new(), until_ms: 0, ..base.record.manifest.cluster.clone() };
 
-    // The load history must start with the merged run, so it is padded for the time before this part started.
+    // The load history must start with the merged run, so it is padded for the time before `base` started.
     let delay_ms = base.start_ms() - start_ms;
     let rounded_delay_s = (delay_ms + 500) / 1000;
     let missing_points = rounded_delay_s / merged.node_load.interval_s.max(1);
@@ -497,6 +506,8 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
         let padding = std::iter::repeat_n(None, missing_points as usize);
         *loads = padding.chain(loads.clone()).take(MAX_POINTS).collect();
     }
+
+    // Convert to the merged run's clock. Moving that clock forward reduces how far each node's clock is ahead of it.
     merged.usage.shift(base.shift_ms);
     for clock in &mut merged.clocks {
         clock.offset_ms = clock.offset_ms.saturating_sub(base.shift_ms);
@@ -514,22 +525,23 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
 }
 
 /// Returns the events in time order. Every run recorded the same cluster, so most events occur in several. Their times
-/// differ slightly, so events are matched by their contents.
+/// differ slightly, so events are matched by their contents, which is everything but the time.
 fn merge_events(parts: &[Part<'_>]) -> Vec<NodeEvent> {
     let mut events = Vec::new();
-    // How many of `events` have the same contents, apart from their times.
+    // For each event's contents, how many times `events` has it. A node may log the same contents repeatedly.
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for part in parts {
         // Each event from the earlier parts matches at most one event of this part.
         let mut unmatched = counts.clone();
         for event in &part.record.events {
-            let key = format!("{:?}", NodeEvent { at_unix_ms: 0, ..event.clone() });
-            if let Some(count) = unmatched.get_mut(&key)
+            let contents = format!("{:?}", NodeEvent { at_unix_ms: 0, ..event.clone() });
+            if let Some(count) = unmatched.get_mut(&contents)
                 && *count > 0
             {
+                // An earlier part has already added this event.
                 *count -= 1;
             } else {
-                *counts.entry(key).or_default() += 1;
+                *counts.entry(contents).or_default() += 1;
                 events.push(NodeEvent { at_unix_ms: part.shift(event.at_unix_ms), ..event.clone() });
             }
         }

@@ -82,6 +82,7 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     let report = report_of(&record);
     write_report_files(&directory, &report, record.requests.records())?;
     if arguments.out.is_none() {
+        // A run in the default location becomes `runs/latest`.
         run_directory::update_latest_link(&id);
     }
 

@@ -67,11 +67,9 @@ impl HistogramRequests {
     /// Reads the interval log at `path`, and checks that it agrees with the report.
     pub fn read(path: &Path, report: &LoadTestReport) -> Result<HistogramRequests, RecordedRunError> {
         let log = fs::read(path).map_err(|error| RecordedRunError::from_io(path, error))?;
-        let mut seconds: BTreeMap<u64, Second> = report
-            .timeline
-            .iter()
-            .map(|second| (second.t, Second { failed: second.failed, ..Second::default() }))
-            .collect();
+        // The report's timeline gives each second's failed requests, and the log adds the successful ones.
+        let mut seconds: BTreeMap<u64, Second> =
+            report.timeline.iter().map(|row| (row.t, Second { failed: row.failed, ..Second::default() })).collect();
         let invalid_line = || RecordedRunError::damaged(path, "a line is not a histogram of this run");
         for entry in IntervalLogIterator::new(&log) {
             let entry = entry.map_err(|_| invalid_line())?;
@@ -82,7 +80,9 @@ impl HistogramRequests {
         let failed = saturating_sum(seconds.values().map(|second| second.failed));
         let requests = successful.saturating_add(failed);
         let totals = &report.totals;
-        let matches_report = successful == totals.successful && requests == totals.requests.min(MAX_REQUESTS);
+        // Capping the expected count makes a run with more than `MAX_REQUESTS` fail the comparison.
+        let expected_requests = totals.requests.min(MAX_REQUESTS);
+        let matches_report = successful == totals.successful && requests == expected_requests;
         if !matches_report || !seconds.values().all(Second::is_plausible) {
             let why = format!(
                 "it has {successful} latencies, but report.json counts {} successful requests",
@@ -91,6 +91,7 @@ impl HistogramRequests {
             return Err(RecordedRunError::damaged(path, why));
         }
 
+        // A merge writes these records to `requests.csv`, where a size must fit in 32 bits.
         let mean_bytes = |total: u64| (total / successful.max(1)).min(u32::MAX.into());
         Ok(HistogramRequests {
             seconds,
@@ -101,6 +102,7 @@ impl HistogramRequests {
         })
     }
 
+    /// Builds the record of a request from its estimated finish time. The client, image and attempts are unknown.
     fn to_record(
         &self,
         index: u64,
@@ -108,11 +110,14 @@ impl HistogramRequests {
         mut finished: Duration,
         outcome: LoadRequestOutcome,
     ) -> LoadRequestRecord {
-        // The first request marks the start of the run, so it must have been sent at time zero.
-        if index == 0 && finished.as_secs() == 0 {
+        // A run starts when its first request is sent, so move that request's send time to zero. If it finished after
+        // the first second, leave it in the second that the log gives for it.
+        let is_in_first_second = finished.as_secs() == 0;
+        if index == 0 && is_in_first_second {
             finished = request.latency;
         }
-        // No request was sent before the start of the run.
+        // No request was sent before time zero, so none finishes earlier than its latency. That bound must not push
+        // the finish beyond the end of the run.
         let earliest_finish = request.latency.min(self.duration);
         let finished = truncate_to_micros(finished.max(earliest_finish));
         let sent = finished.saturating_sub(request.latency);
@@ -179,6 +184,7 @@ impl Second {
             node: Some(node),
             kind,
         });
+        // The log has only successful requests, so the latency and kind of a failed one are placeholders.
         let failure = EstimatedRequest { latency: Duration::ZERO, node: None, kind: LoadRequestKind::Seal };
         iter::repeat_n(failure, self.failed as usize).chain(successful)
     }

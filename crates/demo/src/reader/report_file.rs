@@ -62,6 +62,7 @@ pub(crate) fn parse_report(mut json: Value) -> Result<RunReport, serde_json::Err
         }
     }
 
+    // One JSON object holds both the original fields of a report and those that later releases added.
     let added = ReportAdditions::deserialize(&json)?;
     let base = LoadTestReport::deserialize(json)?;
     if !has_plausible_times(&base) {
@@ -83,7 +84,11 @@ fn is_plausible_span(start_unix_ms: u64, duration_s: f64) -> bool {
 /// Reconstructs the record of a run from its report and its other files.
 pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord, RecordedRunError> {
     let RunReport { base: report, added } = report;
-    let (mut events, mut damage) = read_events(directory, None);
+    // Only the manifest has checksums.
+    let expected_checksum = None;
+    let (mut events, mut damage) = read_events(directory, expected_checksum);
+    // The analysis finds failures in the events and in the silences, which are periods in which a node did not respond.
+    // A reported failure that has no event is therefore preserved as a silence.
     let unrecorded_failures = failures_without_event(&report, &events);
     let silences = silences(&report, &unrecorded_failures);
     if damage.is_none() && unrecorded_failures.into_iter().any(should_have_event) {
@@ -107,10 +112,11 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
     // A report repeats the load generator's limits in its notes, but a manifest does not.
     notes.retain(|note| !generator_limits.iter().any(|limit| limit.message == *note));
     let has_fixed_count = conditions.duration_s.is_none();
-    let keeps_clients_busy = run.rate.is_none() && run.operation != "share";
+    // A closed-loop client keeps one request in flight, except with `--op share`.
+    let has_one_request_per_client = run.rate.is_none() && run.operation != "share";
     let manifest = RunManifest {
         planned: has_fixed_count.then_some(report.totals.planned),
-        target_in_flight: keeps_clients_busy.then_some(run.clients),
+        target_in_flight: has_one_request_per_client.then_some(run.clients),
         images: report.pictures,
         node_settings: added.node_settings,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
@@ -157,6 +163,7 @@ fn add_missing_elections(report: &LoadTestReport, events: &mut Vec<NodeEvent>) {
             continue;
         }
         events.push(NodeEvent {
+            // The report does not have the event's sequence number.
             seq: 0,
             at_unix_ms: unix_ms(report, election.at_s),
             node: coordinator.node,
@@ -188,6 +195,7 @@ fn silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) -> Vec<Sil
     }
     for loss in &report.connection_losses {
         let period = silence(report, loss.node, loss.from_s, loss.until_s);
+        // Unlike a failure, a lost connection does not show that the node was down.
         silences.push(Silence { is_down: false, had_heartbeats: loss.was_running, ..period });
     }
     silences
@@ -219,7 +227,8 @@ fn read_requests(
         return Ok(Box::new(HistogramRequests::read(&directory.join(log), report)?));
     }
 
-    // The timeline has one entry per second.
+    // The timeline has one entry per second of the measured load. The times of warm-up rows count from the start of the
+    // warm-up, so they can be later by its length.
     let max_end = Duration::from_secs(report.timeline.len() as u64) + report.conditions.warm_up();
     let csv = RequestCsv::open(directory, &report.pictures, max_end);
     let csv = csv.map_err(|error| RecordedRunError::from_io(&path, error))?;

@@ -20,8 +20,8 @@ const REQUESTS_HEADER_START: &[u8] = b"request,client,operation,";
 /// Returns whether `directory` holds an earlier run. Fails if a new run would overwrite any other file.
 pub(crate) fn check(directory: &Path) -> Result<bool, String> {
     let has_requests = has_requests(directory);
-    // A single file may be a copy among the user's own files, so the events must exist too. A run writes them before
-    // any report.
+    // A `requests.csv` or `report.json` alone may be a copy among the user's own files. A finished run also has an
+    // events file, because it writes that file before any report.
     let is_finished_run = (has_requests || has_report(directory)) && directory.join(EVENTS_FILE).is_file();
     if is_finished_run {
         return Ok(true);
@@ -50,16 +50,18 @@ pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a
     Ok(())
 }
 
-/// Prepares for a run that writes the logs of `nodes` nodes. It may overwrite the logs of a finished run. Any other log
-/// may be the user's, so it is renamed, e.g. to `node-1.log.1`.
+/// Prepares for a new run that writes the logs of `nodes` nodes. The new run may overwrite the logs of the nodes in an
+/// earlier run's report. Any other log may be the user's, so it is renamed, e.g. to `node-1.log.1`.
 pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
     let was_killed = directory.join(request_csv::FILE_NAME).is_file() && !has_report(directory);
-    let first_unknown_node = logged_nodes(directory).saturating_add(1);
-    for node in first_unknown_node..u64::MAX {
+    let first_unreported_node = logged_nodes(directory).saturating_add(1);
+    for node in first_unreported_node..u64::MAX {
         let log = directory.join(format!("node-{node}.log"));
-        let is_needed = node <= u64::from(nodes);
-        // A killed run may have had more nodes than the new one.
-        let should_rotate = is_needed || (was_killed && log.is_file());
+        let is_used_by_new_run = node <= u64::from(nodes);
+        // A killed run may have had more nodes than the new one. Without its report, the first missing log shows where
+        // its nodes end.
+        let may_be_from_killed_run = was_killed && log.is_file();
+        let should_rotate = is_used_by_new_run || may_be_from_killed_run;
         if !should_rotate {
             break;
         }
@@ -103,7 +105,10 @@ fn remove_parts(parts_directory: &Path, own_part: Option<&Path>) {
         if Some(path.as_path()) == own_part || !is_part(&path) {
             continue;
         }
-        remove(&path, 0, None);
+        // A part is laid out like a run, and nothing in it is in use.
+        let logs_to_keep = 0;
+        let part_to_keep = None;
+        remove(&path, logs_to_keep, part_to_keep);
         // Each directory is removed only if it is empty.
         if fs::remove_dir(path).is_ok() {
             let _ = fs::remove_dir(parts_directory);
@@ -140,8 +145,9 @@ fn has_requests(directory: &Path) -> bool {
 fn logged_nodes(directory: &Path) -> u64 {
     let Ok(report) = read_json(&directory.join("report.json")) else { return 0 };
     let run = &report["run"];
-    let first_attached_address = &run["attached"][0];
-    if first_attached_address.is_null() { run["nodes"].as_u64().unwrap_or(0) } else { 0 }
+    // `attached` lists the addresses of the existing cluster. Indexing an empty or missing list gives null.
+    let started_own_nodes = run["attached"][0].is_null();
+    if started_own_nodes { run["nodes"].as_u64().unwrap_or(0) } else { 0 }
 }
 
 /// Returns the node ID in a file name such as `node-3.log`.

@@ -17,7 +17,8 @@ use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers::VerificationStats;
 use crate::load::write_probe::WriteProbeGroup;
 
-/// The settings of a run, and what its load generator observed. Times in milliseconds are on the run's clock.
+/// The settings of a run, and what its load generator observed. Times in milliseconds are on the run's clock, which
+/// is the load generator's.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunManifest {
@@ -45,6 +46,7 @@ pub(crate) struct RunManifest {
     pub generator_limits: Vec<GeneratorLimitHit>,
     /// The start and end of each period in which the load generator did not run.
     pub pauses_ms: Vec<(u64, u64)>,
+    /// The results of the key-value writes that measure write availability during the load.
     pub writes: Vec<WriteProbeGroup>,
     /// The result of reconciling the view counts of shared images, if the run shared any.
     pub rights: Option<ViewReconciliationTotals>,

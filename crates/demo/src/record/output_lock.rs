@@ -1,4 +1,6 @@
 //! Keeps two commands from writing to one `--out` directory. Default directories have unique names, and need no lock.
+//!
+//! Depending on the platform, the lock is held on the directory itself or on a lock file in it.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -48,6 +50,7 @@ impl Drop for OutputLock {
             && self.file.is_some()
         {
             let _ = fs::remove_file(path);
+            // Closing the handle releases the lock.
             self.file = None;
         }
         if self.is_created {

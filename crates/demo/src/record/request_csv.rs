@@ -51,9 +51,10 @@ pub(crate) struct RequestCsv {
     written: u64,
     /// The rows that follow those in the file.
     unwritten: String,
+    /// Covers the header and all rows, including the unwritten ones.
     checksum: LineChecksum,
-    /// When the request that caused the last flush finished. It starts at `Duration::MAX`, so that the first row is
-    /// flushed immediately.
+    /// When the request that caused the last flush finished. It starts at `Duration::MAX`, which is far from any
+    /// real time, so that the first row is flushed immediately.
     last_flush: Duration,
     write_error: Option<io::Error>,
     /// Whether the rows that were read back differ from those that were written.
@@ -131,6 +132,7 @@ impl RequestCsv {
     /// Returns a reader over the file from its start, followed by the rows that are still in memory.
     fn contents(&self) -> impl BufRead {
         let mut file = &self.file;
+        // A failed rewind counts as damage, which `problem` reports. Damage that was found earlier must stay recorded.
         if self.written > 0 && !self.is_damaged.get() {
             let rewound = file.rewind();
             self.is_damaged.set(rewound.is_err());
@@ -146,6 +148,7 @@ impl RecordSink for RequestCsv {
         let _ = self.format.write(&mut self.unwritten, &record);
         self.checksum.add(&self.unwritten.as_bytes()[start..]);
 
+        // Finish times can go backward, because they restart at zero after the warm-up.
         let since_last_flush = record.finished.abs_diff(self.last_flush);
         if self.unwritten.len() >= FLUSH_BYTES || since_last_flush >= FLUSH_INTERVAL {
             self.last_flush = record.finished;

@@ -50,6 +50,7 @@ impl RowFormat {
         write!(out, "{},{},", seconds(record.intended), seconds(record.finished))?;
         write!(out, "{},{},{},", millis(record.latency()), millis(record.service_time()), Optional(job_time))?;
 
+        // `placed_by` says who chose the node of a job's last attempt: the coordinator or the client.
         let placed_by = match record.attempts.last() {
             Some(attempt) if attempt.node.is_some() && record.kind.is_job() => attempt.placed_by.as_str(),
             _ => "",
@@ -71,6 +72,7 @@ impl RowFormat {
             Some(JobTimes { placement, transfer, queue, work, .. }) => {
                 write!(out, ",{},{},{},{}", millis(placement), millis(transfer), millis(queue), millis(work))?;
             }
+            // The four cells stay empty.
             None => out.push_str(",,,,"),
         }
         writeln!(out, ",{}", u8::from(record.is_warm_up))
@@ -78,28 +80,29 @@ impl RowFormat {
 
     /// Parses a row. Returns `None` if a required cell is missing or invalid.
     pub fn parse(&self, row: &str) -> Option<LoadRequestRecord> {
-        // Name the cells in the order of `HEADER`.
+        // Name the cells in the order of `HEADER`. A cell is `None` if the row ends before it.
         let [request, client, operation, outcome, node, start, end, _latency, rest @ ..] = split_cells(row);
         let [service_time, job_time, attempt_count, placed_by, failed_nodes, rest @ ..] = rest;
         let [bytes_in, bytes_out, error, image, attempt_log, detail, rest @ ..] = rest;
         let [placement, transfer, queue, work, warm_up] = rest;
 
-        let node = parse_node(node?);
+        // The node's cell is empty if no node responded.
+        let responder = parse_node(node?);
         let detail = detail.unwrap_or_default();
         let outcome = match outcome? {
             "success" => LoadRequestOutcome::Answered {
-                node: node?,
+                node: responder?,
                 job_time: parse_decimal(job_time?, MILLISECOND_DECIMALS)?,
                 bytes_out: parse_number::<u32>(bytes_out?)?.into(),
             },
-            "wrong" => LoadRequestOutcome::Wrong { node: node?, why: unquote(detail) },
+            "wrong" => LoadRequestOutcome::Wrong { node: responder?, why: unquote(detail) },
             "failed" => LoadRequestOutcome::Failed { reason: unquote(error?), detail: unquote(detail) },
             "not_sent" => LoadRequestOutcome::NotSent,
             _ => return None,
         };
         let attempts = match attempt_log {
             Some(log) => log.split_ascii_whitespace().map(parse_attempt).collect::<Option<_>>()?,
-            None => infer_attempts(parse_number(attempt_count?)?, placed_by?, failed_nodes?, node)?,
+            None => infer_attempts(parse_number(attempt_count?)?, placed_by?, failed_nodes?, responder)?,
         };
         let times = match placement {
             None | Some("") => None,
@@ -252,7 +255,8 @@ fn unquote(cell: &str) -> String {
     inside_quotes.unwrap_or(cell).replace("\"\"", "\"")
 }
 
-/// Formats a duration as its microseconds, with a decimal point before the last `decimals` digits.
+/// Formats a duration as its microseconds, with a decimal point before the last `decimals` digits. Six decimals give
+/// seconds, and three give milliseconds.
 struct Decimal {
     time: Duration,
     decimals: usize,
@@ -278,6 +282,7 @@ fn millis(time: Duration) -> Decimal {
 /// Parses what [`Decimal`] writes. The cell must have exactly `decimals` digits after the point.
 fn parse_decimal(cell: &str, decimals: usize) -> Option<Duration> {
     let bytes = cell.as_bytes();
+    // Without its decimal point, the cell is a number of microseconds.
     let point = bytes.len().checked_sub(decimals + 1)?;
     if bytes[point] != b'.' {
         return None;
@@ -291,16 +296,17 @@ fn parse_decimal(cell: &str, decimals: usize) -> Option<Duration> {
 /// anything else, or overflows the number.
 ///
 /// This and [`split_cells`] work on bytes, which makes reading a row three times as fast.
-fn append_digits(mut number: u64, mut digits: &[u8]) -> Option<u64> {
-    while let [digit @ b'0'..=b'9', rest @ ..] = digits {
+fn append_digits(mut number: u64, digits: &[u8]) -> Option<u64> {
+    if digits.is_empty() {
+        return None;
+    }
+    let mut remaining = digits;
+    while let [digit @ b'0'..=b'9', rest @ ..] = remaining {
         let value = u64::from(digit - b'0');
         number = number.checked_mul(10)?.checked_add(value)?;
-        if rest.is_empty() {
-            return Some(number);
-        }
-        digits = rest;
+        remaining = rest;
     }
-    None
+    if remaining.is_empty() { Some(number) } else { None }
 }
 
 fn parse_number<T: TryFrom<u64>>(cell: &str) -> Option<T> {

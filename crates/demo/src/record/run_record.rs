@@ -35,7 +35,7 @@ const EXIT_INVALID_DATA: u8 = 6;
 pub(crate) struct RunRecord {
     pub directory: PathBuf,
     pub manifest: RunManifest,
-    /// The nodes' events, on the run's clock.
+    /// The nodes' events, with their times converted to the load generator's clock.
     pub events: Vec<NodeEvent>,
     pub requests: Box<dyn RequestSource>,
     /// What is missing or inexact, naming the file concerned.
@@ -136,7 +136,8 @@ impl RecordedRunError {
 #[derive(Serialize, Deserialize)]
 struct ManifestFile {
     schema_version: u32,
-    /// Covers the manifest and the two checksums below, so that a damaged checksum is not mistaken for a damaged file.
+    /// Covers the manifest and the two checksums below, so that a damaged checksum is blamed on `run.json` and
+    /// not on the file that it describes.
     manifest_checksum: String,
     requests_checksum: String,
     events_checksum: String,

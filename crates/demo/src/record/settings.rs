@@ -1,6 +1,9 @@
 //! The settings of a run, as recorded in `run.json` and `report.json`.
 //!
 //! `core::primitive::str` is plain `str`. The `static_text` module explains why serde needs that spelling.
+//!
+//! An *attached* cluster is one that was already running (`--attach`). A *timed* run has a `--duration` instead of a
+//! number of requests.
 
 use std::time::Duration;
 
@@ -117,6 +120,7 @@ impl RunConditions {
         self.nodes.iter().all(|node| node.workers == workers).then_some(workers as usize)
     }
 
+    /// Returns the length of the warm-up: at most a day, and zero if there was none or the recorded value is negative.
     pub(crate) fn warm_up(&self) -> Duration {
         let seconds = self.warm_up_s.unwrap_or(0.0).min(MAX_WARM_UP_S);
         Duration::try_from_secs_f64(seconds).unwrap_or_default()

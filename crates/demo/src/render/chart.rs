@@ -14,6 +14,8 @@ const LEFT_MARGIN: f64 = 48.0;
 const FILE_WIDTH: f64 = 960.0;
 /// Approximate width of a character in a label, in pixels.
 const CHARACTER_WIDTH: f64 = 6.2;
+/// Text is vertically centered on a point if its baseline is this many pixels lower.
+const BASELINE_OFFSET: f64 = 4.0;
 /// A narrow screen has room for this many labels on the x axis.
 const MAX_NARROW_TICKS: usize = 6;
 /// A linear axis has at most this many steps between its ticks.
@@ -90,9 +92,11 @@ impl Canvas {
     /// Connects the points. A single point is drawn as a dot.
     pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke<'_>) {
         let Some((x, y)) = points.first() else { return };
+        // Paths do not accept percentages, so use a nested coordinate system that is 1000 units wide, and stretch it.
         let path: String = points.iter().map(|(x, y)| format!(" {:.1},{y:.1}", x * 1000.0)).collect();
         let height = self.height;
-        // Paths do not accept percentages, so stretch a nested coordinate system instead.
+        // The path moves to the first point and then draws a line to every point, including the first. A single point
+        // thus becomes a line of length zero, which shows as a dot.
         self.add(format_args!(
             "<svg viewBox=\"0 0 1000 {height}\" height=\"{height}\" preserveAspectRatio=\"none\" overflow=\"visible\"><path \
              d=\"M{:.1},{y:.1}L{path}\" {}/></svg>",
@@ -108,25 +112,32 @@ impl Canvas {
 
     /// Draws a panel's title, grid lines and tick labels. The title needs 34 pixels above the panel.
     pub(crate) fn grid(&mut self, panel: &Panel, title: &str) {
+        const LABEL_GAP: f64 = 6.0;
         self.title(panel.top, "title", title);
         for tick in panel.scale.ticks() {
             let y = panel.y(tick);
             self.line((0.0, y), (1.0, y), Stroke::Class("grid"));
-            self.shifted_text((0.0, y + 4.0), -6.0, "tick end", &format_tick(tick));
+            self.shifted_text((0.0, y + BASELINE_OFFSET), -LABEL_GAP, "tick end", &format_tick(tick));
         }
     }
 
     /// Draws an x axis, which needs 40 pixels below `y`. A narrow screen shows only some of the labels.
     pub(crate) fn x_axis(&mut self, y: f64, ticks: impl IntoIterator<Item = (f64, String)>, title: &str) {
+        // Distances below the axis, in pixels.
+        const TICK_LENGTH: f64 = 4.0;
+        const LABEL_BASELINE: f64 = 17.0;
+        const TITLE_BASELINE: f64 = 35.0;
+
         let ticks: Vec<_> = ticks.into_iter().collect();
         let narrow_step = ticks.len().div_ceil(MAX_NARROW_TICKS);
         for (index, (x, label)) in ticks.iter().enumerate() {
-            self.line((*x, y), (*x, y + 4.0), Stroke::Class("axis"));
+            self.line((*x, y), (*x, y + TICK_LENGTH), Stroke::Class("axis"));
+            // The class `wide` hides a label on a narrow screen.
             let class = if index % narrow_step == 0 { "tick middle" } else { "tick middle wide" };
-            self.text((*x, y + 17.0), class, label);
+            self.text((*x, y + LABEL_BASELINE), class, label);
         }
         self.line((0.0, y), (1.0, y), Stroke::Class("axis"));
-        self.text((0.5, y + 35.0), "tick middle", title);
+        self.text((0.5, y + TITLE_BASELINE), "tick middle", title);
     }
 
     /// Draws a right-aligned legend on one line, with its baseline at `y`.
@@ -136,11 +147,12 @@ impl Canvas {
         const ENTRY_GAP: f64 = 10.0;
 
         // Entries are placed from right to left. `shift` is the offset in pixels from the plot's right edge.
+        // Starting at `ENTRY_GAP` cancels the gap after the rightmost entry.
         let mut shift = ENTRY_GAP;
         for (stroke, name) in entries.iter().rev() {
             shift -= SAMPLE_WIDTH + ENTRY_GAP + CHARACTER_WIDTH * name.chars().count() as f64;
             let style = stroke.attributes();
-            let middle = y - 4.0;
+            let middle = y - BASELINE_OFFSET;
             self.add(format_args!(
                 "<svg x=\"100%\" overflow=\"visible\"><path d=\"M{shift:.0},{middle}h13\" {style}/></svg>"
             ));
@@ -167,10 +179,12 @@ impl Canvas {
         self.wrap(&format!("<style>\n{STYLE}</style>\n<rect width=\"100%\" height=\"100%\" class=\"ground\"/>\n"))
     }
 
+    /// Puts the chart into a padded `<svg>` element of fixed proportions. `prefix` is markup that precedes the chart.
     fn wrap(self, prefix: &str) -> String {
         const PADDING: f64 = 12.0;
         let Canvas { height, description, elements } = self;
         let x = LEFT_MARGIN + PADDING;
+        // The padding counts once on the left and twice on the right.
         let width = FILE_WIDTH - LEFT_MARGIN - 3.0 * PADDING;
         let outer_height = height + 2.0 * PADDING;
         format!(
@@ -214,6 +228,7 @@ impl Scale {
 
     /// Returns a logarithmic scale that covers `min` to `max`.
     pub(crate) fn log(min: f64, max: f64) -> Scale {
+        // The fallbacks apply beyond the range of `round_values`, which starts at 0.001.
         let lower = round_values().take_while(|value| *value <= min).last().unwrap_or(0.001);
         let upper = round_values().find(|value| *value >= max && *value > lower).unwrap_or(lower * 10.0);
         Scale::Log { min: lower, max: upper }

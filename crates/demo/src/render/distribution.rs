@@ -8,10 +8,15 @@ use crate::render::page;
 use crate::render::svg::node_color;
 
 const BARS: usize = 60;
+/// Both charts borrow the first color of the nodes' palette.
+const COLOR_INDEX: usize = 0;
 /// The edges of the plot, in pixels from the top of the chart.
 const TOP: f64 = 34.0;
 const BOTTOM: f64 = 190.0;
-const HEIGHT: f64 = BOTTOM + 40.0;
+const X_AXIS_HEIGHT: f64 = 40.0;
+const HEIGHT: f64 = BOTTOM + X_AXIS_HEIGHT;
+/// The legend is on the same line as the title.
+const LEGEND_BASELINE: f64 = TOP - 14.0;
 /// The least height of a bar in pixels, which keeps a single outlier visible.
 const MIN_BAR_HEIGHT: f64 = 2.5;
 /// The count axis reaches at least this value, so that its ticks are whole numbers.
@@ -32,7 +37,8 @@ pub(crate) fn distribution_section(latencies: &LatencyDistribution) -> String {
 fn count_by_bar(latencies: &LatencyDistribution, axis: Scale) -> [u64; BARS] {
     let mut counts = [0; BARS];
     for step in latencies.histogram().iter_recorded() {
-        let bar = axis.fraction(step.value_iterated_to() as f64 / 1000.0) * BARS as f64;
+        let latency_ms = step.value_iterated_to() as f64 / 1000.0;
+        let bar = axis.fraction(latency_ms) * BARS as f64;
         counts[(bar as usize).min(BARS - 1)] += step.count_at_value();
     }
     counts
@@ -46,7 +52,7 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
     let mut canvas = Canvas::new(HEIGHT, "Histogram of request latency");
     canvas.grid(&panel, "Requests");
 
-    let fill = format!("fill=\"{}\" class=\"bar\"", node_color(0));
+    let fill = format!("fill=\"{}\" class=\"bar\"", node_color(COLOR_INDEX));
     for (bar, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
         let left = bar as f64 / BARS as f64;
         let right = (bar + 1) as f64 / BARS as f64;
@@ -58,7 +64,7 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
     for (name, ms) in markers {
         canvas.line((axis.fraction(ms), TOP), (axis.fraction(ms), BOTTOM), Stroke::Class(name));
     }
-    canvas.legend(TOP - 14.0, &markers.map(|(name, _)| (Stroke::Class(name), name)));
+    canvas.legend(LEGEND_BASELINE, &markers.map(|(name, _)| (Stroke::Class(name), name)));
     let ticks = axis.ticks().into_iter().map(|ms| (axis.fraction(ms), format_tick(ms)));
     canvas.x_axis(BOTTOM, ticks, "Latency (ms, log scale)");
     canvas.into_figure()
@@ -66,7 +72,7 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
 
 fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
     // The x axis is logarithmic: p90 is one decade from the left, p99 is two, and so on. With n samples, it takes
-    // log10(n) decades to reach the slowest one.
+    // log10(n) decades to reach the slowest one. The axis extends at least to p99, and at most to the last tick.
     let decades = ((latencies.count() as f64).log10().ceil() as usize).clamp(2, PERCENTILE_TICKS.len() - 1);
     let x_of = |quantile: f64| -(1.0 - quantile).log10() / decades as f64;
     let panel = Panel { top: TOP, bottom: BOTTOM, scale: Scale::linear(summary.max) };
@@ -82,11 +88,11 @@ fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentile
             points.push((x_of(quantile), panel.y(micros as f64 / 1000.0)));
         }
     }
-    canvas.curve(&points, Stroke::Color(node_color(0)));
+    canvas.curve(&points, Stroke::Color(node_color(COLOR_INDEX)));
 
     for (name, quantile, ms) in [("p50", 0.5, summary.p50), ("p95", 0.95, summary.p95), ("p99", 0.99, summary.p99)] {
         let (x, y) = (x_of(quantile), panel.y(ms));
-        canvas.dot((x, y), node_color(0), &format!("{name}: {} ms", format_significant(ms)));
+        canvas.dot((x, y), node_color(COLOR_INDEX), &format!("{name}: {} ms", format_significant(ms)));
         canvas.text((x, y - 9.0), "halo middle", name);
     }
     let ticks = (0..=decades).map(|decade| (decade as f64 / decades as f64, PERCENTILE_TICKS[decade].to_owned()));

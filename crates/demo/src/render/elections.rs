@@ -27,6 +27,7 @@ pub(super) fn elections(report: &RunReport) -> Section {
         return Section { title, blocks: vec![Block::Note("No elections were recorded.".to_owned())] };
     }
     let headers = ["Time", "Term", "Cause", "Winner", "Reason", "Loads, in rank order"];
+    // Text columns are left-aligned. The others hold right-aligned numbers.
     let mut rankings = Table::new(headers).text_columns([0, 2, 3, 4, 5]);
     let headers = ["Time", "Started by", "Votes", "Duration", "Messages"];
     let steps = ELECTION_STEPS.map(|(name, _)| name);
@@ -72,15 +73,17 @@ fn describe_candidate(result: &ElectionResult, candidate: &CandidateStatus) -> S
 }
 
 fn cost_row(Election { at_s, result }: &Election, messages: Option<&MessageCounts>) -> Vec<String> {
-    let voters = result.votes.iter().map(ToString::to_string).reduce(|list, node| format!("{list}, {node}"));
+    let supporters = result.votes.iter().map(ToString::to_string).reduce(|list, node| format!("{list}, {node}"));
     let mut cells = vec![
         format_time(*at_s),
+        // `caller` is the node that started the election. A native Raft election has none.
         result.caller.map_or_else(|| "Raft".to_owned(), |node| format!("node\u{a0}{node}")),
-        or_dash(voters.map(|nodes| format!("nodes {nodes} ({} of {})", result.votes.len(), result.voters))),
+        or_dash(supporters.map(|nodes| format!("nodes {nodes} ({} of {})", result.votes.len(), result.voters))),
         format!("{:.1} ms", result.took_micros as f64 / 1000.0),
     ];
 
     let step_counts = ELECTION_STEPS.map(|(_, message_types)| count_messages(messages, message_types));
+    // The total is `None` if the messages were not counted.
     let total: Option<u64> = step_counts.into_iter().sum();
     cells.push(or_dash(total.map(format_thousands)));
     for count in step_counts {

@@ -1,4 +1,6 @@
 //! HdrHistogram output: the percentile distribution (`.hgrm`) and the interval log (`.hlog`).
+//!
+//! The histograms hold microseconds, so dividing a value by 1000 gives milliseconds.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -70,6 +72,7 @@ pub fn write_hlog(
         .with_max_value_divisor(1000.0)
         .begin_log_with(out, &mut serializer)?;
 
+    // Each pass consumes the samples of one second. A sample that is out of order counts toward the current second.
     let mut samples = samples.into_iter().peekable();
     while let Some(second) = samples.peek().map(|sample| sample.finished.as_secs()) {
         let mut by_tag: BTreeMap<String, LatencyDistribution> = BTreeMap::new();

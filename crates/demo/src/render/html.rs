@@ -86,9 +86,10 @@ fn subtitle(report: &RunReport) -> String {
 /// Renders the totals, the timeline, and the summary with the thresholds.
 fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
+    // `story` is the summary in sentences. Its headline sentences come first: the outcome, and then the throughput.
     let outcome = report.story.first().map_or("Requests", String::as_str);
 
-    // The story starts with the outcome, which becomes a heading, and the throughput, which a tile already shows. The
+    // The outcome becomes a heading, and a tile already shows the throughput, so the summary skips both sentences. The
     // throughput sentence is kept only if it also describes a target rate or a ramp.
     let keeps_throughput = report.run.rate.is_some() || report.conditions.ramp_s.is_some();
     let skipped = if keeps_throughput { HEADLINE_SENTENCES - 1 } else { HEADLINE_SENTENCES };
@@ -128,6 +129,7 @@ fn conditions(report: &LoadTestReport) -> String {
     let nodes = format_count(run.nodes as u64, "node");
     let is_local = run.attached.is_empty();
     let cluster = if is_local { format!("{nodes}, local") } else { format!("{nodes}, attached") };
+    // The demo did not start the nodes of an attached cluster, so they may have a delay that it does not know of.
     let no_delay = if is_local { "none" } else { "unknown" };
     page::facts(&[
         ("Load", describe_amount(run, conditions)),

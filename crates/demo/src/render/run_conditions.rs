@@ -14,6 +14,7 @@ pub(super) fn describe_amount(run: &LoadTestSettings, conditions: &RunConditions
     let total = format_thousands(u64::from(run.clients) * u64::from(run.requests_each));
     match conditions.duration_s {
         Some(seconds) => format!("{clients} for {seconds} s"),
+        // A merge of runs of different lengths has neither a duration nor a number of requests.
         None if run.requests_each == 0 => clients,
         None => format!("{clients} × {} = {total}", format_count(run.requests_each.into(), "request")),
     }

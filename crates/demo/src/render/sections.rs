@@ -1,4 +1,8 @@
 //! The details of a report, as sections that the text and the HTML report both show.
+//!
+//! A [`Section`] is a title and a list of blocks. [`Table::with_rows`] returns no block if there are no rows, and
+//! [`Table::text_columns`] takes the indices of the left-aligned columns. Times in seconds count from the start of the
+//! load, so a negative time is before the load. An *attached* cluster is one that the demo did not start itself.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +42,7 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
     let facts = vec![
         (
             "Mean requests in flight",
-            or_dash(report.concurrency.as_ref().map(|run| format!("{:.1}", run.mean_in_flight))),
+            or_dash(report.concurrency.as_ref().map(|concurrency| format!("{:.1}", concurrency.mean_in_flight))),
         ),
         ("Attempts", format_thousands(attempts.total)),
         ("Retries", format_thousands(attempts.retries)),
@@ -63,7 +67,7 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
         "A client retries when an attempt fails or is overdue. If two attempts are open, the first response wins; a \
          cancelled attempt lost that race, and is not an error. Throughput counts only successful requests. {verified}"
     );
-    explained("Results", Some(Block::Facts(facts)), note)
+    section_with_note("Results", Some(Block::Facts(facts)), note)
 }
 
 pub(super) fn merged_runs(report: &LoadTestReport) -> Section {
@@ -72,7 +76,7 @@ pub(super) fn merged_runs(report: &LoadTestReport) -> Section {
     let table = Table::new(["Run", "Start", "Duration", "Clients", "Requests"].into_iter().chain(labels));
     let note = "The merged percentiles come from all requests together. The merged throughput covers the time from the \
                 first start to the last end.";
-    explained("Runs", table.with_rows(rows), note)
+    section_with_note("Runs", table.with_rows(rows), note)
 }
 
 fn merged_run_row(run: &MergedRunSummary, first_start_ms: u64) -> Vec<String> {
@@ -185,7 +189,7 @@ pub(super) fn latencies(report: &LoadTestReport) -> Section {
     };
     let caveat = unreliable_percentiles_note(report.totals.successful);
     let table = Table::new(["Requests", "Count", "Min", "Mean", "P50", "P90", "P95", "P99", "P99.9", "Max"]);
-    explained("Latency (ms)", table.with_rows(rows), format!("{LATENCY_METHOD} {model}{caveat}"))
+    section_with_note("Latency (ms)", table.with_rows(rows), format!("{LATENCY_METHOD} {model}{caveat}"))
 }
 
 fn latency_row(name: &str, latencies: &LatencySummary) -> Vec<String> {
@@ -216,7 +220,7 @@ fn unreliable_percentiles_note(samples: u64) -> String {
 pub(super) fn job_time(report: &LoadTestReport) -> Section {
     let note = "Placement: until the successful upload started, including earlier attempts. Transfer: the upload and \
                 the download. Queue: waiting for a worker. Work: on the worker.";
-    explained("Time per request", job_time_table(report), note)
+    section_with_note("Time per request", job_time_table(report), note)
 }
 
 fn job_time_table(report: &LoadTestReport) -> Option<Block> {
@@ -293,14 +297,19 @@ fn failure_table(report: &LoadTestReport) -> Option<Block> {
 }
 
 fn failure_row(failure: &NodeFailureReport) -> [String; 11] {
+    // If nobody observed the start of the failure, `from_s` is the latest possible time, and the durations that are
+    // measured from it are unknown.
     let time_prefix = if failure.has_unknown_start { "by " } else { "" };
     let role = match failure.role {
         NodeRole::Coordinator => "coordinator",
         NodeRole::Follower => "follower",
         NodeRole::Unknown => UNKNOWN,
     };
-    let down_for =
-        if failure.has_unknown_start { UNKNOWN.to_owned() } else { format_length(failure.from_s, failure.until_s) };
+    let down_for = if failure.has_unknown_start {
+        UNKNOWN.to_owned()
+    } else {
+        format_period_length(failure.from_s, failure.until_s)
+    };
     let failover_time = failure.failover.map(|failover| match format_failover(failover) {
         Some(time) if !failure.has_unknown_start => time,
         _ => UNKNOWN.to_owned(),
@@ -340,7 +349,7 @@ fn connection_loss_row(loss: &ConnectionLoss) -> [String; 4] {
     [
         format_time(loss.from_s),
         format!("node {}", loss.node),
-        format_length(loss.from_s, loss.until_s),
+        format_period_length(loss.from_s, loss.until_s),
         state.to_owned(),
     ]
 }
@@ -378,6 +387,7 @@ pub(super) fn nodes(report: &LoadTestReport) -> Section {
         "Cores",
         "Memory",
     ];
+    // The addresses of an attached cluster go in a table of their own, with its clocks.
     if !is_attached {
         headers.push("Address");
     }
@@ -396,7 +406,7 @@ pub(super) fn nodes(report: &LoadTestReport) -> Section {
         note += " The columns from Jobs on cover the time of one of the runs.";
     }
 
-    let mut section = explained("Nodes", table, note);
+    let mut section = section_with_note("Nodes", table, note);
     if is_attached {
         section.blocks.extend(address_table(report));
     }
@@ -424,7 +434,8 @@ fn node_row(report: &LoadTestReport, row: &NodeReportRow, share: &NodeShare) -> 
         format_thousands(row.answers).into(),
     ];
 
-    // These values come from the node's own status. A node without any memory use is taken to have sent none.
+    // These values come from the node's own status. Every status reports some memory use, so zero means that no
+    // status arrived.
     let has_status = row.usage.memory_max_bytes > 0;
     let status_values = [
         format_thousands(row.jobs_done),
@@ -444,7 +455,7 @@ fn node_row(report: &LoadTestReport, row: &NodeReportRow, share: &NodeShare) -> 
     cells
 }
 
-/// Lists the addresses and clocks of an attached cluster, which is one that the demo did not start itself.
+/// Lists the addresses and clocks of an attached cluster.
 fn address_table(report: &LoadTestReport) -> Option<Block> {
     let mut rows = Vec::new();
     for row in &report.nodes {
@@ -470,7 +481,7 @@ pub(super) fn notes(report: &LoadTestReport) -> Section {
 }
 
 /// Returns a section with a table and its explanation, or an empty one if there is no table.
-fn explained(title: &'static str, table: Option<Block>, note: impl Into<String>) -> Section {
+fn section_with_note(title: &'static str, table: Option<Block>, note: impl Into<String>) -> Section {
     let blocks = match table {
         Some(table) => vec![table, Block::Note(note.into())],
         None => Vec::new(),
@@ -486,8 +497,9 @@ pub(super) fn format_time(at_s: f64) -> String {
     if at_s < 0.0 { "before load".to_owned() } else { format!("{at_s:.2} s") }
 }
 
-/// Formats the length of a period. The start of one that began before the load may be unknown.
-fn format_length(from_s: f64, until_s: Option<f64>) -> String {
+/// Formats the length of a period. If it began before the load, its start may be unknown, so the time since the start
+/// of the load is given as a lower bound.
+fn format_period_length(from_s: f64, until_s: Option<f64>) -> String {
     match until_s {
         None => "rest of run".to_owned(),
         Some(until_s) if from_s < 0.0 => format!("over {:.2} s", until_s.max(0.0)),

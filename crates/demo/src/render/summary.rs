@@ -36,6 +36,7 @@ fn render_with(report: &LoadTestReport, max_failures: usize, all_recovered: bool
     text += &row("Failures", Bold, &narrative::history_sentences(report, max_failures), color);
     text += &row("Limit", Bold, &limit_paragraphs(report), color);
 
+    // A run with `--op share` checks the view counts at its end, and `rights` is the result of that check.
     if let Some(rights) = &report.rights {
         let style = if rights.is_valid() { Good } else { Bad };
         text += &row("Views", style, &[format_rights_summary(rights)], color);
@@ -75,6 +76,7 @@ fn row(label: &str, style: TerminalTextStyle, paragraphs: &[String], color: Colo
 }
 
 fn describe_requests(report: &LoadTestReport) -> Option<String> {
+    // The story is the run's summary in sentences, of which the first states the overall outcome.
     let mut outcome = report.story.first()?.clone();
     if report.totals.failed > 0 {
         outcome += &format!(" {} failed.", format_thousands(report.totals.failed));
@@ -97,6 +99,7 @@ fn balancing_paragraphs(report: &LoadTestReport) -> Vec<String> {
     paragraphs
 }
 
+/// Explains what limited the throughput, and lists any limits that the load generator itself reached.
 fn limit_paragraphs(report: &LoadTestReport) -> Vec<String> {
     let mut paragraphs = Vec::new();
     if let Some(concurrency) = &report.concurrency {

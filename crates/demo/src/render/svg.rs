@@ -23,6 +23,10 @@ const COMPACT_LANE_HEIGHT: f64 = 18.0;
 /// A cluster with more nodes gets compact lanes.
 const MAX_FULL_HEIGHT_LANES: usize = 5;
 const LANE_GAP: f64 = 4.0;
+/// Pixels between a node's name and the left end of its lane.
+const LANE_NAME_GAP: f64 = 6.0;
+/// How far the baseline of a text is below its vertical center.
+const BASELINE_OFFSET: f64 = 4.0;
 /// How far a legend's baseline is above its panel.
 const LEGEND_OFFSET: f64 = 14.0;
 /// Pixels between the start of a period and its label.
@@ -37,7 +41,7 @@ const MAX_BARS: usize = 2400;
 const MAX_MARKERS: usize = 300;
 const MAX_LABELED_FAILURES: usize = 10;
 const MAX_TIME_STEPS: f64 = 12.0;
-/// With more columns, bars are drawn without an outline between them.
+/// A chart with more columns than this draws its bars without an outline between them.
 const MAX_SPACED_COLUMNS: usize = 60;
 /// The throughput axis exceeds the highest bar by this factor, which leaves space for the failure labels.
 const HEADROOM: f64 = 1.15;
@@ -65,6 +69,7 @@ pub fn render_svg_file(report: &LoadTestReport) -> String {
 /// Draws the charts that share the run's time axis.
 pub(super) struct RunTimeline<'a> {
     report: &'a LoadTestReport,
+    /// The end of the time axis, in seconds since the start of the load.
     end_s: f64,
     seconds_per_column: usize,
 }
@@ -89,8 +94,9 @@ impl<'a> RunTimeline<'a> {
     pub(super) fn new(report: &'a LoadTestReport) -> RunTimeline<'a> {
         let last_recovery = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(0.0, f64::max);
         let end_s = (report.timeline.len() as f64).max(last_recovery).max(1.0);
-        let columns = (MAX_BARS / report.nodes.len().max(1)).clamp(1, MAX_COLUMNS);
-        RunTimeline { report, end_s, seconds_per_column: report.timeline.len().div_ceil(columns).max(1) }
+        // Each column stacks one bar per node.
+        let max_columns = (MAX_BARS / report.nodes.len().max(1)).clamp(1, MAX_COLUMNS);
+        RunTimeline { report, end_s, seconds_per_column: report.timeline.len().div_ceil(max_columns).max(1) }
     }
 
     /// Describes what the chart of a long run leaves out.
@@ -153,7 +159,8 @@ impl<'a> RunTimeline<'a> {
     /// Renders each node's load over time as HTML, or `None` if no load was sampled.
     pub(super) fn load_figure(&self) -> Option<String> {
         let history = &self.report.node_load;
-        let highest = history.by_node.values().flatten().flatten().copied().reduce(f64::max)?;
+        let known_loads = history.by_node.values().flatten().filter_map(|load| *load);
+        let highest = known_loads.reduce(f64::max)?;
         let panel = Panel { top: 34.0, bottom: 190.0, scale: Scale::linear(highest.max(1.0)) };
         let mut canvas = Canvas::new(panel.bottom + AXIS_HEIGHT, "Load of each node over time");
         self.draw_failure_bands(&mut canvas, &panel);
@@ -196,6 +203,7 @@ impl<'a> RunTimeline<'a> {
         }
     }
 
+    /// Draws a line for each election, except those before the load, which have a negative time.
     fn draw_elections(&self, canvas: &mut Canvas, top: f64, bottom: f64) {
         for election in self.report.elections.iter().take(MAX_MARKERS).filter(|election| election.at_s >= 0.0) {
             let x = self.x(election.at_s);
@@ -257,16 +265,18 @@ impl<'a> RunTimeline<'a> {
         // On a narrow screen, a label covers more of the chart.
         const NARROW_EXTRA_WIDTH: f64 = 0.2;
         const NARROW_MAX_X: f64 = 0.7;
+        const LABEL_HEIGHT: f64 = 13.0;
 
-        let baseline = top + 13.0;
-        let mut free_from = 0.0;
+        let baseline = top + LABEL_HEIGHT;
+        let mut previous_label_end = 0.0;
         for failure in self.failures() {
             let x = self.x(failure.from_s);
-            if (free_from..MAX_X).contains(&x) {
-                let is_near_previous = free_from > 0.0 && x < free_from + NARROW_EXTRA_WIDTH;
+            if (previous_label_end..MAX_X).contains(&x) {
+                let has_previous = previous_label_end > 0.0;
+                let is_near_previous = has_previous && x < previous_label_end + NARROW_EXTRA_WIDTH;
                 let class = if is_near_previous || x > NARROW_MAX_X { "failure-label wide" } else { "failure-label" };
                 canvas.shifted_text((x, baseline), LABEL_INDENT, class, &format!("node {} failed", failure.node));
-                free_from = x + LABEL_WIDTH;
+                previous_label_end = x + LABEL_WIDTH;
             }
         }
     }
@@ -318,8 +328,8 @@ impl<'a> RunTimeline<'a> {
             let node = row.node;
             let top = LANES_TOP + lane_height * position as f64;
             let bottom = top + lane_height - LANE_GAP;
-            let baseline = (top + bottom) / 2.0 + 4.0;
-            canvas.shifted_text((0.0, baseline), -6.0, "end", &format!("node {node}"));
+            let baseline = (top + bottom) / 2.0 + BASELINE_OFFSET;
+            canvas.shifted_text((0.0, baseline), -LANE_NAME_GAP, "end", &format!("node {node}"));
             let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_color(position));
             let title = format!("node {node}: {}", format_count(row.answers, "response"));
             canvas.rect([0.0, top, 1.0, bottom], &attributes, &title);
@@ -351,6 +361,7 @@ impl<'a> RunTimeline<'a> {
                 canvas.text(((left + right) / 2.0, baseline), &format!("failure-label middle{class}"), &length);
             }
 
+            // After its failure has ended, the node catches up before it is active again.
             if failure.until_s.is_some() {
                 let active = failure.active_again_s.unwrap_or(self.end_s);
                 let title = format!("node {node} recovered in {:.0} ms", (active - until) * 1000.0);
@@ -411,6 +422,7 @@ impl<'a> RunTimeline<'a> {
             }
             spans.push((from, until));
         }
+        // A failure that covers the start or the end of a term leaves an empty or reversed span.
         spans.retain(|(from, until)| from < until);
         spans
     }

@@ -11,7 +11,8 @@ const MAX_HTML_ROWS: usize = 100;
 /// Width of a printed page in characters. `print.css` makes the page 703 pixels wide, and a digit of a wide font such as
 /// DejaVu Sans takes 6.4 pixels.
 const PRINTED_COLUMNS: usize = 109;
-/// A longer word, such as a path, may break anywhere in HTML. `report.css` gives its cell this minimum width.
+/// A word with more characters than this, such as a path, may break anywhere in HTML. `report.css` uses the same number
+/// as the minimum width of such a cell.
 const MAX_UNBROKEN_WIDTH: usize = 20;
 
 pub(crate) struct Section {
@@ -132,8 +133,10 @@ impl<T: AsRef<str>> From<T> for Cell {
 /// A table. The first cell of a row is its header.
 pub(crate) struct Table {
     headers: Vec<Cell>,
+    /// The indices of the left-aligned columns, which hold words instead of numbers.
     text_columns: Vec<usize>,
     rows: Vec<Vec<Cell>>,
+    /// Without a limit, plain text shows all rows and HTML shows [`MAX_HTML_ROWS`].
     max_rows: Option<usize>,
 }
 
@@ -217,13 +220,15 @@ impl Table {
     fn printed_width(&self, column: usize, rows: &[Vec<Cell>]) -> usize {
         let cells = rows.iter().filter_map(|row| row.get(column));
         let widths = cells.map(|cell| self.unbroken_width(column, cell).min(MAX_UNBROKEN_WIDTH));
-        widths.fold(longest_word(&self.headers[column].text), usize::max) + 1
+        let widest_cell = widths.max().unwrap_or(0);
+        let header_width = longest_word(&self.headers[column].text);
+        widest_cell.max(header_width) + 1
     }
 
     /// Renders the table in as many parts as it takes to fit the width. Each part repeats the first column.
     pub fn to_text(&self) -> String {
         let shown = self.max_rows.unwrap_or(usize::MAX);
-        let mut columns = (0..self.headers.len()).map(|column| self.text_column(column, shown));
+        let mut columns = (0..self.headers.len()).map(|column| self.padded_column(column, shown));
         let first_column = columns.next().unwrap_or_default();
 
         // Each part is a list of lines. Lines are padded, so the first one gives the width of a part or a column.
@@ -249,7 +254,7 @@ impl Table {
     }
 
     /// Returns a column's lines, padded to one width. A header that is wider than the values takes two lines.
-    fn text_column(&self, column: usize, shown: usize) -> Vec<String> {
+    fn padded_column(&self, column: usize, shown: usize) -> Vec<String> {
         let cells = self.rows.iter().take(shown).map(|row| row.get(column).map_or("", |cell| &cell.text));
         let header = self.headers[column].text.as_str();
         let is_header_widest = cells.clone().all(|text| width(text) < width(header));
@@ -275,6 +280,7 @@ impl Table {
 fn split_columns(widths: &[usize]) -> Vec<Vec<usize>> {
     let value_columns: Vec<usize> = (1..widths.len()).collect();
     let fits = |part: &Vec<usize>| part.iter().map(|column| widths[*column]).sum::<usize>() <= PRINTED_COLUMNS;
+    // The initial value is the result for a table without value columns. Otherwise, try ever more parts until all fit.
     let mut parts = vec![vec![0]];
     for part_count in 1..=value_columns.len() {
         let columns_per_part = value_columns.len().div_ceil(part_count);

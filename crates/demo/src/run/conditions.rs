@@ -1,5 +1,7 @@
 //! The conditions of an experiment: its duration, the length of its failures, the placement policy and each node's
 //! capacity and link. [`ConditionArguments`] holds the flags, and [`RunConditions`] their record in the report.
+//!
+//! The demo either starts its *own* nodes, or uses an *attached* cluster that is already running (`--attach`).
 
 use std::time::Duration;
 
@@ -26,7 +28,7 @@ const MAX_LATENCY_MS: u64 = 2000;
 /// election of a new coordinator and the wait until all client machines start together.
 const DOWN_MARGIN: Duration = Duration::from_secs(6);
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flags that set an experiment's conditions.
 #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
@@ -115,7 +117,7 @@ impl ConditionArguments {
     pub(crate) fn failure_overhang(&self) -> Duration {
         if self.down.unwrap_or(0) > 0 {
             // The nodes stay down until the last request has timed out.
-            self.shape.timeout.unwrap_or(DEFAULT_TIMEOUT)
+            self.shape.timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT)
         } else {
             self.fail_for.unwrap_or_default()
         }
@@ -124,7 +126,9 @@ impl ConditionArguments {
     /// Returns the sockets that one connection needs: the client's, plus two more if it passes through an emulated
     /// link.
     pub(crate) fn sockets_per_connection(&self) -> u32 {
-        if self.link(0).is_some() { 3 } else { 1 }
+        // Either all nodes have an emulated link or none has, so checking the first is enough.
+        let emulates_links = self.link(0).is_some();
+        if emulates_links { 3 } else { 1 }
     }
 
     /// Returns the job settings of each of the demo's own nodes.

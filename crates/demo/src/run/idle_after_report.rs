@@ -1,5 +1,8 @@
 //! Keeps the cluster running after the report in interactive use, and shows its events until Ctrl-C. In a terminal,
 //! they scroll above a footer with the dashboard's URL and the nodes' states.
+//!
+//! `prepared.own` holds the nodes that the demo started itself. It is `None` for an *attached* cluster, which was
+//! already running (`--attach`).
 
 use std::time::Duration;
 
@@ -35,25 +38,28 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     };
     tokio::select! {
         () = load => {}
-        () = fail_and_show(prepared, start_unix_ms) => {}
+        () = inject_failures_and_print_events(prepared, start_unix_ms) => {}
     }
 }
 
-async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
+async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     let PreparedLoadTest { options, observer, own, .. } = prepared;
-    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    let node_stdins = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    // The scripted scenario is over, so the demo follows it with random failures, one node at a time. With `--failures
+    // random`, the demo injects nothing, because the nodes fail by themselves.
     let injects_failures = options.failures == FailureInjectionMode::Scenario;
-    let start = now();
-    let header = running_notice(prepared);
-    let figures = prepared.answers.totals().map(format_figures).unwrap_or_default();
-    let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
+    let idle_since = now();
+    let notice = running_notice(prepared);
+    let run_totals = prepared.answers.totals().map(format_totals).unwrap_or_default();
+    let elapsed_at_start = Duration::ZERO;
+    let mut random_failures = RandomFailureScheduler::new(options.seed, elapsed_at_start);
 
-    // A terminal shows the header as part of its footer. A file or pipe gets it once.
+    // A terminal shows the notice as part of its footer. A file or pipe gets it once.
     let mut screen = None;
     if accepts_escape_codes(&std::io::stdout()) {
         screen = Some(Screen::default());
     } else {
-        let is_output_open = terminal::print(&format!("\n{header}\n"));
+        let is_output_open = terminal::print(&format!("\n{notice}\n"));
         if !is_output_open {
             return;
         }
@@ -64,19 +70,21 @@ async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     loop {
         ticks.tick().await;
         let events = observer.poll_lines(start_unix_ms).await;
-        let elapsed = now().since(start);
+        let elapsed = now().since(idle_since);
         let snapshot = observer.snapshot();
         if injects_failures {
-            let observation = build_observation(elapsed, 0, &snapshot);
+            // Random failures do not depend on the number of requests.
+            let requests_done = 0;
+            let observation = build_observation(elapsed, requests_done, &snapshot);
             if let Some(command) = random_failures.step_singly(&observation) {
-                execute_and_record(prepared, inputs.as_ref(), command).await;
+                execute_and_record(prepared, node_stdins.as_ref(), command).await;
             }
         }
 
         let loads = format_simulated_loads(prepared);
         let text = if let Some(screen) = &mut screen {
-            let status = format!("Simulated load: {loads}\n{figures}nodes {}", snapshot.compact_line());
-            screen.update(&events, &header, &status, terminal::columns())
+            let status = format!("Simulated load: {loads}\n{run_totals}nodes {}", snapshot.compact_line());
+            screen.update(&events, &notice, &status, terminal::columns())
         } else if !events.is_empty() || elapsed >= next_state_line {
             next_state_line = elapsed + STATE_LINE_INTERVAL;
             let lines = format_events(&events);
@@ -106,10 +114,10 @@ fn running_notice(prepared: &PreparedLoadTest) -> String {
     lines.join("\n")
 }
 
-async fn execute_and_record(prepared: &PreparedLoadTest, inputs: Option<&StdinHandles>, command: FailureCommand) {
+async fn execute_and_record(prepared: &PreparedLoadTest, node_stdins: Option<&StdinHandles>, command: FailureCommand) {
     let PreparedLoadTest { cluster, observer, .. } = prepared;
     let at_unix_ms = observer.now_ms();
-    if let Err(error) = execute_command(cluster, inputs, &command).await {
+    if let Err(error) = execute_command(cluster, node_stdins, &command).await {
         observer.record_action(at_unix_ms, error);
     } else if let FailureCommand::Fail { node, .. } = command {
         observer.record_injection(node, at_unix_ms);
@@ -125,7 +133,7 @@ fn format_events(events: &[String]) -> String {
     events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect()
 }
 
-fn format_figures(totals: RunTotals) -> String {
+fn format_totals(totals: RunTotals) -> String {
     let p95 = totals.latency_ms.map(|ms| format!("P95 {}  ", format_latency(ms.p95))).unwrap_or_default();
     format!("run: {} req/s  {p95}", format_value(totals.requests_per_sec))
 }
@@ -137,13 +145,15 @@ struct Screen {
 }
 
 impl Screen {
-    /// Returns the text that replaces the old footer with `events` and a new footer, which consists of `header` and
-    /// `status`. The header is left for the terminal to wrap, because a line break would split its URL.
-    fn update(&mut self, events: &[String], header: &str, status: &str, columns: usize) -> String {
-        let mut footer = header.to_owned();
+    /// Returns the text that replaces the old footer with `events` and a new footer, which consists of `notice` and
+    /// `status`. The notice is left for the terminal to wrap, because a line break would split its URL.
+    fn update(&mut self, events: &[String], notice: &str, status: &str, columns: usize) -> String {
+        // The status leaves the last column free, so that the terminal never wraps it.
+        let status_width = columns.saturating_sub(1);
+        let mut footer = notice.to_owned();
         for line in status.lines() {
             footer.push('\n');
-            footer.push_str(&wrap_text("", line, columns.saturating_sub(1)));
+            footer.push_str(&wrap_text("", line, status_width));
         }
         if footer == self.footer && events.is_empty() {
             return String::new();

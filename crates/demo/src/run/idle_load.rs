@@ -57,6 +57,7 @@ pub(super) async fn renew_loads(prepared: &PreparedLoadTest) {
     }
     loop {
         for status in observer.statuses().into_iter().filter(|status| status.added_load.is_none()) {
+            // Despite its name, this type also selects the node that gets an added load.
             let target = SimulatedFailureTarget::Node(status.node);
             let load = planned_load(status.node, run.nodes);
             let add_load = cluster.add_load(target, load, AddLoadRequest::MAX_DURATION);
@@ -92,7 +93,8 @@ pub(super) async fn send_light_traffic(prepared: &PreparedLoadTest) {
         let start = now();
         let result = cluster.run(Job { id, image: image.bytes.clone(), name: image.name.clone(), work }).await;
         let latency = if result.is_ok() { Some(now().since(start)) } else { None };
-        record_warm_up(live_stats, latency, None);
+        let time_after_warm_up = None;
+        record_warm_up(live_stats, latency, time_after_warm_up);
 
         let job_time = result.map_or(Duration::ZERO, |output| output.job_time);
         sleep(MIN_JOB_INTERVAL.max(PAUSE_FACTOR * job_time)).await;

@@ -28,7 +28,7 @@ pub(crate) struct Measurements {
     pub processors: ProcessorUsage,
     pub writes: Vec<WriteProbeGroup>,
     pub generator_limits: Vec<GeneratorLimitHit>,
-    /// The start and end of each period in which the load generator was paused, on the run's clock.
+    /// The start and end of each period in which the load generator was paused, in Unix milliseconds.
     pub pauses_ms: Vec<(u64, u64)>,
     /// How long the clients waited for verification.
     pub clients_waited: Duration,
@@ -39,7 +39,7 @@ pub(super) struct Instruments {
     monitor: GeneratorMonitor,
     process: ProcessUsageMeter,
     processors: ProcessorMeter,
-    writer: Option<WriteProbe>,
+    write_probe: Option<WriteProbe>,
 }
 
 impl Instruments {
@@ -51,11 +51,11 @@ impl Instruments {
     ) -> std::io::Result<Self> {
         let observer = prepared.observer.clone();
         observer.start_measuring();
-        // Never write keys to an attached cluster.
-        let writer =
+        // The probe writes keys, so it runs only on nodes that the demo started itself, never on a user's cluster.
+        let write_probe =
             if prepared.own.is_some() { Some(WriteProbe::start(prepared.cluster.clone(), start)) } else { None };
         let processors = ProcessorMeter::start(move || observer.now_ms())?;
-        Ok(Instruments { start, monitor, process: ProcessUsageMeter::start(), processors, writer })
+        Ok(Instruments { start, monitor, process: ProcessUsageMeter::start(), processors, write_probe })
     }
 
     pub fn finish(
@@ -82,7 +82,7 @@ impl Instruments {
         Measurements {
             demo_process: self.process.usage(),
             processors: ProcessorUsage { local_nodes: local_nodes(&observer.rows()), ..self.processors.finish() },
-            writes: self.writer.map(WriteProbe::finish_grouped).unwrap_or_default(),
+            writes: self.write_probe.map(WriteProbe::finish_grouped).unwrap_or_default(),
             pauses_ms: pauses
                 .iter()
                 .map(|(from, until)| (observer.run_time_ms(*from), observer.run_time_ms(*until)))

@@ -3,6 +3,10 @@
 //!
 //! The client actors pass each response to the verification workers, and each request's record to the recorder thread.
 //! The recorder adds the workers' verdict to the record and hands it to a sink, such as the run's CSV file.
+//!
+//! `prepared.own` holds the nodes that the demo started itself. It is `None` for an *attached* cluster, which was
+//! already running (`--attach`). `--op share` is the workload in which users share images, whereas `team.share` is this
+//! machine's part of a load that comes from several machines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +84,8 @@ pub(crate) struct RecordedLoad<S> {
 /// Fails if a thread cannot be spawned or a task panics.
 pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
     let down = NodesDown::begin(prepared).await?;
-    let RecordedLoad { mut result, sink, measured } = run_load_into(prepared, signals, down, Vec::new()).await?;
+    let in_memory_sink = Vec::new();
+    let RecordedLoad { mut result, sink, measured } = run_load_into(prepared, signals, down, in_memory_sink).await?;
     result.records = sink;
     result.records.retain(|record| !record.is_warm_up);
     result.records.sort_by_key(|record| record.index);
@@ -98,22 +103,24 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let PreparedLoadTest { options, host, progress, observer, answers: live_stats, .. } = &*prepared;
     let conditions = &options.arguments.conditions;
     let plan = request_plan(prepared);
-    let total = plan.total();
+    let total_requests = plan.total();
     let shape = conditions.shape.shape(options.seed, conditions.team.share);
+    let warm_up_time = shape.head_start;
 
     // Start the threads that verify and record the responses.
     let worker_count = verification_workers::worker_count(host.cores);
     let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
     let verdicts = queue.verdicts.clone();
-    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats.clone(), shape.head_start)?;
+    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats.clone(), warm_up_time)?;
     let threads = ResponseThreads { recorder, verdicts, workers, worker_count };
 
     // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
     let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
     let (stop_sender, stop) = watch::channel(false);
-    let _output = NonBlockingOutput::begin();
+    // While this guard exists, a slow terminal cannot stall the load.
+    let _non_blocking_output = NonBlockingOutput::begin();
     let monitor = GeneratorMonitor::start();
-    let start = now() + shape.head_start;
+    let start = now() + warm_up_time;
     let start_unix_ms = observer.run_time_ms(start);
     let context = client_context(prepared, plan, start, queue, records, stop);
     let counters = context.counters.clone();
@@ -124,14 +131,14 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     if let Some(warm_up) = conditions.shape.warm_up {
         progress.println(&format!("warming up for {} s", warm_up.as_secs_f64()));
         let run_until_start = tokio::time::timeout(start.since(now()), &mut clients_done);
-        // An interrupt stays set, so the next step handles it.
+        // The result can be ignored: after an interrupt, the next `run_until_interrupted` reports that interrupt again.
         let _ = signals.run_until_interrupted(run_until_start).await;
     }
 
     // Send the measured load. The failure injection never completes, so this step ends with the clients.
     let instruments = Instruments::start(prepared, start, monitor)?;
     progress.start_clock();
-    let mut driver = scenario_driver(prepared, counters.clone(), start, total);
+    let mut driver = scenario_driver(prepared, counters.clone(), start, total_requests);
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
             () = &mut clients_done => {}
@@ -149,7 +156,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
 
     // Let the cluster recover. After an interrupt, `run_until_interrupted` skips the wait entirely.
     down.end(&mut driver).await;
-    let recovery = signals.run_until_interrupted(recover(prepared, &mut driver, total, &down)).await;
+    let recovery = signals.run_until_interrupted(recover(prepared, &mut driver, total_requests, &down)).await;
     observer.complete_history().await;
     stop_watchers(prepared, watchers, start_unix_ms);
 
@@ -212,6 +219,7 @@ fn client_context(
     records: mpsc::Sender<LoadRequestRecord>,
     stop: watch::Receiver<bool>,
 ) -> LoadTestContext<Cluster> {
+    // With emulated links or a `--timeout`, the load has a separate client.
     let cluster = match &prepared.behind_links {
         Some((cluster, _links)) => cluster,
         None => &prepared.cluster,
@@ -288,7 +296,7 @@ fn scenario_driver(
     prepared: &PreparedLoadTest,
     counters: Arc<LoadTestCounters>,
     start: MonotonicTime,
-    total: u64,
+    total_requests: u64,
 ) -> FailureScenarioDriver {
     let PreparedLoadTest { options, cluster, observer, progress, own, .. } = prepared;
     let conditions = &options.arguments.conditions;
@@ -296,7 +304,7 @@ fn scenario_driver(
     // The demo can end a failure only through a node's stdin. For attached nodes, it estimates the length in advance.
     let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
     let scenario = (options.failures == FailureInjectionMode::Scenario).then(|| {
-        FailureScenario::new(FailureScenarioSettings { total, ending })
+        FailureScenario::new(FailureScenarioSettings { total: total_requests, ending })
             .with_timing(conditions.duration, conditions.fail_for)
     });
     FailureScenarioDriver {
@@ -323,21 +331,24 @@ struct Recovery {
 async fn recover(
     prepared: &PreparedLoadTest,
     driver: &mut FailureScenarioDriver,
-    total: u64,
+    total_requests: u64,
     down: &NodesDown,
 ) -> Recovery {
     let conditions = &prepared.options.arguments.conditions;
-    let remote_failures = conditions.team.remote_failures;
-    let failures_end_within = remote_failures.unwrap_or(conditions.failure_overhang());
+    // The overhang is how long a failure may outlast the load. Remote failures are those that another machine or the
+    // nodes themselves inject.
+    let remote_overhang = conditions.team.remote_failures;
+    let failures_end_within = remote_overhang.unwrap_or(conditions.failure_overhang());
     let timeout = RECOVERY_TIMEOUT + failures_end_within;
     let injects_failures = prepared.options.failures != FailureInjectionMode::None || !down.is_empty();
 
     let mut recovery = Recovery { all_back: true, rights: None };
-    if injects_failures || remote_failures.is_some() {
-        recovery.all_back = wait_for_recovery(driver, total, timeout).await;
+    if injects_failures || remote_overhang.is_some() {
+        recovery.all_back = wait_for_recovery(driver, total_requests, timeout).await;
     }
-    if let Some(share) = &prepared.share {
-        recovery.rights = Some(share.prove().await);
+    if let Some(workload) = &prepared.share {
+        // `prove` compares the views that the recipients got with the cluster's audit reports.
+        recovery.rights = Some(workload.prove().await);
     }
     recovery
 }
@@ -399,11 +410,12 @@ async fn run_actor(index: u32, stage: &Stage) {
 }
 
 /// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` on timeout.
-async fn wait_for_recovery(driver: &mut FailureScenarioDriver, total: u64, timeout: Duration) -> bool {
+async fn wait_for_recovery(driver: &mut FailureScenarioDriver, total_requests: u64, timeout: Duration) -> bool {
     let deadline = now() + timeout;
     loop {
         let snapshot = driver.observer.snapshot();
-        driver.step(total, &snapshot).await;
+        // Reporting all requests as done lets the scenario end its current failure, and keeps it from starting another.
+        driver.step(total_requests, &snapshot).await;
         if !driver.is_failing() && snapshot.is_settled(snapshot.nodes.len()) {
             return true;
         }
@@ -428,16 +440,16 @@ fn report_notes(driver: &FailureScenarioDriver, prepared: &mut PreparedLoadTest,
 
     // The scenario fails the coordinator, and then another node if there is one.
     let expected = if run.nodes > 1 { 2 } else { 1 };
-    if driver.scenario.is_some() && driver.commanded < expected && !is_interrupted {
+    let injected = driver.commanded;
+    if driver.scenario.is_some() && injected < expected && !is_interrupted {
         let next_step = if options.arguments.conditions.duration.is_some() {
             "use a longer --duration"
         } else {
             "send more requests"
         };
         notes.push(format!(
-            "only {} of the scenario's {expected} failures were injected: the load ended before every node was Active \
-             again with a known coordinator; {next_step} to run the full scenario",
-            driver.commanded
+            "only {injected} of the scenario's {expected} failures were injected: the load ended before every node was \
+             Active again with a known coordinator; {next_step} to run the full scenario"
         ));
     }
 
@@ -451,6 +463,7 @@ fn report_notes(driver: &FailureScenarioDriver, prepared: &mut PreparedLoadTest,
                 share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT
             ));
         }
+        // This note defines `asked_again`, the reason that the workload records for a retried attempt.
         notes.push("asked_again: a node redirected the recipient to the coordinator or did not respond".to_owned());
         if own.is_none() {
             notes.push(format!("the users demo-{}-N remain registered in the attached cluster", run.id));

@@ -1,4 +1,7 @@
 //! A single run and its phases: setup, load, report, and an idle cluster until Ctrl-C.
+//!
+//! A run's *record* is its raw data, from which the *report* is computed. `prepared.own` holds the nodes that the demo
+//! started itself. It is `None` for an *attached* cluster, which was already running (`--attach`).
 
 pub mod conditions;
 pub mod dashboard;
@@ -67,12 +70,13 @@ impl FinishedRun {
         let images: Vec<InputImageStats> = prepared.pictures.iter().map(image_row).collect();
         // The demo's own nodes are already writing their logs to the directory.
         let node_logs_to_keep = if prepared.own.is_some() { prepared.run.nodes } else { 0 };
-        earlier_run::remove(&prepared.directory, node_logs_to_keep, None);
+        let subdirectory_to_keep = None;
+        earlier_run::remove(&prepared.directory, node_logs_to_keep, subdirectory_to_keep);
         let csv = run_directory::start_recording(&prepared.directory, &images)?;
         let load = run_load_into(prepared, signals, down, csv).await?;
         let interrupted_by = load.result.cut_short_by;
         let all_recovered = load.result.all_back;
-        let (record, written) = record_run(spec, prepared, images, load);
+        let (record, written) = write_record(spec, prepared, images, load);
         Ok(FinishedRun { record, written, interrupted_by, all_recovered })
     }
 
@@ -144,7 +148,7 @@ fn show_on_live_page(prepared: &PreparedLoadTest, report: &RunReport) {
 
 /// Writes the settings, the observations and the events next to the requests. Returns the record, which is usable even
 /// if writing failed, and the result of writing it.
-fn record_run(
+fn write_record(
     spec: &RunSpec,
     prepared: &PreparedLoadTest,
     images: Vec<InputImageStats>,
@@ -201,12 +205,14 @@ fn describes_state(event: &NodeEvent) -> bool {
     )
 }
 
+/// Describes an input image. The statistics of its responses (`answers`) are filled in when the report is computed.
 fn image_row(image: &InputImage) -> InputImageStats {
+    let (width, height) = image.size;
     InputImageStats {
         name: image.name.clone(),
         format: image.format,
-        width: image.size.0,
-        height: image.size.1,
+        width,
+        height,
         bytes: image.bytes.len() as u64,
         answers: 0,
         mean_answer_bytes: None,
@@ -221,7 +227,7 @@ pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_
     let tolerates_failures =
         arguments.threshold.iter().any(|threshold| threshold.metric == ThresholdMetric::SuccessRate);
     let is_complete = report.totals.failed == 0 || tolerates_failures;
-    let rights_are_consistent = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
-    let is_correct = rights_are_consistent && report.totals.wrong == 0;
+    let are_view_counts_valid = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
+    let is_correct = are_view_counts_valid && report.totals.wrong == 0;
     if is_correct && is_complete && all_recovered { EXIT_SUCCESS } else { EXIT_FAILURE }
 }

@@ -11,6 +11,7 @@ use anyhow::Result;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::node_runner::StdinHandles;
 
 use super::conditions::ConditionArguments;
 use super::scenario_driver::{FailureScenarioDriver, POLL_INTERVAL, execute_command};
@@ -23,6 +24,8 @@ const MAX_FAILURE: Duration = SimulateFailureRequest::MAX_DURATION;
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Stands in for the start time of the load, so that every event is printed as preceding it.
 const LOAD_NOT_STARTED: u64 = u64::MAX;
+/// A failure is started over HTTP. Only ending one needs the node's stdin.
+const WITHOUT_STDIN: Option<&StdinHandles> = None;
 
 pub(crate) struct NodesDown {
     /// When each node was last failed.
@@ -47,6 +50,7 @@ impl NodesDown {
         let nodes = choose_nodes(conditions, &observer.snapshot());
         let mut until = None;
         if is_attached && let Some(duration) = conditions.down_duration() {
+            // `duration` lasts until the last request is sent, and the overhang until that request times out.
             until = Some(now() + duration + conditions.failure_overhang());
         }
         let duration = failure_length(until);
@@ -74,9 +78,10 @@ impl NodesDown {
         // The oldest failure expires first.
         while let Some((node, failed_at)) = self.failed_at.iter_mut().min_by_key(|(_, failed_at)| **failed_at) {
             let expires_at = *failed_at + MAX_FAILURE;
+            // If a renewal fails, `expires_at` stays in the past. The minimum sleep then paces the retries.
             tokio::time::sleep(expires_at.since(now()).max(POLL_INTERVAL)).await;
             let command = FailureCommand::Fail { node: *node, duration: failure_length(self.until) };
-            if execute_command(&prepared.cluster, None, &command).await.is_ok() {
+            if execute_command(&prepared.cluster, WITHOUT_STDIN, &command).await.is_ok() {
                 prepared.observer.record_injection(*node, prepared.observer.now_ms());
                 *failed_at = now();
             }
@@ -95,10 +100,10 @@ impl NodesDown {
                 .println(&format!("the failed nodes return in {seconds} s; a lower --timeout shortens this"));
         }
 
-        let Some(inputs) = &driver.inputs else { return };
+        let Some(node_stdins) = &driver.inputs else { return };
         for node in self.failed_at.keys() {
             let command = FailureCommand::Recover { node: *node };
-            if let Err(error) = execute_command(&driver.cluster, Some(inputs), &command).await {
+            if let Err(error) = execute_command(&driver.cluster, Some(node_stdins), &command).await {
                 driver.troubles.push(error);
             }
         }
@@ -107,8 +112,8 @@ impl NodesDown {
 
 /// Returns the nodes to fail: the coordinator, and then those with the lowest IDs.
 ///
-/// A sweep goes by ID alone. Its runs are comparable only if they fail the same nodes, since nodes differ in speed, but
-/// the coordinator changes from run to run.
+/// A sweep (a series of runs to compare) goes by ID alone. Nodes differ in speed, so all of its runs must fail the same
+/// nodes, whichever of them is the coordinator.
 fn choose_nodes(conditions: &ConditionArguments, snapshot: &PolledClusterState) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = snapshot.nodes.keys().copied().collect();
     if conditions.team.sweep_id.is_none()
@@ -129,7 +134,7 @@ async fn fail_node(
 ) -> Result<(NodeId, MonotonicTime), SetupError> {
     let sent_ms = prepared.observer.now_ms();
     let command = FailureCommand::Fail { node, duration };
-    execute_command(&prepared.cluster, None, &command).await.map_err(SetupError::Unavailable)?;
+    execute_command(&prepared.cluster, WITHOUT_STDIN, &command).await.map_err(SetupError::Unavailable)?;
     prepared.observer.record_injection(node, sent_ms);
     Ok((node, now()))
 }

@@ -286,6 +286,7 @@ impl DemoRunOptions {
         check_conditions(&arguments, failures)?;
         check_open_files(&arguments, max_open_file_limit())?;
 
+        // Only the verification of encrypted images needs the key, and `--op label` encrypts nothing.
         let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
         let cluster_key = if is_attached && needs_cluster_key { Some(load_cluster_key(&arguments)?) } else { None };
         Ok(DemoRunOptions {
@@ -345,6 +346,7 @@ fn check_down(arguments: &DemoArguments, failures: FailureInjectionMode) -> Resu
     }
 
     let is_attached = !arguments.attach.is_empty();
+    // Even `--down 0` conflicts with the options above. The remaining checks concern the number of nodes.
     let nodes_down = conditions.down.unwrap_or(0);
     if !is_attached && nodes_down >= arguments.nodes {
         return Err(conflict("--down", "--nodes that leave no node running", "lower --down or raise --nodes"));
@@ -353,6 +355,7 @@ fn check_down(arguments: &DemoArguments, failures: FailureInjectionMode) -> Resu
         if arguments.op == OperationMix::Share {
             return Err(conflict("--down", "both --attach and --op share", "omit --down"));
         }
+        // The demo cannot tell attached nodes to recover, so the whole run must fit in one failure of a known length.
         if conditions.down_duration().is_none() {
             return Err(conflict(
                 "--down",
@@ -365,6 +368,7 @@ fn check_down(arguments: &DemoArguments, failures: FailureInjectionMode) -> Resu
     Ok(())
 }
 
+/// Checks `--machines` and the options that shape the load over time.
 fn check_machines_and_shape(arguments: &DemoArguments) -> Result<(), CliUsageError> {
     let ConditionArguments { shape, team, .. } = &arguments.conditions;
     let machines = team.machines.unwrap_or(1);
@@ -391,6 +395,7 @@ fn check_machines_and_shape(arguments: &DemoArguments) -> Result<(), CliUsageErr
 fn check_links_and_capacity(arguments: &DemoArguments) -> Result<(), CliUsageError> {
     let conditions = &arguments.conditions;
     let is_attached = !arguments.attach.is_empty();
+    // Either all nodes have an emulated link or none has, so checking the first is enough.
     let emulates_links = conditions.link(0).is_some();
     if emulates_links {
         let flag = if conditions.latency.is_empty() { "--bandwidth" } else { "--latency" };
@@ -463,11 +468,13 @@ fn check_list_lengths(arguments: &DemoArguments) -> Result<(), CliUsageError> {
     Ok(())
 }
 
-/// Checks that all clients of a closed loop can connect. An open loop adapts its number of requests in flight instead.
+/// Checks that all clients can connect within the `limit` on open files. With `--rate` (an open loop), the demo lowers
+/// its number of requests in flight to fit the limit, so only one request needs to fit.
 fn check_open_files(arguments: &DemoArguments, limit: u64) -> Result<(), CliUsageError> {
     let in_flight = if arguments.rate.is_some() { 1 } else { arguments.concurrent_requests() };
     let in_flight_per_machine = in_flight.div_ceil(arguments.conditions.team.machines.unwrap_or(1));
     let sockets = in_flight_per_machine * arguments.conditions.sockets_per_connection();
+    // The size of an attached cluster is not known yet, so assume at least the default of `--nodes`.
     let nodes = arguments.attach.len().max(arguments.nodes.into());
     let needed = generator_limits::files_needed(sockets, nodes);
     if needed > limit { Err(CliUsageError::OpenFiles { clients: arguments.clients, needed, limit }) } else { Ok(()) }

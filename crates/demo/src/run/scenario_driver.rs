@@ -1,4 +1,5 @@
-//! Executes the commands of the pure [`FailureScenario`] and updates the progress bar.
+//! Injects failures during the load and updates the progress bar. [`FailureScenario`] decides which node fails when,
+//! but performs no I/O. The driver shows it the cluster's state at regular intervals, and executes its commands.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -95,7 +96,7 @@ impl FailureScenarioDriver {
         }
     }
 
-    /// Advances the scenario by one step and executes its commands.
+    /// Advances the scenario by one step and executes its commands. `done` is the number of completed requests.
     pub async fn step(&mut self, done: u64, snapshot: &PolledClusterState) {
         let Some(scenario) = &mut self.scenario else { return };
         let observed = build_observation(now().since(self.start), done, snapshot);

@@ -77,7 +77,8 @@ pub struct PreparedLoadTest {
     pub progress: ProgressDisplay,
     /// Client for sending requests.
     pub cluster: Cluster,
-    /// With emulated links or a `--timeout`, the client that sends the load. Commands still use `cluster`.
+    /// A separate client that sends the load, and the emulated links through which it reaches the nodes. It exists only
+    /// if the run has such links or a `--timeout`. Commands to the nodes always use `cluster`.
     pub behind_links: Option<(Cluster, Vec<EmulatedLink>)>,
     /// Tracks node states.
     pub observer: Arc<DemoClusterObserver>,
@@ -102,6 +103,7 @@ pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: r
 /// # Errors
 /// Returns a [`SetupError`] or a system error.
 pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
+    // The nodes are configured from the spec, so copy the resolved failure mode and number of nodes into it.
     let mut spec = RunSpec::from(options.arguments.clone());
     spec.arguments.failures = Some(options.failures);
     if let ClusterTarget::Own { nodes } = options.target {
@@ -118,7 +120,8 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     let echo = if std::env::var_os("RUST_LOG").is_some() { NodeLogEcho::On } else { NodeLogEcho::Off };
     let progress = progress_display(arguments, echo);
     let live_stats = SharedRequestStats::default();
-    let open_files = raise_open_file_limit();
+    let open_file_limit = raise_open_file_limit();
+    // Measuring the system's timers blocks briefly, so do it before the load.
     image_cloud_base::timer::calibrate();
 
     let (images, mut notes) = load_or_generate_images(spec, options.seed).await?;
@@ -147,7 +150,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     print_result(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
 
     // Connect the clients, the observer and the live page.
-    let max_in_flight = max_in_flight(arguments, run.nodes, open_files);
+    let max_in_flight = max_in_flight(arguments, run.nodes, open_file_limit);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
     let client_settings = ClientSettings { upload_limit, ..settings.clone() };
     let cluster = connect(client_settings.clone(), &arguments.conditions)?;
@@ -179,6 +182,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     };
     wait_until_ready(&mut prepared).await?;
     if prepared.own.is_none() {
+        // The settings of attached nodes are known only now that the nodes have responded.
         prepared.conditions.nodes = prepared.observer.node_conditions();
     }
     if prepared.options.arguments.op == OperationMix::Share {
@@ -238,6 +242,7 @@ fn start_own_nodes(
     let node_settings = spec.node_settings();
     let plan = LocalClusterSettings {
         nodes,
+        // This is only a default, which each node's entry in `node_jobs` overrides.
         workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
         failures: node_settings.failures.clone(),
         seed,
@@ -262,12 +267,12 @@ fn check_down_leaves_a_node(conditions: &ConditionArguments, node_count: usize) 
     Ok(())
 }
 
-/// Returns the limit on requests in flight. With `--rate`, it depends on the limit of `open_files`.
-fn max_in_flight(arguments: &DemoArguments, nodes: usize, open_files: u64) -> u32 {
+/// Returns the limit on requests in flight. With `--rate`, it depends on `open_file_limit`.
+fn max_in_flight(arguments: &DemoArguments, nodes: usize, open_file_limit: u64) -> u32 {
     if arguments.rate.is_none() {
         return arguments.concurrent_requests();
     }
-    let usable_files = open_files / u64::from(arguments.conditions.sockets_per_connection());
+    let usable_files = open_file_limit / u64::from(arguments.conditions.sockets_per_connection());
     generator_limits::open_loop_in_flight(arguments.clients, nodes, usable_files)
 }
 
@@ -297,6 +302,7 @@ fn connect_load_client(
 fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> Result<Vec<EmulatedLink>> {
     let mut links = Vec::new();
     for (index, node) in nodes.iter_mut().enumerate() {
+        // Either all nodes have an emulated link or none has.
         let Some(shape) = conditions.link(index) else { break };
         let link = EmulatedLink::start(node.url.trim_start_matches("http://").parse()?, shape)?;
         node.url = format!("http://{}", link.address);
@@ -338,9 +344,12 @@ async fn load_or_generate_images(spec: &RunSpec, seed: u64) -> Result<(Vec<Input
 /// Returns the limits for input images. An image must fit both the nodes' configured limits and the default limits,
 /// which verification uses.
 fn input_limits(spec: &RunSpec) -> ImageSizeLimits {
+    /// Converts MiB to bytes.
+    const MIB_SHIFT: u32 = 20;
+
     let configured = &spec.configured.limits;
     let mut limits = ImageSizeLimits::default();
-    limits.original_bytes = limits.original_bytes.min(configured.original_mib << 20);
+    limits.original_bytes = limits.original_bytes.min(configured.original_mib << MIB_SHIFT);
     limits.pixels = limits.pixels.min(configured.megapixels * 1_000_000);
     limits.side = limits.side.min(configured.side);
     limits
@@ -399,11 +408,13 @@ fn run_settings(
     let arguments = &options.arguments;
     LoadTestSettings {
         id,
+        // The start time and `partial` are filled in after the load.
         started_unix_ms: 0,
         seed: options.seed,
         model: if arguments.rate.is_some() { "open" } else { "closed" },
         rate: arguments.rate,
         clients: arguments.clients,
+        // Zero means that the time limits the run, and not a number of requests.
         requests_each: if arguments.conditions.duration.is_some() { 0 } else { arguments.requests },
         operation: value_name(&arguments.op),
         failures: value_name(&options.failures),
@@ -435,6 +446,7 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     let expected = if own.is_some() { run.nodes } else { 1 };
     let grace_ends_at = if own.is_some() { None } else { Some(now() + COORDINATOR_GRACE_PERIOD) };
 
+    // The first closure says when to stop waiting. The second prints new events, and fails if a local node has exited.
     let settled = observer.wait_until(
         |state| is_ready(state, expected, grace_ends_at),
         |events| {
@@ -474,7 +486,8 @@ fn print_events_since(start_unix_ms: u64, events: &[NodeEvent], progress: &Progr
     let mut log = EventLog::default();
     log.add_events(&events[first_new..]);
 
-    // Release all lines immediately, and show them as preceding the load, which has not started yet.
+    // The log holds lines back until they are released. Release all of them now. A load start in the far future makes
+    // the log show them as preceding the load.
     let release_until_ms = u64::MAX;
     let load_start_ms = u64::MAX;
     for line in log.release(release_until_ms, load_start_ms) {
@@ -489,6 +502,7 @@ pub(super) async fn wait_for_all(
     progress: &ProgressDisplay,
 ) -> Result<()> {
     let nodes = run.nodes;
+    // Allow for the longest possible simulated failure, plus the time to reconnect to the node.
     let deadline = now() + SimulateFailureRequest::MAX_DURATION + DISCOVERY_TIMEOUT;
     let notice_at = now() + WAIT_NOTICE_DELAY;
     let mut has_printed_notice = false;

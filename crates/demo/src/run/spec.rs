@@ -46,7 +46,8 @@ pub(crate) struct RunSpec {
     #[serde(default)]
     pub configured: NodeSettings,
     /// Whether a machine without the cluster key checks what it can, because verification was not requested.
-    // Without `--verify`, such a machine checks only the integrity of encrypted images instead of refusing to run.
+    // Responses are verified by default, which needs the key. Unless the user passed `--verify`, a machine without the
+    // key checks only the format and checksums of encrypted images, instead of refusing to run.
     #[arg(skip)]
     pub is_key_optional: bool,
     #[arg(skip)]
@@ -127,13 +128,15 @@ impl RunSpec {
         Ok(RunSpec { command: local.command, ..spec })
     }
 
-    /// Validates the run, and returns this machine's share of it.
+    /// Validates the run and returns its options. If several machines send the load, the options cover only this
+    /// machine's share of the clients.
     pub fn resolve(&self) -> Result<DemoRunOptions, SetupError> {
         let mut options = self.validate().map_err(|error| SetupError::Usage(error.to_string()))?;
         let arguments = &mut options.arguments;
         if options.failures == FailureInjectionMode::Random && arguments.attach.is_empty() {
             // The nodes inject these failures themselves, and one may start just as the load ends.
             let longest_failure_s = self.node_settings().failures.max_s;
+            // `remote_failures` is how long such a failure may outlast the load.
             arguments.conditions.team.remote_failures = Duration::try_from_secs_f64(longest_failure_s).ok();
         }
         if let Some(share) = arguments.conditions.team.share {
@@ -153,6 +156,7 @@ impl RunSpec {
         }
 
         self.check_node_options()?;
+        // The command line parser has already generated a seed if the user gave none.
         let fallback_seed = 0;
         let mut options = DemoRunOptions::resolve(arguments, fallback_seed)?;
         options.arguments.verify = self.arguments.verify;
@@ -194,12 +198,14 @@ impl RunSpec {
         let DemoArguments { nodes, failures: mode, attach, conditions, .. } = &self.arguments;
         let mut settings = self.configured.clone();
         let NodeSettings { election, jobs, failures, .. } = &mut settings;
+        // The configuration may prefer nodes that this run does not start. Node IDs go from 1 to `nodes`.
         election.prefer.retain(|node| node.0 <= *nodes);
         if let Some(rule) = self.election {
             rule.apply(election, *nodes);
         }
 
-        // `--workers` and `--delay` are applied per node by `node_jobs`, so they reset the common settings.
+        // `node_jobs` applies `--workers` and `--delay` to each node. The configured values then have no effect, so
+        // reset them to their default of zero, which keeps them out of `changed_settings`.
         if !conditions.workers.is_empty() {
             jobs.workers = 0;
         }
@@ -207,6 +213,7 @@ impl RunSpec {
             jobs.simulated_delay_ms = 0;
         }
 
+        // The failure settings apply only if the demo's own nodes fail at random. Otherwise, they are reset too.
         failures.random = *mode == Some(FailureInjectionMode::Random) && attach.is_empty();
         if !failures.random {
             *failures = FailureConfig::default();

@@ -1,4 +1,4 @@
-//! The options that a sweep can vary.
+//! The options that a sweep can vary. A sweep runs the load test for every combination of their values.
 
 use clap::ArgMatches;
 use image_cloud_base::units::parse::integer_parser;
@@ -27,11 +27,14 @@ impl PartialEq for Axis {
 impl Eq for Axis {}
 
 impl Axis {
-    pub const NODES: Axis = Axis { name: "nodes", title: "Nodes", phrase: "# node(s)", numbers: Some(listed::<u16>) };
+    pub const NODES: Axis =
+        Axis { name: "nodes", title: "Nodes", phrase: "# node(s)", numbers: Some(read_list::<u16>) };
     pub const DOWN: Axis =
-        Axis { name: "down", title: "Nodes down", phrase: "# node(s) down", numbers: Some(listed::<u16>) };
-    pub const CLIENTS: Axis = Axis { name: "clients", title: "Clients", phrase: "# client(s)", numbers: Some(clients) };
-    pub const RATE: Axis = Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", numbers: Some(listed::<f64>) };
+        Axis { name: "down", title: "Nodes down", phrase: "# node(s) down", numbers: Some(read_list::<u16>) };
+    pub const CLIENTS: Axis =
+        Axis { name: "clients", title: "Clients", phrase: "# client(s)", numbers: Some(read_clients) };
+    pub const RATE: Axis =
+        Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", numbers: Some(read_list::<f64>) };
     pub const PLACEMENT: Axis = Axis { name: "placement", title: "Placement", phrase: "# placement", numbers: None };
 
     pub const ELECTION: Axis = Axis { name: "election", title: "Election", phrase: "# election", numbers: None };
@@ -47,7 +50,7 @@ impl Axis {
     pub fn values(self, matches: &ArgMatches) -> Vec<String> {
         match self.numbers {
             Some(read_numbers) => read_numbers(matches, self.name),
-            None => raw(matches, self.name),
+            None => read_raw(matches, self.name),
         }
     }
 
@@ -59,18 +62,19 @@ impl Axis {
 }
 
 /// Returns an option's values as they were typed.
-fn raw(matches: &ArgMatches, id: &str) -> Vec<String> {
+fn read_raw(matches: &ArgMatches, id: &str) -> Vec<String> {
     matches.get_raw(id).into_iter().flatten().map(|text| text.to_string_lossy().into()).collect()
 }
 
 /// Returns the values of an option that clap parsed as a list of `T`.
-fn listed<T: ToString + Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Vec<String> {
+fn read_list<T: ToString + Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Vec<String> {
     matches.get_many::<T>(id).into_iter().flatten().map(T::to_string).collect()
 }
 
-fn clients(matches: &ArgMatches, id: &str) -> Vec<String> {
+/// Returns the values of `--clients`. They are read from the raw text, because not every comma separates two values.
+fn read_clients(matches: &ArgMatches, id: &str) -> Vec<String> {
     let mut values = Vec::new();
-    for text in raw(matches, id) {
+    for text in read_raw(matches, id) {
         if let Ok(counts) = parse_clients(&text) {
             values.extend(counts.iter().map(u32::to_string));
         }

@@ -25,9 +25,10 @@ const MIN_LABEL_GAP: f64 = 0.1;
 const MAX_LINEAR_RATIO: f64 = 20.0;
 const PANEL_HEIGHT: f64 = 190.0;
 /// A panel with its title and x axis.
-const PLOT_HEIGHT: f64 = PANEL_HEIGHT + 76.0;
-
+const PLOT_HEIGHT: f64 = TITLE_HEIGHT + PANEL_HEIGHT + X_AXIS_HEIGHT;
 const TITLE_HEIGHT: f64 = 34.0;
+const X_AXIS_HEIGHT: f64 = 42.0;
+
 const LEGEND_LINE_HEIGHT: f64 = 18.0;
 /// The distance from the top of a legend line to the baseline of its text.
 const LEGEND_BASELINE: f64 = 12.0;
@@ -47,7 +48,8 @@ pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<Strin
     let mut cards = Vec::new();
     for plot in build_plots(results, groups) {
         let mut canvas = Canvas::new(PLOT_HEIGHT, plot.group.title);
-        plot.draw(&mut canvas, 0.0);
+        let top = 0.0;
+        plot.draw(&mut canvas, top);
         cards.push(format!("<section>\n{}{}</section>\n", canvas.into_figure(), chart::legend(plot.legend())));
     }
     cards
@@ -96,7 +98,7 @@ struct Plot<'a> {
 #[derive(Clone)]
 struct Series {
     name: String,
-    /// Whether it is a line to compare with, and not a measurement.
+    /// Whether the series is a line to compare with (linear scaling or the offered rate), and not a measurement.
     is_reference: bool,
     /// The position and values of each point, from left to right.
     points: Vec<(f64, Spread)>,
@@ -126,6 +128,7 @@ fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plo
 /// Returns a series for each figure of the group and each combination of the options that are not on the x axis.
 fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &XAxis) -> Vec<Series> {
     let mut series = Vec::new();
+    // `along` collects the summaries that differ only in the option on the x axis.
     for (other_options, members) in along(summaries, x_axis.axis) {
         for (key, label) in &group.figures {
             let label = if group.figures.len() > 1 { label } else { "" };
@@ -285,6 +288,7 @@ impl XAxis {
             return XAxis { axis: Some(*axis), title, ticks: evenly_spaced_ticks(values) };
         };
 
+        // Use a logarithmic scale only if the labels collide on a linear one, and it spreads them further apart.
         let logarithms: Vec<f64> = numbers.iter().map(|number| number.ln()).collect();
         let linear = proportional_ticks(&numbers, values);
         let logarithmic = proportional_ticks(&logarithms, values);

@@ -43,7 +43,9 @@ pub async fn run(
     fs::create_dir_all(directory)?;
     // An earlier sweep in the same directory must not supply the results of this run.
     let node_logs_to_keep = 0;
-    crate::record::earlier_run::remove(directory, node_logs_to_keep, None);
+    let subdirectory_to_keep = None;
+    crate::record::earlier_run::remove(directory, node_logs_to_keep, subdirectory_to_keep);
+    // That removal ignores errors, but a leftover report would be taken for this run's, so make sure that it is gone.
     match fs::remove_file(directory.join("report.json")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -61,6 +63,7 @@ pub async fn run(
     let pipe = child.stdin.take();
     let signal = signals.run_until_interrupted(child.wait()).await.err();
     drop(pipe);
+    // After a signal, this waits for the child to stop. Otherwise, the child has exited, and this returns its status.
     let status = child.wait().await?;
     Ok((exit_code(status, signal), signal))
 }

@@ -1,4 +1,7 @@
 //! A sweep's machine-readable files: `sweep.json` and `runs.csv`.
+//!
+//! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*. A *figure*
+//! is one number per run, such as the throughput.
 
 use serde_json::{Map, Value, json};
 
@@ -72,6 +75,7 @@ fn run_row(summaries: &[CombinationSummary], outcome: &RunOutcome) -> Map<String
     let summary = &summaries[outcome.planned.combination];
     let finished = outcome.finished();
     let mut row = common_columns(outcome);
+    // A swept option that is also a common column overwrites that column, so even a run without a report has its value.
     row.extend(summary.combination.fields());
     for key in summary.figures.keys() {
         let value = finished.and_then(|run| figure(run, summary, key));

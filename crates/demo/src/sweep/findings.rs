@@ -64,7 +64,8 @@ fn judge_contests(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<Str
     ];
     contests_by_axis.retain(|(axis, _)| plan.varies(*axis));
 
-    // The more pairs are compared, the likelier it is that one differs by chance, so each contest needs their total.
+    // The more pairs are compared, the likelier it is that one differs by chance. To correct for that, each contest
+    // needs the number of comparisons in all contests together.
     let mut comparisons = 0;
     for (axis, contests) in &contests_by_axis {
         for (_, group) in along(summaries, Some(*axis)) {
@@ -94,11 +95,12 @@ fn with_group_name(sentence: String, name: &str) -> String {
 
 fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasurements]) -> Vec<String> {
     let mut sentences = Vec::new();
-    let paced = runs.iter().filter(|run| run.follows_rate()).count();
+    let rate_limited = runs.iter().filter(|run| run.follows_rate()).count();
     let compares_capacities = summaries.len() > 1 && !plan.varies(Axis::RATE);
-    if paced > 0 && compares_capacities {
+    if rate_limited > 0 && compares_capacities {
         sentences.push(format!(
-            "In {paced} of the runs, the throughput shows --rate and not the capacity; omit it to compare capacities"
+            "In {rate_limited} of the runs, the throughput shows --rate and not the capacity; omit it to compare \
+             capacities"
         ));
     }
 
@@ -112,15 +114,17 @@ fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasu
         sentences.push("With one repeat, the noise is unknown, so there is no winner; use --repeat 3".to_owned());
     }
 
-    let limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
-    if limited > 0 {
+    let processor_limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
+    if processor_limited > 0 {
+        // `--delay` makes jobs wait instead of compute, but applies only to nodes that the demo starts itself. All runs
+        // agree in these settings, so the first one stands for all.
         let remedy = match runs.first() {
             Some(first) if !first.run.attached.is_empty() => "a separate computer",
             Some(first) if first.has_delay => "a longer --delay",
             _ => "--delay",
         };
         let advice = format!("use {remedy} or less load to measure the cluster instead");
-        sentences.push(format!("This computer's processors limited {limited} of the runs; {advice}"));
+        sentences.push(format!("This computer's processors limited {processor_limited} of the runs; {advice}"));
     }
     sentences
 }
@@ -145,6 +149,7 @@ fn least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
 fn capacity(group: &[&CombinationSummary]) -> Option<String> {
     let throughputs = group.iter().filter_map(|summary| summary.get(THROUGHPUT));
     let peak = throughputs.map(|spread| spread.median).reduce(f64::max)?;
+    // `sustained` is `Some(true)` if the cluster kept up with a rate, `Some(false)` if not, and `None` if inconclusive.
     let first_overloaded = group.iter().position(|summary| summary.sustained == Some(false));
     let below_overload = &group[..first_overloaded.unwrap_or(group.len())];
     let mut text = match below_overload.iter().rfind(|summary| summary.sustained == Some(true)) {
@@ -182,6 +187,7 @@ fn scaling(group: &[&CombinationSummary]) -> Option<String> {
             "The load did not saturate {to} nodes, so the scaling is unknown; raise --clients or --rate"
         ));
     }
+    // Linear scaling is computed from the smallest cluster's throughput, so its error is that throughput's error.
     let share = format_ratio(achieved.median / linear.median, achieved, smallest.get(THROUGHPUT)?);
     Some(format!("From {from} to {to} nodes, the throughput reaches {share} of linear scaling"))
 }
@@ -212,10 +218,12 @@ fn describe_nodes_down(summary: &CombinationSummary) -> Option<String> {
     summary.combination.value(Axis::DOWN).map(|count| Axis::DOWN.describe(count))
 }
 
-/// Formats a share that is based on dividing `throughput` by `baseline`, with its error if both have repeats.
+/// Formats `share` as a percentage. `throughput` and `baseline` are the two measurements behind it. If both have
+/// repeats, their noise gives a margin of error, which is shown in percentage points.
 fn format_ratio(share: f64, throughput: Spread, baseline: Spread) -> String {
     let Some(relative_error) = throughput.ratio_error(baseline) else { return format_share(share) };
     let error = relative_error * share;
+    // `EQUAL_MARGIN` is the largest difference at which two results still count as equal.
     let remedy = if error > EQUAL_MARGIN { "; inconclusive without a higher --repeat" } else { "" };
     format!("{} (±{:.0} points{remedy})", format_share(share), (error * 100.0).ceil())
 }

@@ -1,4 +1,7 @@
 //! A sweep's `report.html`: charts and a table of all combinations, with links to the reports of the runs.
+//!
+//! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*. A *figure*
+//! is one number per run, such as the throughput. Related figures form a group, which is charted together.
 
 use image_cloud_base::units::format::format_list;
 
@@ -11,7 +14,7 @@ use super::{SUMMARY_FILE, charts, child};
 use crate::format::{format_count, format_percent, format_thousands, format_value};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
-use crate::render::page::{Header, columns, facts, group, link, list, note, render_page, section};
+use crate::render::page::{self, Header, columns, facts, link, list, note, render_page, section};
 use crate::render::sections::LATENCY_METHOD;
 use crate::render::table::{Cell, Table};
 
@@ -35,13 +38,13 @@ pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
     }
 
     let overview = [
-        group("conclusions", &[optional_section("Conclusions", &list(findings(results)))]),
+        page::group("conclusions", &[optional_section("Conclusions", &list(findings(results)))]),
         columns(&main_charts),
         section("Results", &(results_table(results) + &list(text::problems(results)))),
     ];
     let details = text::details_table(results).map(|table| table.to_html()).unwrap_or_default();
     let html = [
-        group("sweep", &overview),
+        page::group("sweep", &overview),
         columns(&other_charts),
         optional_section("Details", &(details + &ranges_table(results))),
         section("Conditions", &conditions(results, host)),
@@ -101,6 +104,7 @@ fn results_table(results: &SweepResults) -> String {
 fn results_row(summary: &CombinationSummary, runs: &[&RunMeasurements]) -> [Cell; 10] {
     let sum = |count: fn(&RunMeasurements) -> u64| Cell::from(format_thousands(runs.iter().copied().map(count).sum()));
     let median = |spread: Option<Spread>| or_missing(spread.map(|spread| format_value(spread.median)));
+    // Unlike `sum`, `reduce` gives `None` if no run has finished.
     let duration_s = runs.iter().map(|run| run.totals.duration_s).reduce(|sum, seconds| sum + seconds);
     let means = runs.iter().filter_map(|run| run.metrics.latency_ms.as_ref()).map(|ms| ms.mean);
     let success_rate = match summary.success_rate.map(format_percent) {

@@ -105,6 +105,7 @@ fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
 
     let mut winners = Vec::new();
     for election in elections {
+        // If the least-loaded node's log was behind, another node won and then transferred the leadership to it.
         let node = election.handed_over_to.unwrap_or(election.coordinator.node);
         // The coordinator that the election replaced does not count as a candidate.
         let replaced = election.vacancy.map(|coordinator| coordinator.node);
@@ -150,10 +151,12 @@ fn measure_failures<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a
         if let Some(election) = election {
             let election_ms = election.result.took_micros as f64 / 1000.0;
             samples.add("election_ms", election_ms);
+            // A failover consists of detecting the failure and then electing a new coordinator.
             samples.add("detection_ms", failover.took_ms - election_ms);
             elections.push(&election.result);
         }
-        if let Some(counts) = report.added.election_messages.get(&failover.coordinator.term.0) {
+        let term = failover.coordinator.term.0;
+        if let Some(counts) = report.added.election_messages.get(&term) {
             samples.add("election_messages", counts.values().map(|count| *count as f64).sum());
         }
     }

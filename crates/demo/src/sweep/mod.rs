@@ -46,6 +46,7 @@ use crate::run::setup::SetupError;
 const SUMMARY_FILE: &str = "sweep.json";
 /// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
 const RUN_OVERHEAD: Duration = Duration::from_secs(2);
+const EXIT_FAILURE: u8 = 1;
 const LINE_WIDTH: usize = 80;
 
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
@@ -64,21 +65,21 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     for planned in &plan.runs {
         announce_run(plan, planned, plan.remaining_time(&run_times, expected_run_time), &progress);
         let started = now();
-        let run_directory = directory.join(&planned.directory);
+        let run_path = directory.join(&planned.directory);
         let mut spec = sweep.spec_for(planned)?;
         spec.arguments.conditions.team.sweep_id = Some(results.id.clone());
         let exit = tokio::select! {
-            exit = child::run(&spec, &run_directory, signals) => exit,
-            never = child::relay_waits(&run_directory, &progress) => match never {},
+            exit = child::run(&spec, &run_path, signals) => exit,
+            never = child::relay_waits(&run_path, &progress) => match never {},
         };
-        let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_directory.display()))?;
+        let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_path.display()))?;
         run_times.push(now().since(started));
 
-        let measurements = read_measurements(&run_directory, &progress);
+        let measurements = read_measurements(&run_path, &progress);
         // A run without a report has failed, even if it exited with 0.
-        let exit_code = if measurements.is_some() { code } else { code.max(1) };
+        let exit_code = if measurements.is_none() && code == 0 { EXIT_FAILURE } else { code };
         let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
-        print_outcome(sweep, &outcome, &run_directory, &progress);
+        print_outcome(sweep, &outcome, &run_path, &progress);
         let has_error = ended_with_error(sweep, &outcome);
         results.outcomes.push(outcome);
         write_reports(&directory, &results, &host)?;
@@ -123,6 +124,8 @@ fn prepare(sweep: &Sweep) -> Result<(PathBuf, SweepResults)> {
     Ok((directory, results))
 }
 
+/// Fails if the sweep's own files would overwrite a single run or the user's files. An earlier sweep may be replaced,
+/// because [`check_not_overwritten`] has already refused one that has results.
 fn check_output_directory(out: &Path) -> Result<(), SetupError> {
     if out.join("report.json").exists() {
         let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
@@ -144,8 +147,9 @@ fn check_run_directories(plan: &SweepPlan, directory: &Path) -> Result<(), Setup
         if has_earlier_run {
             diagnostic!("note: this sweep replaces the run in {}", run.display());
         } else if !directory.join(SUMMARY_FILE).exists() {
-            // A run of an earlier sweep leaves only its log if it cannot start. Without an earlier sweep, a file of
-            // that name belongs to the user.
+            // The directory holds no run, but may hold a log. After an earlier sweep, that would be the log of a run
+            // that could not start. There was no earlier sweep, so such a file is the user's and must not be
+            // overwritten.
             earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
         }
     }
@@ -153,10 +157,11 @@ fn check_run_directories(plan: &SweepPlan, directory: &Path) -> Result<(), Setup
 }
 
 /// Reads the report of a run and prints any warnings. Returns `None` if the run did not write a report.
-fn read_measurements(run_directory: &Path, progress: &ProgressDisplay) -> Option<RunMeasurements> {
-    let (report, warnings) = reader::read_report(run_directory).ok()?;
-    // The reader can also compute a report from the records of a run that failed before writing one.
-    if !run_directory.join("report.json").exists() {
+fn read_measurements(run_path: &Path, progress: &ProgressDisplay) -> Option<RunMeasurements> {
+    let (report, warnings) = reader::read_report(run_path).ok()?;
+    // `read_report` succeeds even without a report file, by computing the report from the run's raw records. Such a run
+    // failed before writing its report, so its results are not used.
+    if !run_path.join("report.json").exists() {
         return None;
     }
     for warning in &warnings {
@@ -169,10 +174,12 @@ fn uses_several_machines(sweep: &Sweep) -> bool {
     sweep.spec.arguments.conditions.team.machines.is_some_and(|machines| machines > 1)
 }
 
+/// Returns whether a run broke off by itself. Failed requests and missed thresholds are results, not errors.
 fn ended_with_error(sweep: &Sweep, outcome: &RunOutcome) -> bool {
     if outcome.was_stopped {
         return false;
     }
+    // A run that loses one of its machines writes a partial report, and so does not count as finished.
     let has_lost_machine = uses_several_machines(sweep) && outcome.finished().is_none();
     outcome.measurements.is_none() || has_lost_machine
 }
@@ -195,12 +202,12 @@ fn announce_run(plan: &SweepPlan, run: &PlannedRun, remaining_time: Option<Durat
     progress.show(runs_done as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
 }
 
-fn print_outcome(sweep: &Sweep, outcome: &RunOutcome, run_directory: &Path, progress: &ProgressDisplay) {
+fn print_outcome(sweep: &Sweep, outcome: &RunOutcome, run_path: &Path, progress: &ProgressDisplay) {
     let indent = " ".repeat(format_position(&sweep.plan, &outcome.planned).len());
     progress.println(&format!("{indent} {}", text::describe_outcome(outcome)));
     if ended_with_error(sweep, outcome) {
-        let error = child::last_error(run_directory).unwrap_or_else(|| "the run did not write a report".to_owned());
-        let log = run_directory.join(child::LOG_FILE);
+        let error = child::last_error(run_path).unwrap_or_else(|| "the run did not write a report".to_owned());
+        let log = run_path.join(child::LOG_FILE);
         progress.println(&format_error(format!("{error}; hint: see {}", log.display())));
     }
 }

@@ -118,7 +118,8 @@ impl SweepPlan {
     }
 
     /// Estimates the time for the remaining runs, given how long the finished ones `took`. A run is expected to take as
-    /// long as the last one of its combination, or else the mean so far, or else `expected`.
+    /// long as the last one of its combination. If that combination has not run yet, the mean of all finished runs is
+    /// used. Before any run has finished, `expected` is used.
     pub fn remaining_time(&self, took: &[Duration], expected: Option<Duration>) -> Option<Duration> {
         let fallback = if took.is_empty() { expected? } else { took.iter().sum::<Duration>() / took.len() as u32 };
         let mut by_combination = vec![fallback; self.combinations.len()];

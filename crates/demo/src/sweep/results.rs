@@ -2,6 +2,8 @@
 //!
 //! A summary gives the median and range of the runs' own results, which shows how much repeats vary. It does not pool
 //! their requests, so a median P95 is the P95 of a typical run.
+//!
+//! A *figure* is one number per run, such as the throughput. An *axis* is an option that the sweep varies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +46,7 @@ impl SweepResults {
         outcomes.filter_map(RunOutcome::finished).collect()
     }
 
+    /// Returns the figures that this sweep shows, grouped by chart.
     pub fn groups(&self) -> Vec<FigureGroup> {
         let runs: Vec<_> = self.outcomes.iter().filter_map(RunOutcome::finished).collect();
         figures::groups(&self.plan, &runs)
@@ -126,6 +129,7 @@ impl Spread {
         let mean = sorted.iter().sum::<f64>() / count;
         let degrees_of_freedom = count - 1.0;
         let squared_deviations: f64 = sorted.iter().map(|value| (value - mean).powi(2)).sum();
+        // A single value has no degrees of freedom. Dividing by 1 instead gives it a variance of zero.
         let variance = squared_deviations / degrees_of_freedom.max(1.0);
         let standard_error = (variance / count).sqrt();
         Some(Spread { median, min, max, mean, standard_error, degrees_of_freedom })
@@ -139,6 +143,7 @@ impl Spread {
     /// grows with `comparisons`, the number of pairs that are compared in total.
     pub fn change_from(self, other: Spread, comparisons: usize) -> (f64, f64) {
         let change = (self.mean - other.mean) / other.mean.max(MIN_DIVISOR);
+        // The change is a fraction of `other.mean`, so both errors must be fractions of that mean too.
         let errors = [self.error_relative_to(other.mean), other.error_relative_to(other.mean)];
         (change, noise(errors, comparisons))
     }
@@ -148,6 +153,7 @@ impl Spread {
         if !self.has_repeats() || !other.has_repeats() {
             return None;
         }
+        // The relative error of a ratio combines the errors of both values, each relative to its own mean.
         let errors = [self.error_relative_to(self.mean), other.error_relative_to(other.mean)];
         let comparisons = 1;
         Some(noise(errors, comparisons))
@@ -175,8 +181,10 @@ pub struct CombinationSummary {
     /// Whether `--rate` may have set the throughput of a run.
     #[serde(skip)]
     pub follows_rate: bool,
+    /// The nodes that won an election in any of the runs.
     pub winners: BTreeSet<NodeId>,
     pub elections: usize,
+    /// How many of the `elections` the least-loaded candidate won.
     pub least_loaded_wins: usize,
     /// The fraction of successful requests in all runs together.
     pub success_rate: Option<f64>,
@@ -214,6 +222,7 @@ pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(Strin
         }
     }
     if let Some(axis) = axis {
+        // On an axis that is not numeric, all keys are zero, so the stable sort keeps the plan's order.
         let number = |summary: &CombinationSummary| summary.number(axis).unwrap_or(0.0);
         for (_, members) in &mut groups {
             members.sort_by(|left, right| number(left).total_cmp(&number(right)));

@@ -1,5 +1,7 @@
 //! Validates a sweep, and derives each run's options (its [`RunSpec`]) from those of the sweep. Defaults that would
 //! disturb the comparison are replaced, so that only the swept options vary.
+//!
+//! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*.
 
 use super::axis::Axis;
 use super::plan::{Combination, PlannedRun, SweepPlan};
@@ -54,6 +56,8 @@ impl Sweep {
     /// Returns the options of one run: those of the sweep, with the run's own combination and seed.
     pub fn spec_for(&self, run: &PlannedRun) -> Result<RunSpec, SetupError> {
         let combination = &self.plan.combinations[run.combination];
+        // `shared` returns the options as JSON fields, which the combination overwrites by name. `local` returns the
+        // remaining options, such as paths.
         let mut options = self.spec.shared();
         options.extend(combination.fields());
         let mut spec = RunSpec::from_parts(options, self.spec.local())?;

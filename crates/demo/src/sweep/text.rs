@@ -1,4 +1,6 @@
 //! A sweep's results as text: the findings, the table cells and the terminal table.
+//!
+//! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*.
 
 use super::axis::Axis;
 use super::findings::findings;

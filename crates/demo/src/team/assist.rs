@@ -2,6 +2,8 @@
 //!
 //! The machines communicate by posting their states on a shared [`Board`]. If the lead runs a sweep (a series of runs),
 //! this machine offers itself again for each run.
+//!
+//! Messages to the user call the lead "the first machine".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +27,10 @@ use crate::run::spec::RunSpec;
 /// How long to wait for the next run of a sweep.
 const NEXT_RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Assists in one run or sweep, and returns the exit code. `own` has this machine's options.
-pub async fn assist(own: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
-    let team = own.arguments.conditions.team.team.as_ref();
-    let board = match signals.run_until_interrupted(Board::connect(&own.resolve()?, team)).await {
+/// Assists in one run or sweep, and returns the exit code. `own_spec` has this machine's options.
+pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
+    let team = own_spec.arguments.conditions.team.team.as_ref();
+    let board = match signals.run_until_interrupted(Board::connect(&own_spec.resolve()?, team)).await {
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
@@ -46,7 +48,7 @@ pub async fn assist(own: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8
         };
 
         let assistant = Assistant { board: board.clone(), lead };
-        let result = match plan.share(own, index) {
+        let result = match plan.share(own_spec, index) {
             Ok(spec) => assistant.run(spec, signals).await,
             Err(error) => Err(error.into()),
         };
@@ -99,18 +101,21 @@ async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<As
         for post in leads {
             check_release(&post)?;
             let Role::Lead(LeadState { plan, assistants, .. }) = post.role else { continue };
-            let position = assistants.iter().position(|id| *id == board.id);
-            if let Some(position) = position
+            let accepted_position = assistants.iter().position(|id| *id == board.id);
+            // A lead accepts an offer by listing the machine. Only the current offer counts: another lead that lists
+            // this machine, such as that of the sweep's previous run, is neither joined nor made a new offer.
+            if let Some(accepted_position) = accepted_position
                 && offered_to == Some(post.id)
             {
                 // The assistants come after the lead, and messages number the machines from 1.
-                let index = position as u32 + 1;
+                let index = accepted_position as u32 + 1;
                 say(&format!("assisting {} as machine {} of {}", post.name, index + 1, plan.machines));
                 return Ok(Some(Assignment { lead: post.id, plan, index }));
             }
             let qualifies = sweep_id.is_none() || plan.sweep_id.as_ref() == sweep_id;
-            let needs_machines = assistants.len() + 1 < plan.machines as usize;
-            if qualifies && needs_machines && position.is_none() {
+            let machines_with_lead = assistants.len() + 1;
+            let needs_machines = machines_with_lead < plan.machines as usize;
+            if qualifies && needs_machines && accepted_position.is_none() {
                 open_leads.push(post.id);
             }
         }
@@ -159,7 +164,8 @@ fn sweep_status(board: &Board, sweep_id: &str) -> Result<SweepStatus> {
 
 /// Chooses the lead to offer this machine to. `open_leads` are those that still need machines.
 fn choose_lead(board: &Board, offered_to: Option<MachineId>, open_leads: &[MachineId]) -> Option<MachineId> {
-    // A lead whose posts are late may already have accepted the offer, so the offer stands until that lead is lost.
+    // `open_leads` omits a lead that has not posted within `LIVE_AGE`. Such a lead may already have accepted the offer,
+    // so the offer stands until the board declares the lead lost, and `find` no longer returns it.
     let is_late = |lead| board.find(lead).is_some_and(|heard| heard.age() >= LIVE_AGE);
     match offered_to {
         Some(lead) if open_leads.contains(&lead) || is_late(lead) => Some(lead),
@@ -179,7 +185,7 @@ impl Assistant {
         self.board.state.lock().role = Role::Assistant { lead: self.lead, state };
     }
 
-    /// Returns the lead's state, unless the lead is lost.
+    /// Returns the lead's state, unless the lead is lost, which means that it has not posted for 15 seconds.
     fn lead_state(&self) -> Option<LeadState> {
         if let Role::Lead(state) = self.board.find(self.lead)?.post.role { Some(state) } else { None }
     }
@@ -192,19 +198,21 @@ impl Assistant {
         }
         // The run stops on a signal to this machine, or when the lead stops.
         let stop = signals.or(self.clone().wait_for_stop());
-        let (mut prepared, down) = match stop.run_until_interrupted(self.wait_for_start(&spec)).await {
+        let (mut prepared, down) = match stop.run_until_interrupted(self.prepare_and_wait_for_start(&spec)).await {
             Ok(started) => started?,
             Err(signal) => {
-                self.explain_stop(signals)?;
+                self.check_stop_was_interrupt(signals)?;
                 return Ok(Some(signal));
             }
         };
+        // Remember where the lead collects the records. If the lead is lost later, the error's hint needs that path.
         let lead_directory = printable(&self.lead_state().unwrap_or_default().parts);
         let finished = FinishedRun::record(&spec, &mut prepared, &stop, down).await?;
         prepared.progress.end();
         finished.written?;
 
         self.post(AssistantState::Finished);
+        // The load may have delayed the lead's posts, so restart the timeout after which the lead counts as lost.
         self.board.renew_patience();
         let directory = &prepared.directory;
         let delivery = signals.run_until_interrupted(transfer::deliver(&self.board, self.lead, directory)).await;
@@ -225,8 +233,11 @@ impl Assistant {
         }
     }
 
-    async fn wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
+    /// Prepares the run, tells the lead that this machine is ready, and returns at the start time that the lead
+    /// announces.
+    async fn prepare_and_wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
         let prepared = prepare_run(spec, spec.resolve()?).await?;
+        // Only the lead fails nodes. On an assistant, this call just refreshes the nodes' states.
         let down = NodesDown::begin(&prepared).await?;
         self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });
         while !self.is_time_to_start() {
@@ -251,14 +262,14 @@ impl Assistant {
 
     fn is_lead_running(&self) -> bool {
         let state = self.board.state.lock();
-        // The board forgets a post after a minute.
+        // Unlike `lead_state`, this also sees a lead that is lost, until the board forgets its post after a minute.
         let Some(heard) = state.others.get(&self.lead) else { return false };
         let Role::Lead(lead) = &heard.post.role else { return false };
         !lead.is_interrupted && lead.outcome.is_none()
     }
 
     /// Handles a stop before the load has started. An interrupt on either machine is `Ok`; any other cause is an error.
-    fn explain_stop(&self, signals: &ShutdownSignalWatcher) -> Result<()> {
+    fn check_stop_was_interrupt(&self, signals: &ShutdownSignalWatcher) -> Result<()> {
         let lead = self.lead_state();
         if signals.received().is_some() {
             return Ok(());

@@ -30,7 +30,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A machine whose post is younger than this is running.
 pub const LIVE_AGE: Duration = Duration::from_secs(3);
-/// A machine whose post is older than this is lost.
+/// A machine whose post is older than this is lost. Between the two ages, a machine is merely late: [`Board::live`]
+/// omits it, but [`Board::find`] still returns it.
 const LOST_AGE: Duration = Duration::from_secs(15);
 /// Posts are forgotten at this age, and a machine gives up if no node responds for as long.
 const MAX_AGE: Duration = Duration::from_secs(60);
@@ -40,6 +41,7 @@ pub struct Board {
     pub id: MachineId,
     pub name: String,
     pub state: Mutex<BoardState>,
+    /// The name from `--team`, or empty. Machines see only the posts of their own team.
     team: String,
     cluster: Cluster,
     urls: Vec<String>,
@@ -100,14 +102,14 @@ impl Board {
     pub fn find(&self, id: MachineId) -> Option<Heard> {
         let state = self.state.lock();
         let heard = state.others.get(&id)?;
-        let is_lost = heard.age() >= LOST_AGE && now() >= state.patient_until;
+        let is_lost = heard.age() >= LOST_AGE && now() >= state.grace_ends_at;
         if is_lost { None } else { Some(heard.clone()) }
     }
 
     /// Gives every machine another [`LOST_AGE`] before it counts as lost. This is called after the load, which may have
     /// kept posts from getting through.
     pub fn renew_patience(&self) {
-        self.state.lock().patient_until = now() + LOST_AGE;
+        self.state.lock().grace_ends_at = now() + LOST_AGE;
     }
 
     /// Returns the posts of the running machines, except for leads whose runs have ended.
@@ -175,7 +177,8 @@ pub struct Heard {
     received_at: MonotonicTime,
     /// The age is stored instead of the time of posting, which may be before this process's clock started.
     age_when_received: Duration,
-    /// When that machine starts the load. Network delays only make an estimate later, so the earliest one is kept.
+    /// When that machine starts the load. Each of its posts gives an estimate that is too late by the network delay, so
+    /// the earliest estimate is the best one.
     pub start: Option<MonotonicTime>,
 }
 
@@ -204,7 +207,7 @@ pub struct BoardState {
     /// The serial number of this machine's latest post.
     serial: u64,
     /// Until this time, no machine counts as lost.
-    patient_until: MonotonicTime,
+    grace_ends_at: MonotonicTime,
     /// The index of the node that responded last.
     last_contact_node: usize,
     last_contact_at: MonotonicTime,
@@ -216,11 +219,13 @@ impl BoardState {
         if let Ok(chunk) = serde_json::from_str::<Chunk>(&message.text) {
             self.chunks.insert(chunk.from, chunk);
         }
+        // A chunk does not parse as a post, so its handling ends here.
         let Some(post) = parse_post(&message.text) else { return };
         if post.id == own_id {
             return;
         }
 
+        // The age and the countdown come from the network, so both are capped to keep the time arithmetic in range.
         let age = Duration::from_millis(message.age_ms).min(MAX_AGE);
         let heard = self.others.entry(post.id).or_insert_with(|| Heard {
             post: post.clone(),
@@ -230,11 +235,13 @@ impl BoardState {
         });
         if let Some(start_in_ms) = post.start_in_ms {
             let countdown = Duration::from_millis(start_in_ms).min(MAX_AGE);
+            // The countdown began when the post was sent, which was at least `age` ago.
             let estimate = now + countdown - age;
             if heard.start.is_none_or(|earliest| estimate < earliest) {
                 heard.start = Some(estimate);
             }
         }
+        // Every node has a copy of the post, so an older copy may arrive after a newer one.
         if post.serial > heard.post.serial {
             heard.post = post;
             heard.received_at = now;

@@ -32,6 +32,8 @@ use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
 use crate::run::spec::RunSpec;
 use crate::run::{FinishedRun, exit_code};
 
+const EXIT_FAILURE: u8 = 1;
+/// How long the lead waits for its assistants without `--wait`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
 /// The time from announcing the start to starting. It lets every assistant read the announcement several times.
 const COUNTDOWN: Duration = Duration::from_millis(1500);
@@ -42,16 +44,16 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let id = run_directory::run_id(unix_millis(), std::process::id());
-    let directory = run_directory::create(spec.arguments.out.as_deref(), &id)?;
+    let run_id = run_directory::run_id(unix_millis(), std::process::id());
+    let directory = run_directory::create(spec.arguments.out.as_deref(), &run_id)?;
     let mut lead = Lead { directory, board: board.clone(), assistants: Vec::new() };
-    update(&board, |state| state.parts = lead.directory.join(PARTS).display().to_string());
+    update_post(&board, |state| state.parts = lead.directory.join(PARTS).display().to_string());
 
     // This future waits for a signal and posts it for the assistants. It never completes, so that the run can still
     // collect their records.
     let pass_on_interrupt = async {
         let _ = signals.run_until_interrupted(std::future::pending::<()>()).await;
-        update(&board, |state| state.is_interrupted = true);
+        update_post(&board, |state| state.is_interrupted = true);
         std::future::pending().await
     };
     let result = tokio::select! {
@@ -61,16 +63,17 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
     };
     board.state.lock().is_transferring = false;
     let reported = match result {
-        Ok(Some(records)) => lead.report(records, &id, &spec.arguments).map(Some),
+        Ok(Some(records)) => lead.report(records, &run_id, &spec.arguments).map(Some),
         Ok(None) => Ok(None),
         Err(error) => Err(error),
     };
 
+    // Tell the assistants how the run ended.
     let outcome = match &reported {
         Ok(_) => Ok(()),
         Err(error) => Err(format!("{error:#}")),
     };
-    update(&board, |state| {
+    update_post(&board, |state| {
         state.outcome = Some(outcome);
         state.is_interrupted = signals.received().is_some();
     });
@@ -79,7 +82,7 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
     match reported? {
         Some(code) => Ok(code),
         // The run was interrupted before the load started, so it has no report.
-        None => Ok(signals.received().map_or(1, ShutdownSignal::exit_code)),
+        None => Ok(signals.received().map_or(EXIT_FAILURE, ShutdownSignal::exit_code)),
     }
 }
 
@@ -103,7 +106,7 @@ async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
 }
 
 /// Changes the state that the lead posts.
-fn update(board: &Board, change: impl FnOnce(&mut LeadState)) {
+fn update_post(board: &Board, change: impl FnOnce(&mut LeadState)) {
     if let Role::Lead(state) = &mut board.state.lock().role {
         change(state);
     }
@@ -141,6 +144,7 @@ impl Lead {
         let own = FinishedRun::record(spec, &mut prepared, signals, down).await?;
         prepared.progress.end();
 
+        // The load may have delayed the assistants' posts, so restart the timeout after which they count as lost.
         self.board.renew_patience();
         say("collecting the records of the other machines");
         // A transfer must not compete with the load of a slower machine.
@@ -156,7 +160,8 @@ impl Lead {
     /// Prepares this machine's share and waits for the assistants. Returns at the moment when all machines start.
     async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
         let plan = Plan::new(spec);
-        let mut share = plan.share(spec, 0)?;
+        let own_index = 0;
+        let mut share = plan.share(spec, own_index)?;
         let own_label = format!("1-{}", self.board.name);
         share.arguments.out = Some(self.directory.join(part_path(&own_label)));
         say(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
@@ -168,6 +173,7 @@ impl Lead {
         self.gather(plan.machines as usize, team.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
         self.wait_until_ready(&images_checksum(&prepared.pictures)).await?;
 
+        // Remove an earlier run from the directory, but keep the part that this machine has just prepared.
         let node_logs_to_keep = 0;
         earlier_run::remove(&self.directory, node_logs_to_keep, Some(&prepared.directory));
         let down = NodesDown::begin(&prepared).await?;
@@ -183,15 +189,15 @@ impl Lead {
         let seconds = wait.as_secs_f64();
         let waiting = format!("; waiting up to {seconds} s: {hint}");
         say(&format!("1 of {machines} machines has arrived{waiting}"));
-        while self.assistants.len() + 1 < machines {
-            let arrived = self.assistants.len() + 1;
+        while self.machine_count() < machines {
+            let arrived = self.machine_count();
             let posts: Vec<_> = self.board.live().into_iter().map(|heard| heard.post).collect();
             for post in &posts {
                 check_release(post)?;
             }
             if let Some(post) = posts.iter().find(|post| self.is_new_offer(post.id)) {
                 let number = arrived + 1;
-                update(&self.board, |state| state.assistants.push(post.id));
+                update_post(&self.board, |state| state.assistants.push(post.id));
                 self.assistants.push(Assistant { id: post.id, label: format!("{number}-{}", post.name) });
                 let suffix = if number < machines { &waiting } else { "" };
                 say(&format!("{number} of {machines} machines have arrived, now {}{suffix}", post.name));
@@ -203,6 +209,11 @@ impl Lead {
             tick().await;
         }
         Ok(())
+    }
+
+    /// Returns the number of machines so far, including this one.
+    fn machine_count(&self) -> usize {
+        self.assistants.len() + 1
     }
 
     fn is_new_offer(&self, id: MachineId) -> bool {
@@ -259,7 +270,8 @@ impl Lead {
         }
         let directory = self.directory.join(part_path(label));
         let copied = transfer::collect(&self.board, id, &directory).await;
-        update(&self.board, |state| {
+        // Stop asking the assistant for more data, whether or not the copy succeeded.
+        update_post(&self.board, |state| {
             state.wanted.remove(&id);
         });
 
@@ -268,7 +280,7 @@ impl Lead {
             Err(error) => Err(error),
         };
         if record.is_ok() {
-            update(&self.board, |state| {
+            update_post(&self.board, |state| {
                 state.collected.insert(id);
             });
         } else {
@@ -280,7 +292,7 @@ impl Lead {
 
     /// Merges the records, publishes the report and returns the exit code. If a record is missing, it publishes a
     /// partial report and then fails.
-    fn report(&self, collected: CollectedRecords, id: &str, arguments: &DemoArguments) -> Result<u8> {
+    fn report(&self, collected: CollectedRecords, run_id: &str, arguments: &DemoArguments) -> Result<u8> {
         let FinishedRun { record: own_record, written: own_written, interrupted_by, all_recovered } = collected.own;
         let mut records = vec![own_record];
         let mut lost = Vec::new();
@@ -296,7 +308,7 @@ impl Lead {
             record.directory = record.directory.file_name().unwrap_or_default().into();
         }
 
-        let mut merged = MergedRun::started_together(&records[0], &records[1..], id);
+        let mut merged = MergedRun::started_together(&records[0], &records[1..], run_id);
         complete_manifest(&mut merged.manifest, &records[0].manifest, arguments, &lost);
         let (record, merged_written) = merged.write(&self.directory)?;
         let report = report_of(&record);
@@ -327,6 +339,7 @@ fn complete_manifest(merged: &mut RunManifest, own: &RunManifest, arguments: &De
     merged.command = own.command.clone();
     merged.thresholds = arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect();
     merged.run.verify = arguments.verify.to_string();
+    // The requested rate describes the merged run only if no machine's share is missing.
     if lost.is_empty() {
         merged.run.rate = arguments.rate;
     } else {

@@ -23,7 +23,8 @@ pub use lead::lead;
 
 /// Prints a status line while there is no progress bar.
 fn say(line: &str) {
-    ProgressDisplay::new(0, ProgressBarVisibility::Hidden).println(&printable(line));
+    let bar_length = 0;
+    ProgressDisplay::new(bar_length, ProgressBarVisibility::Hidden).println(&printable(line));
 }
 
 /// Removes the hints from another machine's error, because they apply only on that machine.

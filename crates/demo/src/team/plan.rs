@@ -23,6 +23,7 @@ pub struct Plan {
     pub machines: u32,
     /// The options that apply to all machines. See [`RunSpec::shared`].
     spec: Map<String, Value>,
+    /// The sweep (a series of runs) to which this run belongs, if any.
     pub sweep_id: Option<String>,
     /// Whether another run of the sweep follows.
     pub more_runs: bool,
@@ -32,7 +33,9 @@ impl Plan {
     pub fn new(spec: &RunSpec) -> Plan {
         let team = spec.arguments.conditions.team.clone();
         let mut options = spec.shared();
-        // The plan must fit in a small message, so it omits what only the lead needs: thresholds and node settings.
+        // The plan must fit in a small message, so it omits what only the lead needs: the thresholds and the node
+        // settings (`configured`). The thresholds are emptied instead of removed, because deserialization requires that
+        // field.
         options.insert("threshold".to_owned(), Value::Array(Vec::new()));
         options.remove("configured");
         Plan { machines: team.machines.unwrap_or(1), spec: options, sweep_id: team.sweep_id, more_runs: team.more_runs }
@@ -41,6 +44,7 @@ impl Plan {
     /// Returns the run of the machine at `index`, where the lead is at 0. `own` is that machine's command line.
     pub fn share(&self, own: &RunSpec, index: u32) -> Result<RunSpec, SetupError> {
         let mut spec = RunSpec::from_parts(self.spec.clone(), own.local())?;
+        // Even if the plan is inconsistent, the number of machines must include the one at `index`.
         let machines = self.machines.max(index + 1);
         let arguments = &mut spec.arguments;
         let conditions = &mut arguments.conditions;

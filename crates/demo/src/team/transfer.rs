@@ -2,6 +2,8 @@
 //!
 //! The lead publishes the position that it wants next, and the assistant sends the chunk at that position. An empty
 //! chunk ends a file. Chunks need no checksums, because the record's own checksums are verified when it is read.
+//!
+//! Both machines communicate through the [`Board`], where each posts its state and reads the other's.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -34,6 +36,7 @@ pub async fn deliver(board: &Board, lead: MachineId, directory: &Path) -> Result
         if state.collected.contains(&board.id) {
             return Ok(());
         }
+        // An outcome means that the lead has ended its run without this machine's records.
         match state.outcome {
             Some(Err(error)) => bail!(error),
             Some(Ok(())) => bail!("the first machine gave up waiting for them"),
@@ -41,6 +44,7 @@ pub async fn deliver(board: &Board, lead: MachineId, directory: &Path) -> Result
         }
 
         let wanted = state.wanted.get(&board.id).copied();
+        // This flag makes the board refresh faster.
         board.state.lock().is_transferring = wanted.is_some();
         if let Some(at) = wanted {
             let is_due = match last_sent {

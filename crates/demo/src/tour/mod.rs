@@ -22,6 +22,7 @@ use steps::DemoTourContext;
 use transcript::TourNarrator;
 
 const NODES: u16 = 3;
+const EXIT_CHECK_FAILED: u8 = 1;
 const EXIT_UNAVAILABLE: u8 = 4;
 /// Key store for the tour's users. It is inside the cluster directory and is removed with it.
 const KEYS_DIRECTORY: &str = "keys";
@@ -57,7 +58,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
         Err(error) => {
             print_error(format_args!("{error:#}"));
             wait_for_diagnostics();
-            ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
+            ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { EXIT_CHECK_FAILED })
         }
     }
 }
@@ -68,8 +69,9 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut narrator = TourNarrator::new(&directory);
+    let simulated_loads = [];
     // Dropping the tour stops the cluster on every exit path.
-    let nodes = ScriptedCluster::start(NODES, &[], arguments.seed, &run_id, &directory)?;
+    let nodes = ScriptedCluster::start(NODES, &simulated_loads, arguments.seed, &run_id, &directory)?;
     let keys = KeyStore::open(&nodes.local.directory().join(KEYS_DIRECTORY))?;
     let mut tour = DemoTourContext { nodes, keys, narrator: &mut narrator };
     let result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {

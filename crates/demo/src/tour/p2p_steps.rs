@@ -1,5 +1,8 @@
 //! The user-to-user steps of the tour: Bob downloads the file from Alice's machine, and an unauthorized user requests
 //! views from Alice.
+//!
+//! Offers and requests are numbered items in a user's inbox on the cluster. In a response, `letter` is the item itself
+//! and `picture` is its image's name. The *sealed* photo is the encrypted file.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -39,13 +42,14 @@ impl DemoTourContext<'_> {
             if bytes_received < offer.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
         let connections = p2p::P2pHttpClients::default();
-        let received = match p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &stop_at_half).await {
-            Err(P2pTransferError::Stopped { have: bytes_received }) => bytes_received,
-            Err(error) => return Err(error.into()),
-            Ok(_) => bail!("the transfer completed despite being interrupted"),
-        };
+        let first_attempt_bytes =
+            match p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &stop_at_half).await {
+                Err(P2pTransferError::Stopped { have: bytes_received }) => bytes_received,
+                Err(error) => return Err(error.into()),
+                Ok(_) => bail!("the transfer completed despite being interrupted"),
+            };
 
-        // The second attempt must resume, so even its first (lowest) progress report must exceed `received`.
+        // The second attempt must resume, so even its first (lowest) progress report must exceed `first_attempt_bytes`.
         let first_progress = AtomicU64::new(u64::MAX);
         let record_progress = |bytes_received| {
             first_progress.fetch_min(bytes_received, Ordering::Relaxed);
@@ -53,7 +57,7 @@ impl DemoTourContext<'_> {
         };
         let download_path = p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &record_progress).await?;
         server.close().await;
-        ensure!(first_progress.into_inner() > received, "the second attempt restarted instead of resuming");
+        ensure!(first_progress.into_inner() > first_attempt_bytes, "the second attempt restarted instead of resuming");
 
         ensure!(fs::read(&download_path)? == photo.sealed.bytes, "Bob's file differs from Alice's");
         let state = users.alice.inbox_item(item_number).await?.letter.state;
@@ -62,8 +66,8 @@ impl DemoTourContext<'_> {
             "Both peers authenticated with the keys registered in the cluster. The transfer was interrupted after \
              {}, and the second attempt downloaded the remaining {}. The file's hash matches Alice's offer. The file \
              did not pass through any node.",
-            format_size(received),
-            format_size(offer.bytes - received)
+            format_size(first_attempt_bytes),
+            format_size(offer.bytes - first_attempt_bytes)
         ));
         Ok(())
     }
@@ -84,8 +88,9 @@ impl DemoTourContext<'_> {
 
         let approval = InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) };
         users.alice.send_inbox_request(&approval).await?;
-        let balance = ViewBalance { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..ViewBalance::default() };
-        let plaintext = self.expect_view(&users.mallory, photo, balance).await?;
+        let balance_after_view =
+            ViewBalance { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..ViewBalance::default() };
+        let plaintext = self.expect_view(&users.mallory, photo, balance_after_view).await?;
         self.narrator.add_paragraph(format!(
             "Alice's inbox shows a request from user {} for {} of {image_name}. She grants {}, and Mallory can now \
              open the file.",

@@ -39,7 +39,9 @@ use crate::load::input_images::{self, InputImage};
 
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
+/// The views that Alice grants Bob after he has spent his first ones.
 const EXTRA_VIEWS: u64 = 2;
+const LEASED_VIEWS: u64 = 1;
 /// Preferred gallery port. If it is in use, the following ports are tried.
 const GALLERY_PORT: u16 = 7300;
 const LEASE_TTL: Duration = Duration::from_secs(3600);
@@ -231,7 +233,8 @@ impl DemoTourContext<'_> {
         let view = recipient.open_image(&photo.sealed).await?;
         let balance = view.right.context("the response does not include the remaining views")?;
         ensure!(balance == expected, "permissions are {balance:?}, expected {expected:?}");
-        check_original(photo, &view.original, &view.released)?;
+        let view_key = &view.released;
+        check_original(photo, &view.original, view_key)?;
         let original = view.original.clone();
         view.close()?;
         Ok(original)
@@ -319,6 +322,7 @@ impl DemoTourContext<'_> {
         Ok(())
     }
 
+    /// Has Alice grant or revoke views, and returns the affected user's new balance.
     async fn act_as_alice(
         &self,
         users: &TourUsers,
@@ -335,6 +339,7 @@ impl DemoTourContext<'_> {
         let start = now();
         self.nodes.local.kill(before.node)?;
         let granted = BOBS_VIEWS + EXTRA_VIEWS;
+        // Bob has spent his initial views, and is about to spend one more.
         let spent = BOBS_VIEWS + 1;
         let balance = ViewBalance { granted, left: granted - spent, spent, ..ViewBalance::default() };
         let plaintext = self.expect_view(&users.bob, photo, balance).await?;
@@ -421,12 +426,12 @@ impl DemoTourContext<'_> {
     async fn lease_view(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob reserves his last view for offline use");
         let ViewLeaseReceipt { until: expires, answer: response } =
-            users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
+            users.bob.lease(&photo.sealed, LEASED_VIEWS, LEASE_TTL).await?;
         let balance = response.right.context("the response does not include the remaining views")?;
         let granted = BOBS_VIEWS + EXTRA_VIEWS;
         // Bob has spent his initial views, and one more when the coordinator was killed.
         let spent = BOBS_VIEWS + 1;
-        let expected = ViewBalance { granted, spent, leased: 1, ..ViewBalance::default() };
+        let expected = ViewBalance { granted, spent, leased: LEASED_VIEWS, ..ViewBalance::default() };
         ensure!(balance == expected, "Bob's permissions are {balance:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
             "One view is leased until {}: {} of {} left, {} spent, {} leased.",

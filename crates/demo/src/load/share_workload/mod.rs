@@ -2,7 +2,7 @@
 //! recipients race for those views while nodes fail. The cluster grants a view by releasing the image's key.
 //!
 //! Every client is a user. A recipient keeps several requests in flight, as if from several devices, and requests more
-//! views than its quota allows, so a denial can be the correct response. [`plan`] assigns rights to users, and
+//! views than its quota allows, so a denial can be the correct response. [`plan`] assigns quotas to users, and
 //! [`reconcile`] verifies the result.
 
 pub mod plan;
@@ -142,18 +142,19 @@ impl ShareWorkload {
     }
 
     /// Chooses whether this request seals or views an image. For a view, waits until an image is available.
+    /// `sequence` is the position of the request among those of `client`.
     ///
     /// # Errors
     /// Fails if no image is sealed before the timeout.
-    pub async fn next(&self, client: u32, request_index: u32) -> Result<ShareOperation, FailedRequestError> {
-        if let Some(image) = self.plan.sealed_by(client, request_index) {
+    pub async fn next(&self, client: u32, sequence: u32) -> Result<ShareOperation, FailedRequestError> {
+        if let Some(image) = self.plan.sealed_by(client, sequence) {
             return Ok(ShareOperation::Seal(image));
         }
         let mut sealed_count = self.sealed_count.subscribe();
         let wait_for_image = async {
             loop {
                 sealed_count.mark_unchanged();
-                if let Some(image) = self.state().selector.next(client, request_index) {
+                if let Some(image) = self.state().selector.next(client, sequence) {
                     return image;
                 }
                 // `self` owns the sender, so the channel stays open.
@@ -188,9 +189,9 @@ impl ShareWorkload {
     async fn seal(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
         let original = &self.originals[planned.picture];
         let owner = &self.users[self.plan.owner(image_index) as usize];
-        let rights = self.plan.rights(image_index);
+        let quotas = self.plan.rights(image_index);
         let recipients: Vec<(String, u64)> =
-            rights.iter().map(|(recipient, views)| (self.user(*recipient).to_string(), *views)).collect();
+            quotas.iter().map(|(recipient, views)| (self.user(*recipient).to_string(), *views)).collect();
         let input = (original.name.as_str(), original.bytes.clone());
         let options = ShareOptions { to: recipients, ..ShareOptions::default() };
 
@@ -243,15 +244,17 @@ impl ShareWorkload {
         let recipient = &self.users[planned.client as usize];
         let start = now();
         let secret = std::iter::once(recipient.secret());
-        let (route, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, planned.id).await;
+        let (tried_nodes, result) =
+            sharing::request_view(&self.cluster, recipient, secret, &image.file, planned.id).await;
         let elapsed = now().since(start);
-        let attempts = attempts_from_route(&route, elapsed);
+        let attempts = to_attempts(&tried_nodes, elapsed);
 
         let kind;
         let bytes_out;
         let check;
         match result {
             Ok(ImageViewOutcome::Released(response, view_key)) => {
+                // The view is spent even if the response turns out to be wrong.
                 self.record_release(image_index, planned.client, planned.id);
                 if view_key.name != image.original.name {
                     return Err(failure("wrong_answer", "the key was released with the wrong image name", attempts));
@@ -270,7 +273,7 @@ impl ShareWorkload {
             Err(error) => return Err(FailedRequestError { reason: error.code(), detail: error.to_string(), attempts }),
         }
 
-        let Some(node) = route.last().copied().flatten() else {
+        let Some(node) = tried_nodes.last().copied().flatten() else {
             return Err(failure("bad_answer", "the response came from an unknown node address", attempts));
         };
         let bytes_in = image.file.header.as_bytes().len() as u64;
@@ -330,10 +333,11 @@ impl ShareWorkload {
         let recipient = &self.users[client as usize];
         loop {
             let secret = std::iter::once(recipient.secret());
-            let (_route, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await;
+            let (_tried_nodes, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await;
             match result {
                 Ok(ImageViewOutcome::Released(_, view_key)) => {
-                    // Count the key as released only if it unseals the image.
+                    // Unlike in `view`, this response does not go to the verification workers, so it is checked here.
+                    // If the key does not unseal the image, the outcome stays unknown, which fails the run.
                     let verify_task = spawn_blocking(move || {
                         let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
                         compare_bytes(&plaintext, &image.original.bytes)
@@ -378,6 +382,8 @@ impl ShareWorkload {
         for (image_index, report) in reports {
             let quotas = self.plan.rights(image_index);
             let observed = outcomes.remove(&image_index).unwrap_or_default();
+            // `given` is what the owner granted, `asked` what the recipients observed, and `told` what the cluster
+            // recorded.
             accounts.push(ImageViewAccounting {
                 number: image_index,
                 given: quotas.into_iter().map(|(client, views)| (self.user(client), views)).collect(),
@@ -411,11 +417,12 @@ fn verification_input(image: &SharedImage, view_key: &ViewKey) -> SealedImageChe
     }
 }
 
-/// Converts a request's route into attempts. Every node but the last either redirected the request or did not respond.
-fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<JobAttempt> {
-    let mut attempts = Vec::with_capacity(route.len());
-    for (index, node) in route.iter().enumerate() {
-        let is_last = index + 1 == route.len();
+/// Returns one attempt per node that a view request tried. Every node but the last either redirected the request or did
+/// not respond. Only the total time is known, so all of it goes to the last attempt.
+fn to_attempts(tried_nodes: &[Option<NodeId>], elapsed: Duration) -> Vec<JobAttempt> {
+    let mut attempts = Vec::with_capacity(tried_nodes.len());
+    for (index, node) in tried_nodes.iter().enumerate() {
+        let is_last = index + 1 == tried_nodes.len();
         attempts.push(JobAttempt {
             node: *node,
             placed_by: JobPlacementSource::Client,
@@ -430,7 +437,8 @@ fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<JobAt
 /// Registers the signer as a user, first creating an invitation with the admin token if the cluster requires one.
 async fn register(cluster: &Cluster, signer: &UserRequestSigner, name: &str, needs_invitation: bool) -> Result<()> {
     let invitation = if needs_invitation {
-        Some(cluster.invite(new_request_id(), INVITATION_TTL_MS, None).await?.invitation)
+        let reserved_name = None;
+        Some(cluster.invite(new_request_id(), INVITATION_TTL_MS, reserved_name).await?.invitation)
     } else {
         None
     };

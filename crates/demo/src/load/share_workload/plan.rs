@@ -2,7 +2,9 @@
 //! image. Deterministic for a given seed and event order.
 //!
 //! An image's *owner* seals (encrypts) it for a few *recipients*, each of whom gets a quota of views. Clients and
-//! images are identified by their zero-based indices.
+//! images are identified by their zero-based indices. A `request_index` counts the requests of one client.
+//!
+//! The images are sealed in *rounds*, in each of which every owner seals one. They are numbered round by round.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +61,7 @@ impl ShareWorkloadPlan {
             return None;
         }
 
-        // In each round, every owner seals one image with its first request.
+        // An owner's first request of each round is the one that seals.
         let sealing_period = self.requests_each / 4 * 3;
         let requests_per_round = (sealing_period / self.images_per_owner()).max(1);
         let round = request_index / requests_per_round;
@@ -70,12 +72,14 @@ impl ShareWorkloadPlan {
     /// Returns the view quota of each recipient of `image`.
     pub fn rights(&self, image: u32) -> BTreeMap<u32, u64> {
         let clients_per_owner = self.clients.div_ceil(self.owners());
-        let recipient_count = clients_per_owner.clamp(1, MAX_RECIPIENTS).min(self.clients - 1);
+        let clients_except_owner = self.clients - 1;
+        let recipient_count = clients_per_owner.clamp(1, MAX_RECIPIENTS).min(clients_except_owner);
 
         // Successive images go to successive blocks of clients, wrapping around. Each round shifts the blocks by one.
         let round = image / self.owners();
         let block_start = u64::from(image) * u64::from(recipient_count) + u64::from(round);
         let clients = u64::from(self.clients);
+        // The range spans all clients, so that the next client fills in if the block includes the owner.
         (block_start..block_start + clients)
             .map(|position| (position % clients) as u32)
             .filter(|client| *client != self.owner(image))
@@ -105,7 +109,7 @@ pub struct ViewTargetSelector {
     plan: ShareWorkloadPlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
-    /// Number of view requests so far, by image and client.
+    /// Number of view requests so far, by image and client. Only the counts of recipients are complete and used.
     attempts: BTreeMap<(u32, u32), u64>,
 }
 
@@ -129,6 +133,7 @@ impl ViewTargetSelector {
         if tries_unauthorized && let Some(image) = self.pick_unauthorized(client, random) {
             return Some(image);
         }
+        // A client that is not yet a recipient of any image also sends an unauthorized request.
         let image = self.pick_authorized(client, random).or_else(|| self.pick_unauthorized(client, random))?;
         *self.attempts.entry((image, client)).or_default() += 1;
         Some(image)

@@ -1,5 +1,9 @@
 //! Pure reconciliation of each image's audit report, fetched by its owner after the run, with the outcomes that
 //! recipients observed. Any discrepancy fails the run.
+//!
+//! The cluster grants a view by releasing the image's key to the recipient, and adds an entry to the image's *audit
+//! chain*, a hash-linked log. The audit report holds that chain, the initial view quotas (`terms.rights`) and each
+//! recipient's current balance of views (`rights`). Released keys, view entries and spent views must match one to one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,36 +93,37 @@ impl ViewReconciliationTotals {
     }
 
     fn record_fault(&mut self, image: u32, message: &str) {
+        // Messages number the images from 1.
         if self.faults.len() < MAX_FAULT_MESSAGES {
             self.faults.push(format!("image {}: {message}", image + 1));
         }
     }
 
     fn add(&mut self, account: &ImageViewAccounting) {
-        let number = account.number;
+        let image = account.number;
         self.images += 1;
         for outcomes in account.asked.values() {
             self.keys_released += outcomes.released.len() as u64;
             self.refused += outcomes.denied;
             self.unanswered += outcomes.unknown.len() as u64;
             if !outcomes.unknown.is_empty() {
-                self.record_fault(number, &format!("{} requests have an unknown outcome", outcomes.unknown.len()));
+                self.record_fault(image, &format!("{} requests have an unknown outcome", outcomes.unknown.len()));
             }
         }
         let report = match &account.told {
             Ok(report) => report,
             Err(error) => {
                 self.unanswered += 1;
-                self.record_fault(number, &format!("the owner cannot fetch the audit report: {error}"));
+                self.record_fault(image, &format!("the owner cannot fetch the audit report: {error}"));
                 return;
             }
         };
         if let Err(error) = audit::verify(report) {
             self.broken_chains += 1;
-            self.record_fault(number, &error.to_string());
+            self.record_fault(image, &error.to_string());
         } else if report.terms.rights != account.given {
             self.broken_chains += 1;
-            self.record_fault(number, "the initial permissions differ from those granted by the owner");
+            self.record_fault(image, "the initial permissions differ from those granted by the owner");
         }
         let recipients: BTreeSet<UserId> = report.rights.keys().chain(account.asked.keys()).copied().collect();
         for recipient in recipients {
@@ -161,6 +166,7 @@ impl ViewReconciliationTotals {
                 &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {balance:?}"),
             );
         }
+        // The workload never adds views, so any that are left now were also left at the time of the denial.
         if outcomes.denied > 0 && balance.left > 0 {
             self.refused_wrongly += 1;
             self.record_fault(
