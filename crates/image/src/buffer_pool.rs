@@ -13,6 +13,7 @@ const SMALL_REQUEST_BYTES: usize = 64 << 10;
 pub struct BufferPool {
     /// This pool's idle buffers, or `None` if this is a handle to the [`process_pool`].
     own: Option<FreeList>,
+    /// The limit on the total capacity of `own`. Unused for the process pool, which has a separate limit.
     max_bytes: usize,
 }
 
@@ -22,7 +23,7 @@ pub const fn process_pool() -> BufferPool {
 }
 
 impl BufferPool {
-    /// Creates a pool that retains at most `max_bytes` bytes while idle.
+    /// Creates a pool that retains at most `max_bytes` bytes while idle. Zero disables pooling.
     pub const fn new(max_bytes: usize) -> Self {
         BufferPool { own: Some(FreeList::new()), max_bytes }
     }
@@ -35,33 +36,36 @@ impl BufferPool {
     /// Returns a buffer of exactly `length` bytes **with unspecified contents**, possibly left by an earlier job.
     pub(crate) fn take(&mut self, length: usize) -> Vec<u8> {
         // The OS zeroes new pages lazily, on first access.
-        let mut buffer = self.take_used(length).unwrap_or_else(|| vec![0; length]);
+        let mut buffer = self.take_recycled(length).unwrap_or_else(|| vec![0; length]);
         buffer.resize(length, 0);
         buffer
     }
 
     /// Returns `length` zeros. Decoder libraries need this, because they may skip output if a file is corrupt.
     pub(crate) fn take_zeroed(&mut self, length: usize) -> Vec<u8> {
-        let Some(mut buffer) = self.take_used(length) else { return vec![0; length] };
+        let Some(mut buffer) = self.take_recycled(length) else { return vec![0; length] };
         buffer.clear();
         buffer.resize(length, 0);
         buffer
     }
 
     pub(crate) fn take_empty(&mut self, capacity: usize) -> Vec<u8> {
-        let mut buffer = self.take_used(capacity).unwrap_or_else(|| Vec::with_capacity(capacity));
+        let mut buffer = self.take_recycled(capacity).unwrap_or_else(|| Vec::with_capacity(capacity));
         buffer.clear();
         buffer
     }
 
-    fn take_used(&mut self, capacity: usize) -> Option<Vec<u8>> {
+    fn take_recycled(&mut self, capacity: usize) -> Option<Vec<u8>> {
         let Some(own) = &mut self.own else { return buffers::take(capacity) };
         // Skip greatly oversized buffers. The caller may hold the result for long, and a larger job may need them.
         let max_capacity = capacity.max(SMALL_REQUEST_BYTES).saturating_mul(MAX_OVERSIZE_FACTOR);
         // Taking the smallest buffer that fits gives each step of a repeated job the buffer that it had before.
         // Otherwise buffers would shrink and grow again, and the part that grows has to be zeroed.
         let best_fit = own.best_fit(capacity)?;
-        own.take(capacity, best_fit.min(max_capacity))
+        if best_fit > max_capacity {
+            return None;
+        }
+        own.take(capacity, best_fit)
     }
 
     /// Returns a buffer to the pool. A full pool drops its least recently used buffers.

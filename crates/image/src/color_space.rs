@@ -1,12 +1,15 @@
-//! Detects color spaces that a file declares with code points (ITU-T H.273), as HDR photos do. A JPEG has no place for
-//! them, so a converted copy is displayed as sRGB.
+//! Detects color spaces that a file declares with code points (ITU-T H.273), as HDR photos do. *Code points* are
+//! standard numbers for the primary colors and the transfer function. A JPEG cannot store them, so a copy that is
+//! converted to JPEG is displayed as sRGB.
 
 use crate::file_format::ImageFileFormat;
 use crate::heif::HeifFile;
 use crate::png::PngChunkIter;
 
+/// The code points of the primaries that can be displayed as sRGB:
 /// BT.709 (which sRGB shares), unspecified, and the two BT.601 variants, which look the same.
 const SRGB_PRIMARIES: [u16; 4] = [1, 2, 5, 6];
+/// The code points of the transfer functions that can be displayed as sRGB:
 /// BT.709, unspecified, gamma 2.2, BT.601, sRGB, and BT.2020's two standard-range curves.
 const SRGB_TRANSFER_FUNCTIONS: [u16; 7] = [1, 2, 4, 6, 13, 14, 15];
 

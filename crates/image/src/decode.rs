@@ -1,4 +1,7 @@
 //! Decodes images into samples using third-party decoders. See the [`crate`] documentation for the conversion rules.
+//!
+//! A *sample* is the value of one channel of one pixel. A `probe` is what [`crate::probe`] read from the file's header.
+//! Each decoder parses that header again, and must agree on the size before the samples are allocated.
 
 use std::borrow::Cow;
 use std::io::Cursor;
@@ -198,7 +201,9 @@ fn decode_webp(
     let mut decoder_limits = image::Limits::no_limits();
     decoder_limits.max_image_width = Some(limits.side);
     decoder_limits.max_image_height = Some(limits.side);
-    decoder_limits.max_alloc = Some(estimate_memory(probe, 0));
+    // The allocation limit depends only on the image's header, not on the size of the file.
+    let counted_file_bytes = 0;
+    decoder_limits.max_alloc = Some(estimate_memory(probe, counted_file_bytes));
     decoder.set_limits(decoder_limits).map_err(to_error)?;
 
     let color_type = if decoder.color_type().has_alpha() { ColorType::Rgba } else { ColorType::Rgb };
@@ -225,7 +230,8 @@ fn decode_webp(
 fn compatible_profile(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> Option<Cow<'static, [u8]>> {
     const COLOR_SPACE_FIELD: std::ops::Range<usize> = 16..20;
     let profile = profile?;
-    let color_space: &[u8] = if color_type.samples() < 3 { b"GRAY" } else { b"RGB " };
+    let is_gray = color_type.samples() < 3;
+    let color_space: &[u8] = if is_gray { b"GRAY" } else { b"RGB " };
     if profile.get(COLOR_SPACE_FIELD) != Some(color_space) {
         return None;
     }
@@ -246,7 +252,8 @@ fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> Decoded
     let DecodedImage { mut info, samples, .. } = decoded;
     let is_16_bit = info.bit_depth == BitDepth::Sixteen;
     let mut dynamic_image = if is_16_bit {
-        let samples = samples.as_chunks().0.iter().map(|sample| u16::from_be_bytes(*sample)).collect();
+        let (byte_pairs, _) = samples.as_chunks::<2>();
+        let samples = byte_pairs.iter().map(|sample| u16::from_be_bytes(*sample)).collect();
         match info.color_type.samples() {
             1 => DynamicImage::ImageLuma16(to_image_buffer(&info, samples)),
             2 => DynamicImage::ImageLumaA16(to_image_buffer(&info, samples)),
@@ -269,7 +276,8 @@ fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> Decoded
     let mut samples = dynamic_image.into_bytes();
     if is_16_bit {
         // The `image` crate returns samples in native byte order.
-        for sample in samples.as_chunks_mut::<2>().0 {
+        let (byte_pairs, _) = samples.as_chunks_mut::<2>();
+        for sample in byte_pairs {
             *sample = u16::from_ne_bytes(*sample).to_be_bytes();
         }
     }

@@ -17,7 +17,8 @@ pub fn encrypt_image(
     keys: &SealKeys,
     limits: &ImageSizeLimits,
 ) -> Result<Vec<u8>, ImageError> {
-    seal(original, name, keys, &SealOptions::default(), limits, &mut BufferPool::new(0))
+    let mut no_pooling = BufferPool::new(0);
+    seal(original, name, keys, &SealOptions::default(), limits, &mut no_pooling)
 }
 
 /// Unseals an image with the cluster key.

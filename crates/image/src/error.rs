@@ -1,4 +1,7 @@
 //! Errors from labeling and sealing. Each message is a single line that includes a next step.
+//!
+//! *Labeling* embeds user names and a quota in the pixels of an image, the *carrier*. *Sealing* encrypts an image. In
+//! the variant names, "locked" and "sealed" both mean encrypted.
 
 use image_cloud_base::id::KeyId;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -10,6 +13,7 @@ use crate::file_format::ImageFileFormat;
 /// The reason an image was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ImageError {
+    /// The file to label or seal is not in a supported image format.
     #[error(
         "unsupported image format; hint: convert the file to PNG, JPEG, WebP, HEIC, AVIF, GIF, TIFF, BMP or JPEG XL \
          (most camera raw formats also work)"
@@ -17,9 +21,10 @@ pub enum ImageError {
     NotAnImage,
     #[error("file is empty; hint: save or download it again")]
     Empty,
-    /// The file to unseal is not an image at all.
+    /// Like [`ImageError::NotAnImage`], but for a file to unseal, which needs a different hint.
     #[error("file is not an encrypted image; hint: extract it if it is an archive, or download it again")]
     NotALockedPicture,
+    /// The format is recognized, but this crate has no decoder for it.
     #[error("cannot label {format} images; hint: convert the image to PNG, JPEG or WebP first")]
     NotDecoded { format: ImageFileFormat },
     #[error("cannot label this JPEG variant; hint: save the image again in an image editor")]
@@ -45,6 +50,7 @@ pub enum ImageError {
          data); hint: use a larger image or list fewer users"
     )]
     CarrierTooSmall { need_bytes: u64, have_bytes: u64 },
+    /// The image to label is already sealed.
     #[error(
         "cannot label an encrypted image without destroying its contents; hint: label the original, then encrypt it"
     )]
@@ -53,6 +59,7 @@ pub enum ImageError {
     LabelTooLong { have: u64, limit: u64 },
     #[error("image has no label: it was never labeled, or has since been scaled or recompressed")]
     NoLabel,
+    /// The file to unseal is an image, but has no sealed data.
     #[error("image is not encrypted, or has been scaled or recompressed since it was encrypted")]
     NotSealed,
     /// The image shows the banner of a sealed image, but contains no data.
@@ -109,9 +116,11 @@ impl ImageError {
                 problem.need = Some(need_bytes);
                 problem.have = Some(have_bytes);
             }
-            ImageError::TooLarge { have: size, limit, .. } | ImageError::LabelTooLong { have: size, limit } => {
-                problem.need = Some(size);
-                problem.have = Some(limit);
+            // In these variants, `have` is the input's size. In the response, `have` is the space available for it.
+            ImageError::TooLarge { have: needed_bytes, limit: available_bytes, .. }
+            | ImageError::LabelTooLong { have: needed_bytes, limit: available_bytes } => {
+                problem.need = Some(needed_bytes);
+                problem.have = Some(available_bytes);
             }
             _ => {}
         }

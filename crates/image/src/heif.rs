@@ -91,15 +91,16 @@ impl<'a> HeifFile<'a> {
 
     /// Returns a copy that shows a decoder only the primary image, without its metadata, depth map or gain map.
     ///
-    /// Otherwise libheif's tools would write one file per image, without saying which is the primary one. Older versions
-    /// would also copy the EXIF orientation to pixels that are already rotated, and reject photos from iOS 18.
+    /// The decoder is one of libheif's tools. Given the whole file, it would write one output per image, without saying
+    /// which is the primary one. Older libheif versions would also copy the EXIF orientation to pixels that are already
+    /// rotated, and reject photos from iOS 18.
     pub fn isolate_primary_image(&self) -> Vec<u8> {
         const HIDDEN_FLAG: u8 = 1;
         const TYPE_AND_MAJOR_BRAND: Range<usize> = 4..12;
         const MAJOR_BRAND: Range<usize> = 8..12;
 
         let mut copy = self.file.to_vec();
-        // Older versions reject a file whose major brand is that of a sequence, even if it has a still image.
+        // Declare a sequence to be a still image, because older libheif versions reject the major brands of sequences.
         match self.file.get(TYPE_AND_MAJOR_BRAND) {
             Some(b"ftypavis") => copy[MAJOR_BRAND].copy_from_slice(b"avif"),
             Some(b"ftypmsf1" | b"ftyphevc") => copy[MAJOR_BRAND].copy_from_slice(b"heic"),
@@ -110,6 +111,7 @@ impl<'a> HeifFile<'a> {
             copy[item.flags_offset] |= HIDDEN_FLAG;
         }
 
+        // Disable the references that attach other items, unless decoding the primary image needs them.
         let Some(iref) = self.meta.child(b"iref") else { return copy };
         let has_alpha = self.has_alpha();
         for reference in boxes(self.file, iref.body_after_flags()) {
@@ -168,7 +170,7 @@ fn next_box(file: &[u8], unread: &mut Range<usize>) -> Option<IsoBox> {
     };
     unread.start = end;
 
-    let body_start = reader.range.start;
+    let body_start = reader.unread.start;
     if end < body_start || end > unread.end {
         return None;
     }
@@ -215,7 +217,7 @@ impl MetaBox {
             let version = reader.version()?;
             let count_size = if version == 0 { 2 } else { 4 };
             let _entry_count = reader.uint(count_size)?;
-            parsed.items = boxes(file, reader.range).filter_map(|entry| parse_item(file, &entry)).collect();
+            parsed.items = boxes(file, reader.unread).filter_map(|entry| parse_item(file, &entry)).collect();
         }
         Some(parsed)
     }
@@ -277,13 +279,15 @@ impl MetaBox {
         let length_size = (sizes >> 8) & 0x0f;
         let base_size = (sizes >> 4) & 0x0f;
         let index_size = if version == 0 { 0 } else { sizes & 0x0f };
+        // Without a length field, an extent would have no explicit end. That form is not supported.
         if !matches!(length_size, 4 | 8) {
             return None;
         }
         let id_size = if version < 2 { 2 } else { 4 };
 
         let mut extents = Vec::new();
-        let item_count = reader.uint(id_size)?;
+        let count_size = if version < 2 { 2 } else { 4 };
+        let item_count = reader.uint(count_size)?;
         for _ in 0..item_count {
             let id = reader.uint(id_size)?;
             let construction_method = if version == 0 { RELATIVE_TO_FILE } else { reader.uint(2)? & 0x0f };
@@ -324,7 +328,7 @@ fn parse_item(file: &[u8], entry: &IsoBox) -> Option<Item> {
     let id_size = if version == 2 { 2 } else { 4 };
     let id = reader.uint(id_size)?;
     let _protection_index = reader.uint(2)?;
-    let kind_offset = reader.range.start;
+    let kind_offset = reader.unread.start;
     let kind = reader.four_cc()?;
     Some(Item { id, kind, kind_offset, flags_offset })
 }
@@ -347,18 +351,17 @@ fn declares_alpha(body: &[u8]) -> bool {
 /// Reads big-endian fields from a range of a file.
 struct FieldReader<'a> {
     file: &'a [u8],
-    /// The unread part.
-    range: Range<usize>,
+    unread: Range<usize>,
 }
 
 impl<'a> FieldReader<'a> {
     fn new(file: &'a [u8], range: Range<usize>) -> Self {
-        FieldReader { file, range }
+        FieldReader { file, unread: range }
     }
 
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let field = self.file.get(self.range.clone())?.get(..length)?;
-        self.range.start += length;
+        let field = self.file.get(self.unread.clone())?.get(..length)?;
+        self.unread.start += length;
         Some(field)
     }
 

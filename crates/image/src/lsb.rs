@@ -2,6 +2,9 @@
 //!
 //! Each loop processes eight samples as one `u64` so that it auto-vectorizes. `multiversion` compiles AVX-512, AVX2 and
 //! baseline variants and selects one at run time, so each loop runs at about `memcpy` speed.
+//!
+//! A *sample* is the value of one channel of one pixel. A label (watermark) uses one bit per sample, and sealed
+//! (encrypted) data uses four.
 
 use multiversion::multiversion;
 

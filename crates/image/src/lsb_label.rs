@@ -1,5 +1,7 @@
 //! Labels: user names and a quota embedded in the least significant bits of an image. A label is a watermark rather
 //! than a secret, and lossy compression removes it.
+//!
+//! A *sample* is the value of one channel of one pixel. Each color sample of an opaque pixel carries one bit.
 
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use png::{Compression, Encoder, EncodingError, Filter, Transformations, chunk};
@@ -31,6 +33,8 @@ pub fn estimate_label_memory(file: &[u8], limits: &ImageSizeLimits) -> Result<u6
 
 /// Embeds `label` in the least significant bits of an image, and returns the result as a PNG.
 ///
+/// `form` selects whether the PNG is compressed (`Compact`) or not (`Stored`). A labeled image is never encrypted.
+///
 /// A 16-bit sample carries its bit in the high byte, which survives a reduction to 8 bits.
 ///
 /// # Example
@@ -58,7 +62,9 @@ pub fn label(
     form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
-    if SealedImageReader::parse_native(file, limits).is_some() {
+    // An encrypted image keeps its data in the low bits too, so a label would destroy it.
+    let is_encrypted = SealedImageReader::parse_native(file, limits).is_some();
+    if is_encrypted {
         return Err(ImageError::Locked);
     }
     let json = serde_json::to_vec(label).expect("strings and an integer serialize to JSON");
@@ -70,7 +76,7 @@ pub fn label(
     let probe = probe_still_image(file, limits)?;
 
     // Fail before decoding if the label cannot fit even in a fully opaque image, or if the output would be too large to
-    // read back.
+    // read back. The output's size is predictable only if it is uncompressed.
     check_fits(&json, max_usable_samples(&probe))?;
     if form == SealedImageEncoding::Stored {
         limits.check_labeled(probe.decoded_bytes())?;
@@ -90,10 +96,11 @@ fn encode_png(
     form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, EncodingError> {
-    // Stored output adds a filter byte per row, 5 bytes per 64 KiB block, and the headers, of which an sRGB profile
-    // takes 3 KB. The last two are rounded up.
+    // Reserve enough for uncompressed output, which adds a filter byte to each row.
     let filter_bytes = decoded.info.height as usize;
+    // Each 64 KiB block has a 5-byte header, so one byte per KiB is ample.
     let block_header_bytes = decoded.samples.len() / 1024;
+    // This leaves room for an sRGB profile, which takes 3 KB.
     let file_header_bytes = 4096;
     let overhead = filter_bytes + block_header_bytes + file_header_bytes;
     let mut file = scratch.take_empty(decoded.samples.len() + overhead);
@@ -169,7 +176,8 @@ pub struct LabelCapacity {
 /// Same as [`label()`].
 pub fn capacity(file: &[u8], limits: &ImageSizeLimits) -> Result<LabelCapacity, ImageError> {
     let probe = probe_still_image(file, limits)?;
-    let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?;
+    let mut no_pooling = BufferPool::new(0);
+    let decoded = decode(file, &probe, limits, &mut no_pooling)?;
     Ok(LabelCapacity {
         label_bytes: max_json_bytes(usable_samples(&decoded)).min(u64::from(limits.label_bytes)),
         format: probe.format,
@@ -246,9 +254,9 @@ fn max_usable_samples(probe: &ImageInfo) -> u64 {
 
 /// Returns the number of samples that can carry data: the color samples of opaque pixels.
 fn usable_samples(decoded: &DecodedImage) -> u64 {
-    let PixelLayout { pixel_bytes, color_bytes, .. } = pixel_layout(decoded);
+    let PixelLayout { pixel_bytes, color_bytes: alpha_offset, .. } = pixel_layout(decoded);
     let opaque_pixels = if has_alpha(decoded.channels()) {
-        decoded.samples.chunks_exact(pixel_bytes).filter(|pixel| pixel[color_bytes] == OPAQUE).count()
+        decoded.samples.chunks_exact(pixel_bytes).filter(|pixel| pixel[alpha_offset] == OPAQUE).count()
     } else {
         decoded.samples.len() / pixel_bytes
     };
@@ -275,7 +283,9 @@ fn embed(decoded: &mut DecodedImage, json: &[u8]) -> Result<(), ImageError> {
 
     let PixelLayout { pixel_bytes, sample_bytes, color_bytes } = pixel_layout(decoded);
     let pixels = decoded.samples.chunks_exact_mut(pixel_bytes);
-    let opaque_pixels = pixels.filter(|pixel| pixel.get(color_bytes).is_none_or(|&alpha| alpha == OPAQUE));
+    let alpha_offset = color_bytes;
+    // A pixel without an alpha sample is opaque.
+    let opaque_pixels = pixels.filter(|pixel| pixel.get(alpha_offset).is_none_or(|&alpha| alpha == OPAQUE));
     // The step skips the low byte of 16-bit samples.
     let samples = opaque_pixels.flat_map(|pixel| pixel[..color_bytes].iter_mut().step_by(sample_bytes));
     for (sample, bit) in samples.zip(bits) {
@@ -311,7 +321,8 @@ impl<'a> PngSampleReader<'a> {
             PngSampleReader { reader, buffer: Vec::new(), position: 0, interlaced: probe.interlaced, channels };
         if samples.interlaced {
             // Interlaced rows arrive out of order, so decode the entire image.
-            let decoded = decode(png, probe, limits, &mut BufferPool::new(0))?.into_8_bit();
+            let mut no_pooling = BufferPool::new(0);
+            let decoded = decode(png, probe, limits, &mut no_pooling)?.into_8_bit();
             append_usable_samples(&mut samples.buffer, &decoded.samples, channels);
         }
         Ok(samples)

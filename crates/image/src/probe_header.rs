@@ -87,7 +87,11 @@ pub fn detect_corruption(file: &[u8]) -> Option<ImageError> {
             probe(file, &unlimited).map(|_| ())
         }
     };
-    result.err().filter(|error| matches!(error, ImageError::Truncated { .. } | ImageError::Damaged { .. }))
+    match result {
+        Err(error @ (ImageError::Truncated { .. } | ImageError::Damaged { .. })) => Some(error),
+        // Other errors mean only that this crate cannot decode the file.
+        _ => None,
+    }
 }
 
 /// Checks that an ISO base media file does not end in the middle of a box.
@@ -109,6 +113,7 @@ fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
         {
             declared_length = u64::from_be_bytes(*long_length_field);
         }
+        // Skip at least the header, even if a malformed box declares a shorter length.
         let length = usize::try_from(declared_length).unwrap_or(usize::MAX).max(HEADER_BYTES);
         rest = rest.get(length..).ok_or(ImageError::Truncated { format })?;
     }
@@ -130,29 +135,29 @@ fn corruption_error(format: ImageFileFormat, reason: &str) -> ImageError {
     ImageError::Damaged { format, reason: reason.to_owned() }
 }
 
-fn check_size(probe: ImageInfo, limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
-    if probe.width == 0 || probe.height == 0 {
-        return Err(corruption_error(probe.format, "width or height is zero"));
+fn check_size(info: ImageInfo, limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    if info.width == 0 || info.height == 0 {
+        return Err(corruption_error(info.format, "width or height is zero"));
     }
-    limits.check_pixels(probe.width, probe.height)?;
-    Ok(probe)
+    limits.check_pixels(info.width, info.height)?;
+    Ok(info)
 }
 
 fn probe_png(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
     let truncated = ImageError::Truncated { format: ImageFileFormat::Png };
     let mut chunks = PngChunkIter::new(file);
     let header = chunks.next().ok_or(truncated.clone())?;
-    let mut probe = check_size(parse_png_header(&header)?, limits)?;
+    let mut info = check_size(parse_png_header(&header)?, limits)?;
 
     let mut has_data = false;
     for chunk in chunks {
         match &chunk.kind {
             b"IDAT" => has_data = true,
             // The animation control chunk is valid only before the pixel data.
-            b"acTL" if !has_data => probe.animated = true,
+            b"acTL" if !has_data => info.animated = true,
             // Transparency without an alpha channel: decoding adds the channel.
-            b"tRNS" if matches!(probe.channels, 1 | 3) => probe.channels += 1,
-            b"IEND" if has_data => return Ok(probe),
+            b"tRNS" if matches!(info.channels, 1 | 3) => info.channels += 1,
+            b"IEND" if has_data => return Ok(info),
             _ => {}
         }
     }
@@ -197,6 +202,7 @@ fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageE
     const MARKER_BYTES: usize = 2;
     const LENGTH_BYTES: usize = 2;
 
+    // Start after the file's signature, which is the start-of-image marker.
     let mut offset = MARKER_BYTES;
     let mut frame = None;
     let mut has_stray_byte = false;
@@ -232,6 +238,7 @@ fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageE
             check_first_scan(rest, &frame)?;
             return Ok(frame.info);
         } else if marker == END_OF_IMAGE {
+            // The image ends before it has any pixel data.
             return Err(TRUNCATED_JPEG);
         }
 
@@ -278,7 +285,8 @@ fn check_first_scan(rest: &[u8], frame: &JpegFrame) -> Result<(), ImageError> {
     const COMPONENTS_OFFSET: usize = 2;
     // The decoder mixes up components in non-progressive images that have a separate scan per component.
     let has_separate_scans = rest.get(COMPONENTS_OFFSET).is_some_and(|&components| components < frame.components);
-    if has_separate_scans && !frame.info.interlaced {
+    let is_progressive = frame.info.interlaced;
+    if has_separate_scans && !is_progressive {
         return Err(ImageError::UnusualJpeg);
     }
     // In entropy-coded data 0xff is followed by 0x00, so this pair can only be the end marker.

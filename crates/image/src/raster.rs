@@ -22,6 +22,7 @@ impl Raster {
         const WHITE: u16 = 255;
         const OPAQUE: u16 = 255;
 
+        // Gray has one channel and RGB has three. Alpha adds one more.
         let has_alpha = channels.is_multiple_of(2);
         if !has_alpha {
             return Raster { width, height, channels, samples };

@@ -50,7 +50,10 @@ const MAX_THUMBNAIL_BYTES: usize = 30 << 10;
 
 /// Previews omit larger color profiles. A phone's Display P3 profile is about 600 bytes.
 const MAX_PREVIEW_PROFILE_BYTES: usize = 2 << 10;
+/// The same limit for the screen-sized copy.
 const MAX_PROFILE_BYTES: usize = 1 << 20;
+/// A limit that omits every color profile.
+const NO_PROFILE: usize = 0;
 
 /// The level of detail in a preview.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,8 +127,10 @@ impl<'a> EncodedPhoto<'a> {
         let EncodedPhoto { file, jpeg, limits, info } = self;
         let bytes = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
         let lacks_end_marker = jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker);
-        let (decoded, orientation) = match decode_unoriented(bytes, &info, limits, &mut BufferPool::new(0)) {
+        let mut no_pooling = BufferPool::new(0);
+        let (decoded, orientation) = match decode_unoriented(bytes, &info, limits, &mut no_pooling) {
             Ok(unoriented) => unoriented,
+            // A JPEG that has no end marker and also fails to decode was most likely cut short.
             Err(_) if lacks_end_marker => return Err(ImageError::Truncated { format: info.format }),
             Err(error) => return Err(error),
         };
@@ -173,11 +178,11 @@ impl DownscaledImage {
     /// Encodes a JPEG preview of the whole image.
     pub fn preview(&self, kind: PreviewKind) -> Vec<u8> {
         let (max_side, max_profile_bytes) = match kind {
-            PreviewKind::Blurred => (BLURRED_PREVIEW_SIDE, 0),
+            PreviewKind::Blurred => (BLURRED_PREVIEW_SIDE, NO_PROFILE),
             PreviewKind::Sharp => (SHARP_PREVIEW_SIDE, MAX_PREVIEW_PROFILE_BYTES),
         };
         let (width, height) = self.raster.size();
-        let size = shrink((width, height), max_side / width.max(height) as f64);
+        let size = scaled_size((width, height), max_side / width.max(height) as f64);
         let raster = self.raster.crop_and_shrink((width, height), size);
         self.encode(&raster, PREVIEW_QUALITY, max_profile_bytes)
     }
@@ -190,12 +195,12 @@ impl DownscaledImage {
         let crop = (width.min(max_long_side), height.min(max_long_side));
 
         // Scale the full image only once. Every step starts from this smaller copy.
-        let largest_size = shrink(crop, THUMBNAIL_STEPS[0].short_side / short_side as f64);
+        let largest_size = scaled_size(crop, THUMBNAIL_STEPS[0].short_side / short_side as f64);
         let largest = self.raster.crop_and_shrink(crop, largest_size);
 
         let mut jpeg = Vec::new();
         for step in THUMBNAIL_STEPS {
-            let size = shrink(crop, step.short_side / short_side as f64);
+            let size = scaled_size(crop, step.short_side / short_side as f64);
             let raster = largest.crop_and_shrink(largest.size(), size);
             jpeg = self.encode(&raster, step.quality, MAX_PREVIEW_PROFILE_BYTES);
             if jpeg.len() <= MAX_THUMBNAIL_BYTES {
@@ -234,11 +239,11 @@ fn screen_size((width, height): (usize, usize)) -> (usize, usize) {
     let max_scale_by_area = (MAX_PIXELS / (short_side * long_side)).sqrt();
     let max_scale_by_side = MAX_LONG_SIDE / long_side;
     let max_scale = max_scale_by_area.min(max_scale_by_side);
-    shrink((width, height), preferred_scale.min(max_scale))
+    scaled_size((width, height), preferred_scale.min(max_scale))
 }
 
 /// Multiplies a size by `factor`, but never enlarges it.
-fn shrink((width, height): (usize, usize), factor: f64) -> (usize, usize) {
+fn scaled_size((width, height): (usize, usize), factor: f64) -> (usize, usize) {
     let scale = |side: usize| ((side as f64 * factor).round() as usize).clamp(1, side);
     (scale(width), scale(height))
 }

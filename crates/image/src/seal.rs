@@ -105,7 +105,7 @@ pub fn seal_with_header(
     let header_bytes = header.as_bytes();
     let data_bytes = header_bytes.len() + original.len() + TAG_BYTES;
     let (layout, banner) = plan_layout(data_bytes, &options.cover, limits)?;
-    // The size of a stored file does not depend on its contents, so it can be checked before encrypting.
+    // The `Stored` encoding is uncompressed, so the file's size can be checked before encrypting.
     if options.form == SealedImageEncoding::Stored {
         limits.check_sealed(max_file_bytes(&layout, banner, options.form) as u64)?;
     }
@@ -127,8 +127,11 @@ pub fn seal_without_cover(original: &[u8], header: &SealedImageHeader, data_key:
 
 /// Returns an upper bound on the memory that [`seal()`] needs, in bytes, excluding the original and the banner.
 pub fn estimate_seal_memory(original_bytes: u64) -> u64 {
-    // The ciphertext, its samples at twice that size, and 1 MiB for the header and the last row.
-    3 * original_bytes + (1 << 20)
+    let ciphertext_bytes = original_bytes;
+    // Uncompressed, the PNG takes one byte for each nibble of the ciphertext.
+    let png_bytes = 2 * original_bytes;
+    let header_and_padding_bytes = 1 << 20;
+    ciphertext_bytes + png_bytes + header_and_padding_bytes
 }
 
 /// Fills the data area with the header, ciphertext, tag and zero padding.
@@ -138,7 +141,8 @@ fn fill_data_area(original: &[u8], header: &SealedImageHeader, data_key: &DataKe
     let (tag, padding) = rest.split_at_mut(TAG_BYTES);
     header_bytes.copy_from_slice(header.as_bytes());
     let (key, nonce) = header.derive_payload_key(data_key);
-    key.seal_out_of_place_scatter(nonce, Aad::from(header.as_bytes()), original, ciphertext, &[], tag)
+    let no_extra_plaintext = &[];
+    key.seal_out_of_place_scatter(nonce, Aad::from(header.as_bytes()), original, ciphertext, no_extra_plaintext, tag)
         .expect("original is below the 64 GiB AES-GCM limit, and the buffer lengths match");
     padding.fill(0);
 }

@@ -1,4 +1,5 @@
-//! The header of a sealed image: a public part, and a wrap that only the cluster can decrypt.
+//! The header of a sealed (encrypted) image: a public part, and a *wrap* that only the cluster can decrypt. The wrap
+//! holds the access terms and the *data key*, which encrypts the *payload*, the original file.
 //!
 //! ```text
 //! public part (93 bytes, big-endian): offset, field, size
@@ -57,7 +58,7 @@ const KNOWN_FLAGS: u8 = HAS_OWNER | HAS_EXPIRY | LEASES_RETURNABLE;
 pub struct PublicSealHeader {
     /// The format version.
     pub version: u8,
-    /// The ledger that the image belongs to.
+    /// The cluster that the image belongs to.
     pub cluster_id: ClusterId,
     /// The cluster key that encrypts the wrap.
     pub key_id: KeyId,

@@ -173,9 +173,13 @@ struct Wave {
 impl Wave {
     fn random(rng: &mut Xoshiro256PlusPlus) -> Wave {
         let direction = rng.random_range(0.0..std::f32::consts::TAU);
-        let wavelength = rng.random_range(6.0..60.0);
+        let pixels_per_radian = rng.random_range(6.0..60.0);
         let amplitude = rng.random_range(1.0..5.0);
-        Wave { frequency_x: direction.cos() / wavelength, frequency_y: direction.sin() / wavelength, amplitude }
+        Wave {
+            frequency_x: direction.cos() / pixels_per_radian,
+            frequency_y: direction.sin() / pixels_per_radian,
+            amplitude,
+        }
     }
 
     fn brightness_at(&self, x: f32, y: f32) -> f32 {

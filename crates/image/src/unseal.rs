@@ -58,7 +58,8 @@ pub struct SealedImageInfo {
 /// [`ImageError::Tampered`], [`ImageError::Damaged`], [`ImageError::Truncated`], [`ImageError::TooLarge`],
 /// [`ImageError::TooManyPixels`].
 pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &ImageSizeLimits) -> Result<UnsealedImage, ImageError> {
-    unseal_with(png, limits, &mut BufferPool::new(0), |header| header.open(cluster_key))
+    let mut no_pooling = BufferPool::new(0);
+    unseal_with(png, limits, &mut no_pooling, |header| header.open(cluster_key))
 }
 
 /// Unseals an image with the key from `keys` that its header identifies.
@@ -66,10 +67,11 @@ pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &ImageSizeLimits) ->
 /// # Errors
 /// Same as [`unseal`], plus [`ImageError::RetiredKey`].
 pub fn unseal_with_key_ring(png: &[u8], keys: &KeyRing, limits: &ImageSizeLimits) -> Result<UnsealedImage, ImageError> {
-    unseal_with(png, limits, &mut BufferPool::new(0), |header| keys.open(header))
+    let mut no_pooling = BufferPool::new(0);
+    unseal_with(png, limits, &mut no_pooling, |header| keys.open(header))
 }
 
-/// Unseals an image into a buffer from `scratch`.
+/// Unseals an image into a buffer from `scratch`. `open_wrap` decrypts the wrap in the header.
 ///
 /// # Errors
 /// Same as [`unseal`].
@@ -82,7 +84,7 @@ pub fn unseal_with(
     let sealed = ParsedSealedImage::parse(png, limits)?;
     let wrap = match open_wrap(&sealed.header) {
         Ok(wrap) => wrap,
-        Err(ImageError::Tampered { .. }) if sealed.is_corrupt() => return Err(checksum_error()),
+        Err(ImageError::Tampered { .. }) if sealed.has_bad_checksum() => return Err(checksum_error()),
         Err(error) => return Err(error),
     };
     let original = sealed.decrypt_payload(&wrap.data_key, limits, scratch)?;
@@ -94,7 +96,8 @@ pub fn unseal_with(
 /// # Errors
 /// Same as [`unseal`], except for wrap errors.
 pub fn unseal_with_data_key(png: &[u8], data_key: &DataKey, limits: &ImageSizeLimits) -> Result<Vec<u8>, ImageError> {
-    ParsedSealedImage::parse(png, limits)?.decrypt_payload(data_key, limits, &mut BufferPool::new(0))
+    let mut no_pooling = BufferPool::new(0);
+    ParsedSealedImage::parse(png, limits)?.decrypt_payload(data_key, limits, &mut no_pooling)
 }
 
 /// Reads the header of a sealed file. A recipient sends it to a node to request the data key.
@@ -121,6 +124,9 @@ pub fn may_be_reencoded(prefix: &[u8]) -> bool {
     const PNG_WIDTH: std::ops::Range<usize> = 16..20;
     const WEBP_FIRST_CHUNK: std::ops::Range<usize> = 12..16;
     const LOSSY_CHUNK: &[u8] = b"VP8 ";
+
+    // The data survives only in a lossless copy that still has one of the fixed widths of sealed images. For WebP, only
+    // the compression is checked.
     match ImageFileFormat::detect(prefix) {
         Some(ImageFileFormat::Png) => {
             let Some(width_field) = prefix.get(PNG_WIDTH) else { return false };
@@ -138,7 +144,7 @@ pub fn may_be_reencoded(prefix: &[u8]) -> bool {
 /// Same as [`read_header`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
 pub fn check_integrity(png: &[u8], limits: &ImageSizeLimits) -> Result<(), ImageError> {
     let sealed = ParsedSealedImage::parse(png, limits)?;
-    if sealed.is_corrupt() {
+    if sealed.has_bad_checksum() {
         return Err(checksum_error());
     }
     let ParsedSealedImage { container, header, .. } = sealed;
@@ -186,6 +192,7 @@ impl<'a> ParsedSealedImage<'a> {
         let result = SealedImageReader::decode_reencoded(png, limits)
             .and_then(|container| ParsedSealedImage::read(png, container, limits));
         match result {
+            // An image that shows the Access Denied banner but has no data was sealed once, and then altered.
             Err(ImageError::NotSealed) if contains_banner(png, limits) => Err(ImageError::ChangedCopy),
             result => result,
         }
@@ -208,7 +215,7 @@ impl<'a> ParsedSealedImage<'a> {
 
     /// Whether a PNG checksum is wrong, which points to accidental corruption rather than tampering. A re-encoded file
     /// has recomputed checksums, so they prove nothing.
-    fn is_corrupt(&self) -> bool {
+    fn has_bad_checksum(&self) -> bool {
         self.is_native() && !has_valid_checksums(self.png)
     }
 
@@ -238,6 +245,7 @@ impl<'a> ParsedSealedImage<'a> {
                 payload.truncate(original_bytes);
                 Ok(payload)
             }
+            // This is the test of `has_bad_checksum`, which cannot be called because `self` has been consumed.
             Err(_) if is_native && !has_valid_checksums(png) => Err(checksum_error()),
             Err(_) => Err(ImageError::Tampered { part: "payload" }),
         }

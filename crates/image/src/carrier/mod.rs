@@ -1,4 +1,5 @@
-//! The carrier image: a banner, followed by the sealed data at four bits per sample.
+//! The carrier is the PNG that holds a sealed (encrypted) image. It shows a banner, followed by rows of data at four
+//! bits per sample (color value). Its chunks are:
 //!
 //! ```text
 //! signature  IHDR (8-bit RGB)  icLS (banner height in rows)
@@ -78,7 +79,8 @@ pub(crate) fn plan_layout<'a>(
 ) -> Result<(SealedImageLayout, &'a CompressedBanner), ImageError> {
     let data_samples = data_bytes as u64 * 2;
     let data_pixels = data_samples.div_ceil(3);
-    // The built-in banner is half as high as it is wide, so it gets its third if the data fits in a square.
+    // The built-in banner is half as high as it is wide, so it takes up at least a third of the height if the data
+    // area is no higher than it is wide.
     let fits_in_square = |&width: &u32| u64::from(width).pow(2) >= data_pixels;
     let width_index = WIDTHS.iter().position(fits_in_square).unwrap_or(WIDTHS.len() - 1);
     let width = WIDTHS[width_index];

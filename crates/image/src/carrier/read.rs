@@ -2,6 +2,10 @@
 //!
 //! A *native* file is exactly as this crate wrote it. It takes a fast path that reads its *segments*, the `IDAT` chunks
 //! of the data area, directly. A file that other software has re-encoded is fully decoded.
+//!
+//! The image is a banner above the data area, where two samples (color values) carry one byte. The segments are either
+//! *stored* (uncompressed) or *compact* (Huffman-coded). The data is read in order: first a *prefix* that includes the
+//! header, and then the encrypted payload. See [`crate::carrier`] for the file layout.
 
 use std::ops::Range;
 use std::slice::ChunksExactMut;
@@ -95,14 +99,17 @@ impl<'a> SealedImageReader<'a> {
             None => return Err(ImageError::NotALockedPicture),
         }
         let probe = probe(file, limits)?;
+        // `WIDTHS` is in ascending order, and has only multiples of 16.
         let has_plausible_width = probe.width >= WIDTHS[0] && probe.width.is_multiple_of(16);
         if probe.animated || !has_plausible_width {
             return Err(ImageError::NotSealed);
         }
 
-        let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?.into_8_bit();
+        let mut no_pooling = BufferPool::new(0);
+        let decoded = decode(file, &probe, limits, &mut no_pooling)?.into_8_bit();
         let samples = match decoded.channels() {
             3 => decoded.samples,
+            // Drop the alpha channel that the other software added.
             4 => decoded.samples.chunks_exact(4).flat_map(|pixel| [pixel[0], pixel[1], pixel[2]]).collect(),
             _ => return Err(ImageError::NotSealed),
         };
@@ -131,21 +138,21 @@ impl<'a> SealedImageReader<'a> {
         self.read_rows(start, &mut prefix[start..])
     }
 
-    /// Returns `length` bytes of data starting at offset `skip`, which must be within `prefix`.
+    /// Returns `length` bytes of data from offset `start`. `prefix` is the data read so far, and must reach `start`.
     pub fn read_payload(
         mut self,
         prefix: &[u8],
-        skip: usize,
+        start: usize,
         length: usize,
         scratch: &mut BufferPool,
     ) -> Option<Vec<u8>> {
-        if skip.checked_add(length)? > self.layout.data_bytes() {
+        if start.checked_add(length)? > self.layout.data_bytes() {
             return None;
         }
         // The data area is padded to complete rows, so it may be longer than the payload.
-        let mut data = scratch.take(self.layout.data_bytes() - skip);
-        let (known, unread) = data.split_at_mut(prefix.len() - skip);
-        known.copy_from_slice(&prefix[skip..]);
+        let mut data = scratch.take(self.layout.data_bytes() - start);
+        let (already_read, unread) = data.split_at_mut(prefix.len() - start);
+        already_read.copy_from_slice(&prefix[start..]);
         self.read_rows(prefix.len(), unread)?;
         data.truncate(length);
         Some(data)
@@ -210,13 +217,15 @@ impl Segment {
                 bytes.strip_prefix(&block_header).filter(|body| body.len() == length)?
             }
             SealedImageEncoding::Compact => {
-                // The Huffman code always makes the data longer.
-                bytes.strip_prefix(&BLOCK_HEADER).filter(|body| body.len() > rows * layout.row_bytes())?
+                // The Huffman code always makes the data longer, so a body that is not longer cannot be complete.
+                let decoded_length = rows * layout.row_bytes();
+                bytes.strip_prefix(&BLOCK_HEADER).filter(|body| body.len() > decoded_length)?
             }
         };
         let body_start = end - body.len();
         let mut reader = BitReader { position: 8 * body_start };
         if form == SealedImageEncoding::Compact {
+            // The header of a Huffman block ends in the middle of a byte.
             reader.consume(file, BLOCK_HEADER_BITS)?;
         }
         Some(Segment { reader, end, unread_rows: rows })
@@ -226,7 +235,7 @@ impl Segment {
         let scanline = file.get(self.reader.position / 8..)?;
         let samples = scanline.strip_prefix(&[FILTER_NONE])?.get(..2 * row.len())?;
         read_nibbles(samples, row);
-        let scanline_bytes = 1 + samples.len();
+        let scanline_bytes = size_of_val(&FILTER_NONE) + samples.len();
         self.reader.position += 8 * scanline_bytes;
         Some(())
     }

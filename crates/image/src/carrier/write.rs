@@ -1,5 +1,8 @@
 //! Writes the PNG file of a sealed image. Its `IDAT` chunks form one zlib stream: the banner, then the data in
 //! *segments* of complete rows, and finally the checksum of all scanlines.
+//!
+//! Each nibble of data becomes one sample (color value). A segment is either *stored* (uncompressed) or *compact*
+//! (Huffman-coded). See [`crate::carrier`] for the file layout.
 
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use simd_adler32::Adler32;
@@ -57,6 +60,7 @@ pub(crate) fn write_carrier(
     writer.write_chunk(&LAYOUT_CHUNK, &banner.rows.to_be_bytes());
     writer.put(&banner.chunk);
 
+    // The data continues the banner's zlib stream, and therefore its checksum.
     let mut checksum = Adler32::from_checksum(banner.checksum);
     let mut scanline = vec![0; layout.raw_row_bytes()];
     for segment in data.chunks(layout.segment_bytes()) {
@@ -68,6 +72,7 @@ pub(crate) fn write_carrier(
         }
     }
 
+    // End the zlib stream with an empty final block and the checksum.
     let chunk = writer.begin_chunk(b"IDAT");
     writer.put(&[FINAL_STORED_BLOCK_START]);
     writer.put(&EMPTY_STORED_BLOCK);
@@ -110,6 +115,7 @@ fn write_compact_segment(
     let max_length = segment.len() * 5 / 4 + layout.rows_per_segment() + 16;
     writer.put_with(max_length, |output| {
         let mut bits = BitWriter::default();
+        // These are the bits of the block header that do not fill a whole byte.
         bits.put_code(output, BLOCK_HEADER_BITS);
         for row in segment.chunks_exact(layout.row_bytes()) {
             bits.put_code(output, FILTER_BYTE_CODE);
@@ -119,6 +125,7 @@ fn write_compact_segment(
             checksum.write(scanline);
         }
         bits.put_code(output, END_OF_BLOCK_CODE);
+        // Start the empty stored block, which makes the segment end on a byte boundary.
         bits.put_code(output, STORED_BLOCK_BITS);
         bits.position.div_ceil(8)
     });

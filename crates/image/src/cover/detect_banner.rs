@@ -20,7 +20,7 @@ const MAX_MISSING_ROWS: u64 = 2;
 /// Maximum width at which the reference banner is rendered. At this width, a pixel is already a small fraction of a
 /// cell.
 const MAX_REFERENCE_WIDTH: u32 = 1024;
-/// Halfway between the most degraded copies and the closest lookalikes in the tests below.
+/// This threshold lies halfway between the most degraded copies and the closest lookalikes in the tests below.
 const MIN_CORRELATION: f64 = 0.8;
 /// Maximum mean absolute difference between cells, on a scale of 0 to 255.
 const MAX_DIFFERENCE: f64 = 30.0;
@@ -42,12 +42,14 @@ struct BannerSimilarity {
 
 fn measure_similarity(file: &[u8], limits: &ImageSizeLimits) -> Option<BannerSimilarity> {
     let probe = probe(file, limits).ok()?;
+    // The banner spans the full width and is half as high, so a wider image would not have enough rows for it.
     let max_width = 2 * (u64::from(probe.height) + MAX_MISSING_ROWS);
     let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.width) <= max_width;
     if probe.animated || !has_plausible_size {
         return None;
     }
-    let decoded = decode(file, &probe, limits, &mut BufferPool::new(0)).ok()?.into_8_bit();
+    let mut no_pooling = BufferPool::new(0);
+    let decoded = decode(file, &probe, limits, &mut no_pooling).ok()?.into_8_bit();
     // Check the width again, because decoding may have rotated the image.
     if decoded.info.width < MIN_WIDTH {
         return None;

@@ -28,8 +28,9 @@ impl BannerRenderer {
         strokes.extend(text_strokes());
 
         let pixels_per_unit = width as f32 / 2.0;
+        let no_offset = (0.0, 0.0);
         for stroke in &mut strokes {
-            stroke.shape = stroke.shape.scaled_and_moved(pixels_per_unit, (0.0, 0.0));
+            stroke.shape = stroke.shape.scaled_and_moved(pixels_per_unit, no_offset);
             stroke.half_width *= pixels_per_unit;
         }
         BannerRenderer { strokes }
@@ -41,6 +42,7 @@ impl BannerRenderer {
         pixels.fill(BACKGROUND);
         let center_y = y as f32 + 0.5;
         for stroke in &self.strokes {
+            // Visit only the pixels near the stroke. The margin includes one pixel for the antialiased edge.
             let bounds = stroke.shape.bounds();
             let margin = stroke.half_width + 1.0;
             if center_y < bounds.top - margin || center_y > bounds.bottom + margin {
@@ -79,6 +81,7 @@ fn padlock_strokes() -> Vec<Stroke> {
     let shackle_left = Shape::Line((0.895, 0.275), (0.895, 0.37));
     let shackle_right = Shape::Line((1.105, 0.275), (1.105, 0.37));
     let body = Shape::RoundedRect { center: (1.0, 0.455), half_size: (0.175, 0.125), radius: 0.03 };
+    // Strokes have round ends, so a very short line is a dot.
     let keyhole_dot = Shape::Line((1.0, 0.435), (1.0, 0.4352));
     let keyhole_slot = Shape::Line((1.0, 0.435), (1.0, 0.505));
     vec![

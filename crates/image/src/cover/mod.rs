@@ -1,4 +1,7 @@
 //! The visible part of a sealed image: a banner above the data area.
+//!
+//! A sealed (encrypted) image is a PNG with one of a few fixed [`WIDTHS`]. The *cover* is the artwork to show, and a
+//! *banner* is that cover rendered at one of those widths.
 
 pub(crate) mod detect_banner;
 mod draw_banner;
@@ -44,8 +47,9 @@ pub(crate) struct CompressedBanner {
     pub checksum: u32,
 }
 
-/// Maximum stored width of a custom image. Wider banners repeat its pixels, which adds almost nothing to the file size.
-const MAX_COVER_WIDTH: u32 = 2048;
+/// A custom image is scaled down to at most this width and height. Wider banners repeat its pixels, which adds almost
+/// nothing to the file size.
+const MAX_COVER_SIDE: u32 = 2048;
 const MIN_BANNER_ROWS: u64 = 8;
 
 const INFALLIBLE_WRITE: &str = "writing to a Vec cannot fail";
@@ -64,15 +68,16 @@ impl CoverImage {
     pub fn from_file(file: &[u8], limits: &ImageSizeLimits) -> Result<CoverImage, ImageError> {
         limits.check_original(file.len())?;
         let header_info = probe(file, limits)?;
-        let decoded = decode(file, &header_info, limits, &mut BufferPool::new(0))?.into_8_bit();
+        let mut no_pooling = BufferPool::new(0);
+        let decoded = decode(file, &header_info, limits, &mut no_pooling)?.into_8_bit();
         let rgb = decoded.samples.chunks_exact(decoded.channels()).flat_map(blend_with_background);
         let custom_image: RgbImage = ImageBuffer::from_raw(decoded.info.width, decoded.info.height, rgb.collect())
             .expect("buffer has three samples per pixel");
         let longest_side = custom_image.width().max(custom_image.height());
-        if longest_side <= MAX_COVER_WIDTH {
+        if longest_side <= MAX_COVER_SIDE {
             return Ok(CoverImage::new(Some(custom_image)));
         }
-        let resized = DynamicImage::from(custom_image).resize(MAX_COVER_WIDTH, MAX_COVER_WIDTH, FilterType::Triangle);
+        let resized = DynamicImage::from(custom_image).resize(MAX_COVER_SIDE, MAX_COVER_SIDE, FilterType::Triangle);
         Ok(CoverImage::new(Some(resized.into_rgb8())))
     }
 
@@ -94,6 +99,7 @@ impl CoverImage {
 /// Converts a gray or RGB pixel, with or without alpha, to opaque RGB.
 fn blend_with_background(pixel: &[u8]) -> [u8; 3] {
     let channels = pixel.len();
+    // Gray has one channel and RGB has three. Alpha adds one more, which comes last.
     let has_alpha = channels.is_multiple_of(2);
     let is_gray = channels < 3;
     let alpha = if has_alpha { u32::from(pixel[channels - 1]) } else { 255 };
@@ -113,7 +119,7 @@ fn built_in_banner(width: u32) -> CompressedBanner {
 fn custom_banner(custom_image: &RgbImage, width: u32) -> CompressedBanner {
     // Each pixel of the fitted image becomes a square of `scale` × `scale` pixels in the banner.
     let mut scale = 1;
-    while width / scale > MAX_COVER_WIDTH {
+    while width / scale > MAX_COVER_SIDE {
         scale *= 2;
     }
     let fitted = fit_to_banner(custom_image, width / scale);

@@ -16,6 +16,7 @@ const TRAILER: u8 = 0x3b;
 const RETAINED_EXTENSIONS: [&[u8]; 4] =
     [b"\x21\xf9", b"\x21\xff\x0bNETSCAPE2.0", b"\x21\xff\x0bANIMEXTS1.0", b"\x21\xff\x0bICCRGBG1012"];
 
+/// Returns the file without metadata, or `None` if it is malformed.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let flags = *file.get(HEADER_FLAGS_OFFSET)?;
     let (header, mut rest) = file.split_at_checked(HEADER_BYTES + palette_bytes(flags))?;

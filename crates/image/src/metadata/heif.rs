@@ -16,6 +16,7 @@ const IMAGE_TYPES: [&[u8; 4]; 13] = [
     b"hvc1", b"hvt1", b"lhv1", b"av01", b"avc1", b"vvc1", b"jpeg", b"j2k1", b"unci", b"grid", b"iden", b"iovl", b"tmap",
 ];
 
+/// Returns the file without metadata, or `None` if it is malformed or metadata could remain.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let top_level = top_level_boxes(file)?;
     let count = |kind: &[u8; 4]| top_level.iter().filter(|child| child.kind == *kind).count();
@@ -27,6 +28,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
 
+    // Cut off whatever follows the last needed box.
     let file = &file[..top_level.last()?.body.end];
     let mut editor = Editor { file, retained: Vec::new(), erased: Vec::new(), patches: Vec::new(), has_jpeg: false };
     for child in &top_level {
@@ -37,6 +39,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
             // The frames of a sequence are not items, so their extents are unknown here. Retain all data, and rely on
             // erasing the metadata items.
             b"mdat" if has_sequence => editor.retain(child),
+            // For a still image, `strip_items` retains the parts of the body that hold pixels.
             b"mdat" => editor.retain_header(child),
             _ => editor.discard(child),
         }
@@ -48,7 +51,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 fn top_level_boxes(file: &[u8]) -> Option<Vec<IsoBox>> {
     let mut top_level = Vec::new();
     for child in boxes(file, 0..file.len()) {
-        // An `ftyp` box marks the start of a file.
+        // An `ftyp` box marks the start of a file, so a second one starts the video that a motion photo appends.
         let starts_appended_video = child.kind == *b"ftyp" && child.start > 0;
         if starts_appended_video {
             break;
@@ -87,6 +90,7 @@ impl Editor<'_> {
         self.retained.push(child.start..child.body.start);
     }
 
+    /// Turns a box into a `free` (padding) box of the same length. Its body is not retained, and is therefore zeroed.
     fn discard(&mut self, child: &IsoBox) {
         self.retain_header(child);
         self.patches.push(Patch { offset: child.kind_range().start, bytes: b"free".to_vec() });
@@ -98,6 +102,7 @@ impl Editor<'_> {
         self.retained.push(meta_box.start..meta_box.body.start + 4);
         for child in &meta.children {
             match &child.kind {
+                // These boxes describe the items and their structure, but hold no item data.
                 b"hdlr" | b"dinf" | b"pitm" | b"iloc" | b"iinf" | b"iref" | b"iprp" | b"grpl" => self.retain(child),
                 b"idat" => self.retain_header(child),
                 _ => self.discard(child),
@@ -111,15 +116,16 @@ impl Editor<'_> {
 
     /// Retains the data of the image items, and erases that of all other items.
     fn strip_items(&mut self, meta: &MetaBox) -> Option<()> {
-        let images: BTreeSet<usize> =
+        let image_ids: BTreeSet<usize> =
             meta.items.iter().filter(|item| IMAGE_TYPES.contains(&&item.kind)).map(|item| item.id).collect();
-        if meta.primary_item.is_some_and(|primary| !images.contains(&primary)) {
+        if meta.primary_item.is_some_and(|primary| !image_ids.contains(&primary)) {
             return None;
         }
 
+        // Remember where each erased item starts, because a reduced `Exif` item is written back there.
         let mut first_extents = BTreeMap::new();
         for (id, extent) in meta.extents(self.file)? {
-            if !images.contains(&id) {
+            if !image_ids.contains(&id) {
                 first_extents.entry(id).or_insert_with(|| extent.clone());
                 self.erased.push(extent);
             } else if extent.is_empty() {
@@ -132,7 +138,7 @@ impl Editor<'_> {
         self.has_jpeg = meta.items.iter().any(|item| item.kind == *b"jpeg");
 
         // An `Exif` item gets its orientation back if possible. Every other erased item gets a type that readers ignore.
-        for item in meta.items.iter().filter(|item| !images.contains(&item.id)) {
+        for item in meta.items.iter().filter(|item| !image_ids.contains(&item.id)) {
             let first_extent = first_extents.remove(&item.id);
             if item.kind == *b"Exif"
                 && let Some(extent) = first_extent
@@ -163,9 +169,11 @@ impl Editor<'_> {
     }
 
     fn strip_track(&mut self, track: &IsoBox) -> Option<()> {
+        const HANDLER_TYPE_FIELD: Range<usize> = 8..12;
+
         let media = find_box(self.file, track.body.clone(), b"mdia")?;
         let handler = find_box(self.file, media.body, b"hdlr")?;
-        let track_type = self.file[handler.body].get(8..12)?;
+        let track_type = self.file[handler.body].get(HANDLER_TYPE_FIELD)?;
         // Accept only image, video, auxiliary video and sound tracks. Others may hold metadata, such as a GPS trace.
         if !matches!(track_type, b"pict" | b"vide" | b"auxv" | b"soun") {
             return None;
@@ -181,7 +189,8 @@ impl Editor<'_> {
         Some(())
     }
 
-    /// Discards a box of a sequence. A `meta` box there refers to the sequence's own EXIF and XMP items.
+    /// Discards a box inside `moov`. If it is a `meta` box, also erases its EXIF and XMP items, whose data
+    /// would otherwise remain in the retained `mdat` box.
     fn discard_with_items(&mut self, child: &IsoBox) -> Option<()> {
         if child.kind == *b"meta" {
             let extents = MetaBox::parse(self.file, child)?.extents(self.file)?;

@@ -46,7 +46,8 @@ impl JpegStream {
         // The number of color components, if the image is sequential rather than progressive.
         let mut sequential_components = None;
         loop {
-            rest = &rest[next_marker(rest)..];
+            // Skip stray bytes, and split off the next segment. Stop at the end of the image or at a truncated segment.
+            rest = &rest[next_marker_offset(rest)..];
             let &[_, marker, length_high, length_low, ..] = rest else { break };
             if has_scan && !may_follow_scan(marker) {
                 break;
@@ -60,6 +61,7 @@ impl JpegStream {
                 bytes.extend_from_slice(segment);
             }
             match marker {
+                // EXIF segments were not copied above. Replace the first one with its orientation alone.
                 APP1 if !has_exif && body.starts_with(EXIF_PREFIX) => {
                     has_exif = true;
                     push_orientation_segment(&mut bytes, body);
@@ -67,7 +69,7 @@ impl JpegStream {
                 BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME => sequential_components = body.get(FRAME_COMPONENTS_OFFSET),
                 START_OF_SCAN => {
                     has_scan = true;
-                    let (entropy_coded, after) = rest.split_at(next_marker(rest));
+                    let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
                     bytes.extend_from_slice(entropy_coded);
                     rest = after;
                     // A sequential image is complete after a scan that has all of its components.
@@ -84,17 +86,23 @@ impl JpegStream {
 
     /// Appends the end marker to the extracted `bytes`. `rest` is the unread part of the file.
     fn finish(mut bytes: Vec<u8>, rest: &[u8]) -> JpegStream {
+        // Within a scan, a zero follows each 0xff byte to distinguish it from a marker.
+        const ESCAPED_FF: [u8; 2] = [0xff, 0];
+        const PADDING_BYTES: usize = 32;
+
         let had_end_marker = rest.starts_with(&[0xff, END_OF_IMAGE]);
         if !had_end_marker {
-            // Pad the scan with one bits (0xff, escaped by a zero). They are never a valid Huffman code, so a decoder
-            // fails if it still needs data here.
-            bytes.extend([0xff, 0].repeat(32));
+            // The scan may be truncated. Pad it with bits that are all 1. That is never a valid Huffman code, so a
+            // decoder fails if it still needs data here.
+            bytes.extend(ESCAPED_FF.repeat(PADDING_BYTES));
         }
         bytes.extend([0xff, END_OF_IMAGE]);
         JpegStream { bytes, had_end_marker }
     }
 }
 
+/// Returns the file without metadata, or `None` if it has no scan or no end marker. Without that marker,
+/// trailing metadata cannot be told apart from the last scan.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     JpegStream::extract(file).filter(|stream| stream.had_end_marker).map(|stream| stream.bytes)
 }
@@ -121,7 +129,7 @@ fn may_follow_scan(marker: u8) -> bool {
 
 /// Returns the offset of the next marker, or the length of `data` if there is none. Skips the restart markers (0xd0 to
 /// 0xd7), which are part of a scan.
-fn next_marker(data: &[u8]) -> usize {
+fn next_marker_offset(data: &[u8]) -> usize {
     data.windows(2).position(|pair| matches!(pair, [0xff, 0xc0..=0xcf | 0xd8..=0xfe])).unwrap_or(data.len())
 }
 

@@ -13,6 +13,7 @@ const RETAINED_CHUNKS: [&[u8; 4]; 17] = [
 const CHUNK_HEADER_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 
+/// Returns the file without metadata, or `None` if it is truncated.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let mut output = SIGNATURE.to_vec();
     for chunk in PngChunkIter::new(file) {

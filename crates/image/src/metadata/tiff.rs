@@ -32,39 +32,37 @@ const STRIP_LENGTHS: usize = 279;
 const TILE_OFFSETS: usize = 324;
 const TILE_LENGTHS: usize = 325;
 
+/// Returns the file without metadata, or `None` if it is malformed, is a camera raw file, or embeds a JPEG that
+/// has metadata of its own.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let tiff = Tiff::new(file)?;
     let mut output = file.to_vec();
     let header = tiff.range(0, 2 * tiff.word_bytes)?;
-    let mut retained = vec![header];
+    let mut retained_ranges = vec![header];
     let mut offset = tiff.first_directory_offset()?;
     for _ in 0..MAX_PAGES {
         let mut directory = tiff.read_directory(offset)?;
         if tiff.is_raw(&directory) {
             return None;
         }
-        directory.entries.retain(|&tag, _| is_retained(tag));
+        directory.entries.retain(|&tag, _| describes_pixels(tag));
 
+        // The directory has only lost entries, so it fits in its old place.
         let rewritten = tiff.encode_directory(&directory);
         let directory_range = offset..offset + rewritten.len();
         output[directory_range.clone()].copy_from_slice(&rewritten);
 
-        for &entry in directory.entries.values() {
-            let values = tiff.values(entry)?;
-            let is_outside_entry = values.range.len() > tiff.word_bytes;
-            if is_outside_entry {
-                retained.push(values.range);
-            }
-        }
-        retained.push(directory_range);
-        retained.extend(tiff.pixel_data(&directory)?);
-        if retained.len() > MAX_RANGES {
+        retained_ranges.extend(tiff.external_values(&directory)?);
+        retained_ranges.push(directory_range);
+        retained_ranges.extend(tiff.pixel_data(&directory)?);
+        if retained_ranges.len() > MAX_RANGES {
             return None;
         }
 
-        if directory.next_offset == 0 {
-            output.truncate(retained.iter().map(|range| range.end).max()?);
-            zero_outside(&mut output, retained);
+        let is_last_page = directory.next_offset == 0;
+        if is_last_page {
+            output.truncate(retained_ranges.iter().map(|range| range.end).max()?);
+            zero_outside(&mut output, retained_ranges);
             return if embeds_jpeg_metadata(&output) { None } else { Some(output) };
         }
         offset = directory.next_offset;
@@ -73,7 +71,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Whether a tag describes the pixels: their layout, compression, resolution, orientation or color.
-fn is_retained(tag: usize) -> bool {
+fn describes_pixels(tag: usize) -> bool {
     matches!(
         tag,
         254..=259 // Kind of page, dimensions, bit depth and compression
@@ -162,10 +160,23 @@ impl<'a> Tiff<'a> {
         if directory.entries.contains_key(&DNG_VERSION) || directory.entries.contains_key(&SUB_DIRECTORIES) {
             return true;
         }
+        // The first page of a raw file may be only a preview, which cameras store with the obsolete JPEG compression.
         let is_raw_preview = self.first_integer(directory, COMPRESSION) == Some(OBSOLETE_JPEG);
         let color_model = self.first_integer(directory, PHOTOMETRIC_INTERPRETATION);
         let is_sensor_data = matches!(color_model, Some(COLOR_FILTER_ARRAY | LINEAR_RAW));
         is_raw_preview || is_sensor_data
+    }
+
+    /// Returns the locations of the values that are too large to be stored in their directory entries.
+    fn external_values(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
+        let mut ranges = Vec::new();
+        for &entry in directory.entries.values() {
+            let values = self.values(entry)?;
+            if values.range.len() > self.word_bytes {
+                ranges.push(values.range);
+            }
+        }
+        Some(ranges)
     }
 
     /// Returns the locations of a page's strips or tiles.

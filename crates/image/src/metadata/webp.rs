@@ -16,6 +16,7 @@ const FLAGS_OFFSET: usize = 12;
 /// The position, size and duration that precede the chunks of an animation frame.
 const FRAME_HEADER_BYTES: usize = 16;
 
+/// Returns the file without metadata, or `None` if it is malformed.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let mut unread_file = file;
     let (_, riff_body) = next_chunk(&mut unread_file)?;

@@ -1,11 +1,12 @@
-//! Encodes and decodes the Huffman code with AVX2 arithmetic instead of a table.
+//! Encodes and decodes the Huffman code with AVX2 arithmetic. Rows that this cannot handle fall back to `table.rs`.
 //!
 //! The code amounts to two steps: reverse the bits of each byte, and insert a zero bit (a *stuffed bit*) after each
 //! nibble whose value is 15 (a *fifteen*).
 //!
 //! A vector has four 64-bit *lanes*. Each lane holds six data bytes, which leaves room for their stuffed bits. One
 //! *round* inserts or removes the lowest remaining stuffed bit of every lane. For encoding, the lanes hold consecutive
-//! bytes of one row. For decoding, each lane follows a row of a different segment.
+//! bytes of one row. For decoding, each lane follows a row of a different *segment*, an independently encoded
+//! part of the image.
 //!
 //! The instructions `pdep` and `pext` are not used, because they are very slow before AMD's Zen 3.
 
@@ -23,13 +24,14 @@ const LANES_PER_VECTOR: usize = 4;
 const DATA_BITS: i64 = 48;
 /// Rows are processed in blocks of four six-byte groups, which is also three 64-bit words.
 const BLOCK_BYTES: usize = 24;
+const GROUPS_PER_BLOCK: usize = 4;
 const BLOCKS_PER_BATCH: usize = 16;
 /// The top bit of each nibble in a lane's data.
 const TOP_BITS: i64 = 0x8888_8888_8888;
 /// These rounds always run. They suffice for 99.5% of random lanes, so the branch after them is predictable.
 const MIN_ROUNDS: usize = 3;
-/// A lane must leave room for the up to 7 bits of an incomplete byte, which limits its stuffed bits. One in 400 million
-/// random lanes needs more rounds, and its row is left to the table.
+/// A lane's 64 bits must hold its 48 data bits, its stuffed bits, and up to 7 bits of the preceding incomplete byte.
+/// One in 400 million random lanes needs more rounds than this, and its row falls back to `table.rs`.
 const MAX_ROUNDS: usize = 8;
 
 /// The codes of one block: the bits of each lane, and how many there are.
@@ -54,7 +56,7 @@ pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -
                 let above_fifteen = above_lowest_bit(fifteens);
                 // Adding the bits above the fifteen to themselves shifts them left by one, which inserts a zero.
                 bits = add(bits, and(bits, above_fifteen));
-                lengths = add(lengths, highest_bit(above_fifteen));
+                lengths = add(lengths, one_if_found(above_fifteen));
                 // The remaining fifteens have moved with those bits.
                 fifteens = shift_left::<1>(and(fifteens, above_fifteen));
                 is_zero(fifteens)
@@ -86,11 +88,11 @@ fn load_block(block: &[u8; BLOCK_BYTES]) -> Lanes {
     shuffle(halves, or(data_indexes, padding_indexes))
 }
 
-/// Decodes the rows and advances their readers. Returns `None`, with the readers unchanged, to leave them to the table.
+/// Decodes the rows and advances their readers. Returns `None`, with the readers unchanged, to fall back to `table.rs`.
 #[target_feature(enable = "avx2,bmi2")]
 pub(super) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
     match rows.len() {
-        // For so few rows, the table is just as fast.
+        // For so few rows, `table.rs` is just as fast.
         ..=2 => None,
         3..=4 => decode_vectors::<1>(file, rows),
         _ => decode_vectors::<2>(file, rows),
@@ -100,6 +102,7 @@ pub(super) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()
 /// Decodes the rows in `N` vectors, with one row in each lane.
 #[target_feature(enable = "avx2,bmi2")]
 fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
+    // Each lane of `positions` holds its row's bit offset in the file.
     let mut positions = [splat(0); N];
     for (position, vector_rows) in positions.iter_mut().zip(rows.chunks(LANES_PER_VECTOR)) {
         // If there are fewer rows than lanes, the spare lanes repeat a row, and their output is ignored.
@@ -108,7 +111,8 @@ fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> O
     }
 
     for block_index in 0..rows[0].data.len() / BLOCK_BYTES {
-        let mut groups = [[splat(0); N]; 4];
+        // Decode the next block of every row.
+        let mut groups = [[splat(0); N]; GROUPS_PER_BLOCK];
         for group in &mut groups {
             *group = read_six_bytes(file, &mut positions)?;
         }
@@ -122,6 +126,7 @@ fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> O
             let third = or(shift_right::<32>(group(2)), shift_left::<16>(group(3)));
             let words = [to_array(reverse_bits(first)), to_array(reverse_bits(second)), to_array(reverse_bits(third))];
 
+            // Copy each lane's three words to its row.
             for (lane, row) in vector_rows.iter_mut().enumerate() {
                 let (blocks, _) = row.data.as_chunks_mut::<BLOCK_BYTES>();
                 let (output_words, _) = blocks.get_mut(block_index)?.as_chunks_mut::<8>();
@@ -132,6 +137,7 @@ fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> O
         }
     }
 
+    // Advance the readers only now, so that an early return leaves them unchanged.
     for (index, row) in rows.iter_mut().enumerate() {
         let lane_positions = to_array(positions[index / LANES_PER_VECTOR]);
         row.reader.position = lane_positions[index % LANES_PER_VECTOR] as usize;
@@ -143,6 +149,7 @@ fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> O
 #[inline]
 #[target_feature(enable = "avx2,bmi2")]
 fn read_six_bytes<const N: usize>(file: &[u8], positions: &mut [Lanes; N]) -> Option<[Lanes; N]> {
+    // Load the bits at each lane's position, and advance past the data bits. The rounds below add the stuffed bits.
     let mut bits = [splat(0); N];
     for (vector_bits, position) in bits.iter_mut().zip(&mut *positions) {
         let byte_offsets = to_array(shift_right::<3>(*position));
@@ -163,7 +170,7 @@ fn read_six_bytes<const N: usize>(file: &[u8], positions: &mut [Lanes; N]) -> Op
             // If a corrupt file has a 1 there, this also changes the fifteen, so that authentication fails later.
             let upper_bits = and(bits[vector], above_fifteen);
             bits[vector] = subtract(bits[vector], shift_right::<1>(upper_bits));
-            positions[vector] = add(positions[vector], highest_bit(above_fifteen));
+            positions[vector] = add(positions[vector], one_if_found(above_fifteen));
             unchecked[vector] = and(unchecked[vector], above_fifteen);
             remaining_fifteens = or(remaining_fifteens, find_fifteens(bits[vector], unchecked[vector]));
         }
@@ -211,11 +218,12 @@ fn above_lowest_bit(bits: Lanes) -> Lanes {
     xor(bits, negated)
 }
 
-/// Returns each lane's highest bit as 0 or 1. For the mask above a fifteen, this is 1 if the lane had a fifteen.
+/// Returns 1 in each lane where a fifteen was found, and 0 in the others.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn highest_bit(bits: Lanes) -> Lanes {
-    shift_right::<63>(bits)
+fn one_if_found(above_fifteen: Lanes) -> Lanes {
+    // The mask above a fifteen always includes the lane's highest bit.
+    shift_right::<63>(above_fifteen)
 }
 
 #[inline]

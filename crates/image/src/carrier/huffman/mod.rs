@@ -1,4 +1,7 @@
-//! The fixed Huffman code shared by all data segments.
+//! The fixed Huffman code that compresses the data area of a sealed (encrypted) PNG.
+//!
+//! Each nibble of data becomes one *sample* (color value) of the image, and each row starts with PNG's *filter byte*.
+//! The rows are grouped into *segments*, which are separate DEFLATE blocks that all use this code.
 //!
 //! Samples range from 0x20 to 0x2f and are equally frequent. Fifteen of them use 4 bits, so that each nibble is its own
 //! code. 0x2f uses 5 bits, and the filter byte (0) and the end-of-block symbol use 6 each:
@@ -26,7 +29,7 @@ use multiversion::target::match_target;
 /// so the processor can work in parallel only across segments.
 pub(crate) const LANES: usize = 8;
 
-/// A code in output order.
+/// A code, with its bits reversed from the table above, because DEFLATE fills each byte from its lowest bit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HuffmanCode {
     /// The code bits, LSB first.
@@ -34,14 +37,14 @@ pub(crate) struct HuffmanCode {
     length: u16,
 }
 
-/// The header of a stored block that is not the last one.
+/// The header of a stored (uncompressed) block that is not the last one.
 pub(crate) const STORED_BLOCK_BITS: HuffmanCode = HuffmanCode { bits: 0, length: 3 };
 /// The code of the filter byte, LSB first.
 pub(crate) const FILTER_BYTE_CODE: HuffmanCode = HuffmanCode { bits: 0b01_1111, length: 6 };
 /// The code of the end-of-block symbol.
 pub(crate) const END_OF_BLOCK_CODE: HuffmanCode = HuffmanCode { bits: 0b11_1111, length: 6 };
 
-/// The header of every block: the code lengths in DEFLATE encoding (RFC 1951, 3.2.7). Identical in all sealed files.
+/// The header of every Huffman block: the code lengths in DEFLATE encoding (RFC 1951, 3.2.7). It never varies.
 pub(crate) const BLOCK_HEADER: [u8; 13] = *b"\x04\x00\x07\x0d\xc0\x30\x68\x52\xf8\x7c\xea\xdf\xdd";
 /// The bits of the block header that follow its last full byte.
 pub(crate) const BLOCK_HEADER_BITS: HuffmanCode = HuffmanCode { bits: 0b0010, length: 4 };
@@ -95,7 +98,7 @@ impl BitWriter {
         let word = self.pending | (bits << pending_length);
         output[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
 
-        // These sums never wrap, but overflow checks would slow down debug builds.
+        // The sums below never overflow. `wrapping_add` only avoids the overflow checks, which slow down debug builds.
         let word_length = pending_length.wrapping_add(length);
         // The length is below 64, so the mask rounds it down to a multiple of 8.
         let bits_in_complete_bytes = word_length & 0b11_1000;
@@ -114,20 +117,20 @@ pub(crate) struct EncodedRow<'a> {
 /// Encodes a row. The length of every row is a multiple of 24 bytes.
 #[multiversion(targets("x86_64+avx2+bmi2"))]
 pub(crate) fn encode_row(row: &[u8], writer: &mut BitWriter, output: &mut [u8]) {
-    let encoded: Option<BitWriter> = match_target! {
+    let avx2_result: Option<BitWriter> = match_target! {
         "x86_64+avx2+bmi2" => avx2::encode_row(row, *writer, output),
         _ => None,
     };
-    *writer = encoded.unwrap_or_else(|| table::encode_row(row, *writer, output));
+    *writer = avx2_result.unwrap_or_else(|| table::encode_row(row, *writer, output));
 }
 
 /// Decodes up to [`LANES`] rows of equal length. Returns `None` at the end of the file. Invalid codes yield wrong bytes,
 /// which later fail authentication.
 #[multiversion(targets("x86_64+avx2+bmi2"))]
 pub(crate) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
-    let decoded: Option<()> = match_target! {
+    let avx2_result: Option<()> = match_target! {
         "x86_64+avx2+bmi2" => avx2::decode_rows(file, rows),
         _ => None,
     };
-    decoded.or_else(|| table::decode_rows(file, rows))
+    avx2_result.or_else(|| table::decode_rows(file, rows))
 }

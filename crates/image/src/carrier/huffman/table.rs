@@ -1,17 +1,19 @@
 //! Encodes and decodes the Huffman code with one table lookup per data byte. Works on every processor.
+//!
+//! Each nibble of a byte has its own code of 4 or 5 bits; see the parent module.
 
 use std::array;
 use std::sync::LazyLock;
 
 use super::{BitReader, BitWriter, EncodedRow, HuffmanCode};
 
-/// Maximum combined code length of two samples, in bits.
+/// Maximum combined code length of two nibbles, in bits.
 const MAX_PAIR_BITS: u16 = 10;
-/// Selects the code length in an entry of [`BYTES`]. Six bits are also enough for the sum of four lengths.
+/// Selects the code length in an entry of [`DECODE_TABLE`]. Six bits are also enough for the sum of four lengths.
 const LENGTH_MASK: u16 = 0b11_1111;
 
-/// Maps a data byte to the combined code of its two samples.
-static CODES: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
+/// Maps a data byte to the combined code of its two nibbles.
+static ENCODE_TABLE: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
     array::from_fn(|byte| {
         let first = nibble_code(byte as u16 >> 4);
         let second = nibble_code(byte as u16 & 0x0f);
@@ -19,11 +21,13 @@ static CODES: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
     })
 });
 
-/// The inverse of [`CODES`], indexed by the next ten input bits. An entry's low byte is the number of bits consumed, and
-/// its high byte is the decoded value. Invalid input consumes ten bits and decodes to zero.
-static BYTES: LazyLock<[u16; 1 << MAX_PAIR_BITS]> = LazyLock::new(|| {
-    let mut table = [MAX_PAIR_BITS; 1 << MAX_PAIR_BITS];
-    for (byte, code) in (0..).zip(*CODES) {
+/// The inverse of [`ENCODE_TABLE`], indexed by the next ten input bits. An entry's low byte is the number of bits
+/// consumed, and its high byte is the decoded value.
+static DECODE_TABLE: LazyLock<[u16; 1 << MAX_PAIR_BITS]> = LazyLock::new(|| {
+    // Invalid input consumes ten bits and decodes to zero.
+    let invalid_entry = MAX_PAIR_BITS;
+    let mut table = [invalid_entry; 1 << MAX_PAIR_BITS];
+    for (byte, code) in (0..).zip(*ENCODE_TABLE) {
         // Fill every entry whose index has this code in its low bits, whatever input follows in its high bits.
         for following_bits in 0..1 << (MAX_PAIR_BITS - code.length) {
             let index: u16 = (following_bits << code.length) | code.bits;
@@ -35,11 +39,13 @@ static BYTES: LazyLock<[u16; 1 << MAX_PAIR_BITS]> = LazyLock::new(|| {
 
 #[inline(always)]
 pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -> BitWriter {
-    let codes = &*CODES;
-    for group in row.as_chunks::<4>().0 {
+    let codes = &*ENCODE_TABLE;
+    // Combine the codes of four bytes into one write.
+    let (chunks, _) = row.as_chunks::<4>();
+    for chunk in chunks {
         let mut bits = 0;
         let mut length = 0;
-        for byte in group {
+        for byte in chunk {
             let code = codes[usize::from(*byte)];
             bits |= u64::from(code.bits) << length;
             length += usize::from(code.length);
@@ -49,6 +55,7 @@ pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -
     writer
 }
 
+/// Decodes the rows in groups that are as large as possible, because the processor overlaps the work on a group's rows.
 #[inline(always)]
 pub(super) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
     let remaining = decode_groups::<8>(file, rows)?;
@@ -64,7 +71,7 @@ fn decode_groups<'r, 'd, const N: usize>(
     file: &[u8],
     rows: &'r mut [EncodedRow<'d>],
 ) -> Option<&'r mut [EncodedRow<'d>]> {
-    let table = &*BYTES;
+    let table = &*DECODE_TABLE;
     let (groups, rest) = rows.as_chunks_mut::<N>();
     for group in groups {
         // Local copies of the readers can stay in registers.
@@ -90,7 +97,8 @@ fn read_four_bytes(reader: &mut BitReader, file: &[u8], table: &[u16; 1 << MAX_P
     // Summing whole entries also sums their code lengths, which then have to be masked only once.
     let mut entry_sum = 0u32;
     for byte in &mut bytes {
-        let entry = table[bits as usize % table.len()];
+        let next_ten_bits = bits as usize % table.len();
+        let entry = table[next_ten_bits];
         *byte = (entry >> 8) as u8;
         bits >>= entry & LENGTH_MASK;
         entry_sum += u32::from(entry);
