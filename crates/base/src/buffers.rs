@@ -12,9 +12,7 @@ use parking_lot::Mutex;
 /// Smaller buffers are not pooled, because allocators reuse them well. At this size, glibc starts to map fresh pages.
 const MIN_POOLED_BYTES: usize = 128 << 10;
 
-/// Before a new buffer is allocated, the pool frees unused ones until the new one fits within this limit, or within the
-/// pool's current size if that is larger. The pool therefore adds at most this much to a process's peak memory, which
-/// is enough to keep a buffer for each of a few photos.
+/// The most that the pool adds to a process's peak memory. It is enough to keep a buffer for each of a few photos.
 const MAX_SPARE_BYTES: usize = 32 << 20;
 
 /// The time between checks for unused buffers. A buffer is freed once it has been unused for a whole interval.
@@ -56,7 +54,7 @@ impl FreeList {
         self.buffers.iter().map(Vec::capacity).filter(|capacity| *capacity >= min).min()
     }
 
-    /// Removes the least recently used buffers, until at most `bytes` are left.
+    /// Removes and returns the least recently used buffers, until at most `bytes` are left.
     pub fn shrink_to(&mut self, bytes: usize) -> Vec<Vec<u8>> {
         let mut removed = Vec::new();
         while self.bytes > bytes {
@@ -95,11 +93,13 @@ pub fn take(length: usize) -> Option<Vec<u8>> {
     }
     let mut guard = POOL.lock();
     let pool = guard.as_mut()?;
-    // `freeze` copies a buffer that exceeds `max_capacity`. Accept only half of the allowed excess, so that output that
-    // is a little shorter than expected needs no copy.
+    // `freeze` must copy the contents of a buffer with more spare capacity than `max_capacity` allows. Accept only half
+    // of that allowance here, because the caller may write a little less than `length`.
     let largest_accepted = length.midpoint(max_capacity(length as u64) as usize);
     let buffer = pool.take(length, largest_accepted);
     if buffer.is_none() {
+        // The caller's new buffer will join the pool later. Leave room for it, so that a small pool grows only up to
+        // `MAX_SPARE_BYTES`, and a larger pool does not grow.
         let budget = pool.bytes.max(MAX_SPARE_BYTES);
         let evicted = pool.shrink_to(budget.saturating_sub(length));
         // Freeing is slow, so release the lock first.
@@ -125,6 +125,7 @@ pub fn recycle(buffer: Vec<u8>) {
     if pool.is_none() {
         let cleaner = thread::Builder::new().name("buffers".into()).spawn(free_idle_buffers);
         if cleaner.is_err() {
+            // Without the thread, pooled buffers would never expire, so free this one now.
             return;
         }
     }
@@ -135,17 +136,21 @@ pub fn recycle(buffer: Vec<u8>) {
 /// so this runs on its own thread and frees the buffers without holding the lock.
 fn free_idle_buffers() {
     loop {
-        let empty_pool = POOL.lock().take_if(|pool| pool.bytes == 0);
-        if empty_pool.is_some() {
+        let mut guard = POOL.lock();
+        if guard.as_ref().is_some_and(|pool| pool.bytes == 0) {
+            *guard = None;
             return;
         }
+        drop(guard);
+
         thread::sleep(IDLE_INTERVAL);
         let expired = POOL.lock().as_mut().map(FreeList::expire);
         drop(expired);
     }
 }
 
-/// Returns the most memory that `length` bytes from [`freeze`] occupy. Memory limits count this.
+/// Returns the most memory that a result of [`freeze`] with `length` bytes occupies, for use in memory limits. A pooled
+/// buffer may have an eighth of its length as spare capacity.
 pub fn max_capacity(length: u64) -> u64 {
     if length < MIN_POOLED_BYTES as u64 { length } else { length.saturating_add(length / 8) }
 }

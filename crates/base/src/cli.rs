@@ -83,8 +83,9 @@ pub fn split_hints(message: impl Display) -> String {
     message.to_string().replace(HINT_SEPARATOR, "\nhint: ")
 }
 
-/// Makes `-h` print `text`, because clap cannot list fewer subcommands for it than for `--help`. The help of
-/// subcommands is not affected.
+/// Makes `-h` print `text`, while `--help` and `help` still print the full help. clap cannot list fewer subcommands for
+/// `-h` than for `--help`, so this replaces the help unless `arguments` ask for the full one. The help of subcommands
+/// is not affected.
 pub fn with_short_help(command: Command, arguments: &[OsString], text: &str) -> Command {
     if arguments.iter().any(|argument| argument == "--help" || argument == "help") {
         return command;

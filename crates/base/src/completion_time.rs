@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Open jobs are those that are queued or running, and they count in proportion to their sizes. The *mean job* is a job
-//! of the mean size that the nodes have measured. All times are in seconds.
+//! of the mean size that the nodes have measured. A job's *work* is its size for the workers, and its *cost* is its
+//! service time as a multiple of the mean job's. All times are in seconds.
 //!
 //! A node that seems slower gets no jobs, so a wrong measurement would not be corrected. One node is therefore preferred
 //! only if the difference is too large to be noise. Otherwise the nodes take turns: the least recently used one is next.
@@ -30,7 +31,8 @@ const RELATIVE_NOISE: f64 = 0.1;
 /// The time by which scheduling delays may change a measurement, whatever the job's size.
 const SCHEDULING_NOISE: f64 = 0.002;
 
-/// A slow node's measurements expire after this many job times, but no sooner than [`MIN_EXPIRY`].
+/// A slow node's measurements expire after the time that the fastest node needs for this many mean jobs, but no sooner
+/// than [`MIN_EXPIRY`].
 const EXPIRY_JOB_TIMES: f64 = 10.0;
 const MIN_EXPIRY: f64 = 5.0;
 
@@ -47,8 +49,8 @@ const MIN_WARM_UP_JOBS: u64 = 3;
 /// A node with more open jobs than this is treated as busy rather than as warming up.
 const MAX_WARM_UP_BACKLOG: u64 = 3;
 
-/// Differences in extra load below this many hundredths are noise. Such a difference corresponds to being starved
-/// of CPU for another 5% of the time, which is half of [`RELATIVE_NOISE`].
+/// Differences in [`Candidate::extra_load`] below this value, in hundredths of a job per worker, are noise. A node's
+/// load rises by this much if it is starved of CPU for another 5% of the time, which is half of [`RELATIVE_NOISE`].
 const LOAD_PRECISION: u32 = 25;
 
 /// The size of a job, for the workers and for the network.
@@ -84,7 +86,8 @@ impl Candidate {
         let Some(time) = self.backlog.service_time else { return false };
         let mut open_jobs = u64::from(self.backlog.jobs);
         if time.is_lower_bound {
-            // A node reports a lower bound only while a job is running, even if that job's client has given up.
+            // The time is only a lower bound while the node's first jobs are still running. So at least one job is
+            // open, even if the backlog omits it because its client has given up.
             open_jobs = open_jobs.max(1);
         }
         let time_for = |jobs: u64| jobs as f64 * time.mean_micros as f64 / 1e6;
@@ -95,8 +98,8 @@ impl Candidate {
     }
 
     /// Makes optimistic assumptions about a node that is warming up, so that it gets jobs to measure. The node counts as
-    /// the fastest, and its workers count as free if it `has_turn`. The size of its backlog is unchanged, because those
-    /// bytes still occupy the network link.
+    /// the fastest. If it `has_turn` (it is the least recently used node), its job count is also taken as zero, so its
+    /// workers seem free. `backlog.work` is unchanged, because those bytes still occupy the network link.
     fn with_warm_up(mut self, has_turn: bool) -> Candidate {
         if self.is_warming_up() {
             self.backlog.service_time = None;
@@ -139,6 +142,7 @@ pub enum PlacementReason {
     OnlyCandidate,
     FinishesSooner,
     LessLoaded,
+    /// No node is known to be better, so the nodes take turns.
     Turn,
     /// The node was slow, and gets one job to show whether it still is.
     Trial,
@@ -185,9 +189,12 @@ impl CompletionModel {
         let model = CompletionModel {
             mean_work: mean(|time| time.mean_work.0 as f64).max(1.0),
             variable_share: mean(|time| f64::from(time.variable_percent.min(100)) / 100.0),
+            // A placeholder: computing the real value needs the two fields above.
             best_time: DEFAULT_JOB_TIME,
         };
 
+        // The best time uses the high end of each node's range, whereas `mean_job_time` uses the low end. A node thus
+        // counts as slow only if its entire range lies above the fastest node's.
         let upper_estimate = |time| model.time_range(time).end;
         let best_time = match measured.map(upper_estimate).reduce(f64::min) {
             Some(fastest) => fastest,
@@ -208,8 +215,9 @@ impl CompletionModel {
         self.mean_job_time(time) > self.best_time + imprecision(self.best_time)
     }
 
-    /// The age at which the measurements of a slow node expire, in seconds. A recovered node must get its share within
-    /// the longer of 10 s and 20 job times, and this leaves half of that to measure it again.
+    /// The age at which the measurements of a slow node expire, in seconds. A node that has become fast again must
+    /// regain its share of jobs within 10 s or 20 job times, whichever is longer. The measurements expire after half of
+    /// that period, which leaves the other half for new ones.
     pub fn expiry(&self) -> f64 {
         (EXPIRY_JOB_TIMES * self.best_time).max(MIN_EXPIRY)
     }
@@ -218,12 +226,13 @@ impl CompletionModel {
     pub fn predict(&self, node: &Candidate, job: JobSize) -> Prediction {
         let job_time = self.mean_job_time(node.backlog.service_time);
         let work = job.work.0.max(1) as f64;
-        let service = job_time * self.cost(1.0, work);
+        let service = job_time * self.single_job_cost(work);
         let transfer = node.link.transfer_time(job.bytes);
         let alone = node.link.round_trip() + 2.0 * transfer + service;
 
         let worker_wait = job_time * self.queue_cost(node);
         let through_workers = worker_wait + service;
+        // The link must carry the backlog, counted in jobs of this job's size, and then this job.
         let transfers_ahead = node.backlog.work.0 as f64 / work;
         let through_link = transfer * (transfers_ahead + 1.0);
         let completion = alone.max(through_workers).max(through_link);
@@ -289,10 +298,15 @@ impl CompletionModel {
         (1.0 - self.variable_share) * jobs + self.variable_share * work / self.mean_work
     }
 
-    /// Bounds on a node's time for the mean job: its measured time, with and without scaling for size.
+    fn single_job_cost(&self, work: f64) -> f64 {
+        self.cost(1.0, work)
+    }
+
+    /// Returns bounds on a node's time for the mean job. The jobs that the node has measured may be smaller or larger
+    /// than the mean job, so one bound is the time as measured, and the other is that time scaled to the mean size.
     fn time_range(&self, time: ServiceTime) -> Range<f64> {
         let measured = time.mean_micros.max(1) as f64 / 1e6;
-        let scaled = measured / self.cost(1.0, time.mean_work.0.max(1) as f64);
+        let scaled = measured / self.single_job_cost(time.mean_work.0.max(1) as f64);
         measured.min(scaled)..measured.max(scaled)
     }
 
@@ -310,11 +324,12 @@ impl CompletionModel {
         let workers = f64::from(node.workers.max(1));
         let real_jobs = f64::from(node.backlog.jobs);
         let extra_jobs = f64::from(node.extra_load) * workers;
-        let backlog = self.cost(real_jobs, node.backlog.work.0 as f64) + extra_jobs;
+        let total_cost = self.cost(real_jobs, node.backlog.work.0 as f64) + extra_jobs;
         let jobs = real_jobs + extra_jobs;
         // A worker becomes free when all but `workers - 1` jobs are complete.
         let jobs_ahead = (jobs - (workers - 1.0)).max(0.0);
-        let cost_ahead = backlog * jobs_ahead / jobs.max(1.0);
+        // Each of the jobs ahead is assumed to have an equal share of the total cost.
+        let cost_ahead = total_cost * jobs_ahead / jobs.max(1.0);
         cost_ahead / workers
     }
 }

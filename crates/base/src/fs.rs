@@ -31,6 +31,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     create_directory_with(path, &mut sync_directory)
 }
 
+/// Like [`create_directory`], but syncs directories with `sync`, which tests replace.
 fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     if !path.exists() {
         // Forget directories that were removed, so that their parents are synced again when they are recreated.
@@ -91,10 +92,11 @@ pub fn create_private_directory(path: &Path) -> io::Result<bool> {
 
 /// Syncs the parent directory of a file that was created, renamed or removed.
 pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     if is_temporary(path) {
         return Ok(());
     }
+    // The parent of a bare file name is the empty path.
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     sync_directory(directory.unwrap_or(Path::new(".")))
 }
 
@@ -108,7 +110,7 @@ pub fn sync_parent_of_user_output(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The kind of temporary file that [`replace_file`] writes first.
+/// The kind of staging file that [`replace_file`] writes first, and then renames to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Staging {
     /// `NAME.new`, for a file with a single writer. The next write removes what a crash left.
@@ -120,7 +122,7 @@ pub enum Staging {
 }
 
 impl Staging {
-    /// Returns a temporary path for `target`.
+    /// Returns the path of a staging file for `target`.
     pub fn path(self, target: &Path) -> PathBuf {
         if self == Staging::Shared {
             return target.with_extension(format!("{:016x}.part", rand::random::<u64>()));
@@ -153,8 +155,8 @@ pub fn replace_file_with(
     staging: Staging,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let temporary = staging.path(path);
-    let mut file = staging.create(&temporary)?;
+    let staging_path = staging.path(path);
+    let mut file = staging.create(&staging_path)?;
     let mut result = write(&mut file);
     if result.is_ok() && !is_temporary(path) {
         result = sync_file(&file);
@@ -162,10 +164,10 @@ pub fn replace_file_with(
     // On Windows, readers cannot open the file before it is closed.
     drop(file);
     if result.is_ok() {
-        result = rename(&temporary, path);
+        result = rename(&staging_path, path);
     }
     if result.is_err() {
-        let _ = fs::remove_file(&temporary);
+        let _ = fs::remove_file(&staging_path);
     }
     result
 }

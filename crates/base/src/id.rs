@@ -243,6 +243,7 @@ hexadecimal_id!(
     /// Identifies an encrypted image: the BLAKE3-256 hash of its entire header.
     ImageId, 32, "an image ID", "^[0-9A-Fa-f]{64}$"
 );
+// A key wrap is the part of an encrypted image's header that only nodes can decrypt.
 hexadecimal_id!(
     /// The public 32-byte random nonce of one key wrap.
     ImageNonce, 32, "an image nonce", "^[0-9A-Fa-f]{64}$"

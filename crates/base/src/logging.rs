@@ -33,6 +33,7 @@ pub(crate) fn invalid_filters_in_env() -> Vec<String> {
 /// Returns the valid filters and the invalid parts. `env_logger` must not see the latter, because its warning about
 /// them panics if stderr cannot be written.
 fn split_off_invalid(filters: &str) -> (String, Vec<&str>) {
+    // The syntax allows only one pattern. A second slash makes the entire text invalid.
     if filters.matches('/').count() > 1 {
         return (String::new(), vec![filters]);
     }

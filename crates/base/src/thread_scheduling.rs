@@ -13,7 +13,8 @@ const BACKGROUND_NICENESS: i32 = 5;
 /// Switches the calling thread to `SCHED_BATCH` (see sched(7)) without changing its niceness. Best effort: a failure
 /// only reduces throughput.
 pub fn set_batch_scheduling() {
-    process::set_batch_scheduling(0);
+    let added_niceness = 0;
+    process::set_batch_scheduling(added_niceness);
 }
 
 /// Switches the calling thread to `SCHED_BATCH` and lowers its priority, so that other threads run first.

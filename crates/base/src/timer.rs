@@ -54,8 +54,9 @@ pub async fn sleep_precisely_until(time: MonotonicTime) {
         && time > now()
     {
         let (waker, woken) = oneshot::channel();
-        // The pacer never exits, and wakes a task by dropping its sender.
+        // Sending cannot fail, because the pacer never exits.
         let _ = pacer.send(Sleeper { deadline: time, _waker: waker });
+        // The pacer wakes this task by dropping `waker`, so an error is the expected result.
         let _ = woken.await;
     }
 }
@@ -84,6 +85,7 @@ fn start_pacer() -> Option<mpsc::Sender<Sleeper>> {
     Some(sender)
 }
 
+/// Measures the system's timeouts by waiting on a channel that receives nothing.
 fn are_timeouts_coarse(empty_channel: &mpsc::Receiver<Sleeper>) -> bool {
     const MEASUREMENTS: usize = 3;
 

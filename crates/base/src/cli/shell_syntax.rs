@@ -11,8 +11,8 @@ pub enum ShellSyntax {
     /// The rules of `sh`.
     Posix,
     /// The rules of PowerShell and cmd.exe, as far as paths need them: a backslash is an ordinary character, and a
-    /// doubled quote inside quotes is a literal one. A single quote is special only at the start of a word or flag value,
-    /// because paths such as `C:\Users\O'Brien` are pasted without quotes.
+    /// doubled quote inside quotes is a literal one. A single quote is special only in a word that starts with one, or
+    /// after `--flag=`, because paths such as `C:\Users\O'Brien` are pasted without quotes.
     Windows,
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Leaves room for a blob's name within S3's key limit of 1,024 bytes.
+/// Leaves room for the name of a blob (a stored image) within S3's key limit of 1,024 bytes.
 const MAX_PREFIX_BYTES: usize = 900;
 
 /// A valid `s3://BUCKET/PREFIX`.
@@ -29,8 +29,8 @@ impl FromStr for BucketUrl {
             );
         }
         let bucket = names.next().unwrap_or_default().to_owned();
-        // A cluster keeps quarantined blobs under `PREFIX/quarantine`. One that uses the parent prefix would therefore
-        // mistake this cluster's blobs for its own.
+        // A cluster moves unreferenced blobs to `PREFIX/quarantine` before it deletes them. If this cluster used
+        // `a/quarantine`, another cluster with the prefix `a` would mistake this cluster's blobs for its own.
         if names.clone().next_back() == Some("quarantine") {
             return Err("the name `quarantine` is reserved; hint: choose another prefix");
         }

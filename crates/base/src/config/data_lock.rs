@@ -60,6 +60,7 @@ impl DataLock {
             let file = open_directory_lock(data).ok();
             match file.as_ref().map(try_lock) {
                 Some(Err(TryLockError::WouldBlock)) => std::thread::sleep(POLL_INTERVAL),
+                // Either the lock is held now, or locking is impossible here, which must not stop the command.
                 _ => return Ok(DataLock { file, created }),
             }
         }

@@ -77,6 +77,7 @@ impl ClusterConfig {
 /// Formats the settings as a valid `cluster.toml`, with each setting's origin in a trailing comment.
 pub fn format_settings(settings: &SettingsByKey) -> String {
     let mut text = String::new();
+    // The keys are sorted, so the nodes are adjacent, and a later key such as `secrets` always closes their array.
     let mut in_nodes_array = false;
     for (key, SettingWithOrigin { value, origin }) in settings {
         let is_node = key.starts_with("nodes.");

@@ -116,6 +116,7 @@ impl EnvOverrides {
 
     fn apply_timings(&self, config: &mut ClusterConfig) -> Result<(), ConfigError> {
         let election = &mut config.election;
+        // The fields are in the order of `TIMING_VARS`.
         let fields =
             [&mut election.raft_heartbeat_ms, &mut election.raft_election_min_ms, &mut election.raft_election_max_ms];
         for (field, (name, key)) in fields.into_iter().zip(TIMING_VARS) {
@@ -215,13 +216,13 @@ fn parse_peers_json(text: &str) -> Result<Vec<ConfiguredNode>, String> {
 
 /// Parses a URL such as `http://localhost:8002` or `https://10.0.0.2:8001`.
 fn parse_node_url(url: &str) -> Result<HostAndPort, String> {
-    let (scheme, address) = url.split_once("://").unwrap_or_default();
+    let (scheme, host_and_port) = url.split_once("://").unwrap_or_default();
     let is_tls = match scheme {
         "http" => false,
         "https" => true,
         _ => return Err(format!("\"{url}\" is not a valid node URL; hint: use the form http://localhost:8002")),
     };
-    let address: HostAndPort = address.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
+    let address: HostAndPort = host_and_port.trim_end_matches('/').parse().map_err(|error| format!("{error}"))?;
     // Normalize `localhost` to 127.0.0.1, so that both spellings compare equal.
     let address = address.to_socket_addr().map_or(address, HostAndPort::from);
     if address.is_loopback() && is_tls {

@@ -25,8 +25,8 @@ use crate::protocol::membership::{self, MemberAddresses};
 /// The default configuration path.
 pub const DEFAULT_CONFIG: &str = "config/cluster.toml";
 
-/// The fallback configuration path. A machine that has only a `cloud-node init` bundle has no `config` directory, so
-/// the file is next to the bundle.
+/// The fallback configuration path. A *bundle* is the directory of secrets that `cloud-node init` creates for one node.
+/// A machine that has only a bundle has no `config` directory, so the file is next to the bundle.
 const BUNDLE_CONFIG: &str = "cluster.toml";
 
 /// An error in loading or validating the configuration.
@@ -174,9 +174,10 @@ impl ClusterConfig {
         let file: toml::Table =
             toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
         let invalid_value = |error| invalid(toml_errors::value_error_message(&text, &error));
-        // Check the values in the text first, because errors from the migrated table have no line numbers.
+        // This parse only checks the values. Its errors have line numbers, which errors from a table lack.
         toml::from_str::<ClusterConfig>(&text).map_err(invalid_value)?;
 
+        // Replace timings that were copied from the first release's file with the current defaults.
         let migrated = legacy_defaults::migrate_legacy_timings(file.clone());
         let origins = SettingOrigins::from_file(path, &migrated);
         let mut config: ClusterConfig = migrated.try_into().map_err(invalid_value)?;

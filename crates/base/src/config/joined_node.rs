@@ -28,7 +28,8 @@ pub struct JoinedNode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JoinStage {
-    /// The node forms the cluster. In any other stage, a node that has lost its data must not form a second one.
+    /// The node must form a new cluster. Only this stage allows that, so that a node that later loses its data does not
+    /// form a second cluster.
     Create,
     /// The node must be added as a new member.
     Add,

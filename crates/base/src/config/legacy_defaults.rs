@@ -8,8 +8,8 @@ use toml::{Table, Value};
 use super::{ClusterConfig, ElectionConfig};
 use crate::units::format::format_list;
 
-/// The first release's timings, as (section, key, value). The three Raft timings come first, because they must be
-/// mutually consistent.
+/// The first release's timings, as (section, key, value). The three Raft timings come first. They depend on each
+/// other, so they are migrated as a group.
 const LEGACY_TIMINGS: [(&str, &str, i64); 11] = [
     ("election", "raft_heartbeat_ms", 50),
     ("election", "raft_election_min_ms", 200),
@@ -27,11 +27,8 @@ const LEGACY_TIMINGS: [(&str, &str, i64); 11] = [
 /// The number of Raft timings at the start of [`LEGACY_TIMINGS`].
 const RAFT_TIMING_COUNT: usize = 3;
 
-/// Removes timings copied from the first release: all of them if all match, otherwise the three Raft timings if those
-/// match.
-///
-/// If the file still sets some Raft timings that conflict with the current defaults for the rest, the rest fall back to
-/// their legacy values.
+/// Removes the timings that were copied from the first release, so that the current defaults apply. If the user has
+/// changed any timing, only the Raft timings are removed, and only if none of those three was changed.
 pub fn migrate_legacy_timings(mut file: Table) -> Table {
     let raft_timings = &LEGACY_TIMINGS[..RAFT_TIMING_COUNT];
     if are_unchanged(&file, &LEGACY_TIMINGS) {
@@ -40,6 +37,8 @@ pub fn migrate_legacy_timings(mut file: Table) -> Table {
         remove_timings(&mut file, raft_timings);
     }
 
+    // A file that sets only some Raft timings may conflict with the current defaults for the others. Such a file was
+    // valid in the first release, so give the omitted timings their legacy values.
     if let Some(Value::Table(election)) = file.get_mut("election")
         && !are_raft_timings_increasing(election)
     {

@@ -9,6 +9,10 @@ use crate::id::NodeId;
 use crate::protocol::kv::{DEFAULT_MAX_KEY_BYTES, DEFAULT_MAX_VALUE_BYTES};
 
 /// The `[election]` section.
+///
+/// The *coordinator* is the Raft leader, and a *vacancy* is a period without one. With the `bully` strategy, the nodes
+/// compare their loads in a *round* and choose a *nominee*, which then *campaigns* for Raft's votes. A *hand-over* is a
+/// voluntary leadership transfer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ElectionConfig {
@@ -200,6 +204,9 @@ impl ShareLinkConfig {
 }
 
 /// The `[limits]` section: size and resource limits.
+///
+/// A *sealed* file is an encrypted image, and the *ledger* is the replicated state. A *blob* is an image that is stored
+/// in the cluster, which the keys call "kept".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {

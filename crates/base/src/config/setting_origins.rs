@@ -17,7 +17,7 @@ pub struct SettingOrigins {
     pub(super) warning: Option<String>,
 }
 
-/// Ignores the path of the loaded file, so a file that sets nothing is equivalent to the defaults.
+/// Ignores the file's path and the warning, so a file that sets nothing is equivalent to the defaults.
 impl PartialEq for SettingOrigins {
     fn eq(&self, other: &SettingOrigins) -> bool {
         self.by_key == other.by_key

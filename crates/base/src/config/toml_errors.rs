@@ -59,6 +59,7 @@ fn diagnose_character(ch: char, line: &str) -> Option<String> {
         _ if ch.is_whitespace() && !ch.is_ascii() => {
             Some(format!("found a non-ASCII space (U+{:04X}); hint: replace it with a regular space", u32::from(ch)))
         }
+        // Inside single quotes, a backslash is an ordinary character.
         '\\' if !line.contains('\'') => {
             Some("invalid escape sequence; hint: put the value in single quotes, e.g. 'C:\\data'".to_owned())
         }
@@ -122,7 +123,8 @@ impl<'a> Assignment<'a> {
         let Assignment { key, value, .. } = *self;
         let is_valid_toml = toml::from_str::<Table>(&format!("key = {value}")).is_ok();
         let is_malformed_string = !is_valid_toml && value.starts_with(QUOTES);
-        if self.accepts(value) || is_malformed_string {
+        let is_error_elsewhere = self.accepts(value);
+        if is_error_elsewhere || is_malformed_string {
             return None;
         }
 
@@ -137,20 +139,25 @@ impl<'a> Assignment<'a> {
             return Some(format!("expected a list; hint: write {key} = {list}"));
         }
 
-        let is_already_quoted = is_valid_toml && value.contains(QUOTES);
-        if is_already_quoted {
-            return None;
-        }
-        let strings = [quote(unquoted), quote(&unquoted.to_lowercase())];
-        if let Some(string) = strings.iter().find(|string| self.accepts(string)) {
-            return Some(format!("strings must be quoted; hint: write {key} = {string}"));
-        }
         if is_valid_toml {
-            return None;
+            // The value has the wrong type, e.g. a number for a path. Quotes can help only if it has none yet.
+            let is_already_quoted = value.contains(QUOTES);
+            return if is_already_quoted { None } else { self.diagnose_missing_quotes(unquoted) };
+        }
+        if let Some(diagnosis) = self.diagnose_missing_quotes(unquoted) {
+            return Some(diagnosis);
         }
         // Adding quotes would only reveal the next error, such as an unknown key or variant, so report that one.
         let next_error = self.parse_with(&quote(unquoted)).err()?;
         Some(single_line_message(&next_error))
+    }
+
+    /// Suggests quotes if the setting accepts the value as a string, either as written or in lowercase.
+    fn diagnose_missing_quotes(&self, unquoted: &str) -> Option<String> {
+        let key = self.key;
+        let strings = [quote(unquoted), quote(&unquoted.to_lowercase())];
+        let string = strings.iter().find(|string| self.accepts(string))?;
+        Some(format!("strings must be quoted; hint: write {key} = {string}"))
     }
 
     /// Rewrites comma-separated items as a list that the setting accepts, quoting the items if necessary.
@@ -165,6 +172,7 @@ impl<'a> Assignment<'a> {
         let replacement = match unquoted.to_lowercase().as_str() {
             "true" | "yes" | "on" | "1" => "true".to_owned(),
             "false" | "no" | "off" | "0" => "false".to_owned(),
+            // The intent is unclear, so the hint offers both: "write KEY = true or KEY = false".
             _ => format!("true or {key} = false"),
         };
         format!("{value} is not a boolean; hint: write {key} = {replacement}")
@@ -175,9 +183,11 @@ impl<'a> Assignment<'a> {
         if self.accepts(unquoted) {
             return format!("numbers must not be quoted; hint: write {key} = {unquoted}");
         }
-        if key.ends_with("probability") || key.ends_with("hand_over_cost") {
-            let example =
-                percentage_as_fraction(unquoted).filter(|fraction| (0.0..=1.0).contains(fraction)).unwrap_or(0.2);
+        let expects_fraction = key.ends_with("probability") || key.ends_with("hand_over_cost");
+        if expects_fraction {
+            const DEFAULT_EXAMPLE: f64 = 0.2;
+            let intended = percentage_as_fraction(unquoted).filter(|fraction| (0.0..=1.0).contains(fraction));
+            let example = intended.unwrap_or(DEFAULT_EXAMPLE);
             return format!("{unquoted} is not a number from 0 to 1; hint: write {key} = {example}");
         }
         let unit = if key.ends_with("_ms") {

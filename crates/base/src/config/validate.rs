@@ -15,7 +15,8 @@ use crate::protocol::state_sync::SimulateFailureRequest;
 /// Upper bound for settings in mebibytes (1 TiB).
 const MAX_MIB: u64 = 1 << 20;
 
-/// Upper bound for `limits.sealed_mib` with a bucket. S3 copies objects of at most 5 GiB.
+/// Upper bound for `limits.sealed_mib`, the size of an encrypted image, if images are stored in a bucket. S3 copies
+/// objects of at most 5 GiB.
 const MAX_BUCKET_SEALED_MIB: u64 = 5000;
 
 /// Upper bound for `limits.ledger_mib`. A snapshot is limited to 1 GiB and must hold both the ledger and its
@@ -175,7 +176,7 @@ fn check_milliseconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     check_range("recovery.jobs_only_after_ms", recovery.jobs_only_after_ms, 1..=MAX_MS)
 }
 
-/// Checks that a single late heartbeat cannot trigger a timeout in either the election or Raft.
+/// Checks that the timeouts of the failure detector and of Raft are long enough for their heartbeat intervals.
 fn check_timeouts(election: &ElectionConfig) -> Result<(), ConfigError> {
     let ElectionConfig { heartbeat_ms, suspicion_ms, raft_heartbeat_ms, .. } = *election;
     if suspicion_ms < 3 * heartbeat_ms {

@@ -1,8 +1,8 @@
 //! Client-side encryption of blobs stored in the cluster.
 //!
-//! A sealed image can be decrypted with the cluster key, which is stored next to each node's data, so a stolen disk
-//! would expose every image on it. Blobs therefore have a second encryption layer whose key never reaches a node: the
-//! owner's client derives it and seals it to each recipient.
+//! A blob is a stored copy of a sealed (encrypted) image. The cluster key decrypts such an image, and is stored next to
+//! each node's data, so a stolen disk would expose every image on it. Blobs therefore have a second encryption layer
+//! whose key never reaches a node: the owner's client derives the key and encrypts it to each recipient.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::ZeroizeOnDrop;

@@ -1,7 +1,8 @@
 //! Public-key encryption to a single recipient: HPKE base mode (RFC 9180) with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256
 //! and AES-256-GCM.
 //!
-//! The output is the encapsulated key (32 bytes), followed by the ciphertext and its tag (16 bytes).
+//! As in the RFC, to *seal* is to encrypt and to *open* is to decrypt. Sealing outputs the encapsulated key (32 bytes),
+//! followed by the ciphertext and its tag (16 bytes).
 //!
 //! Uses rustls's aws-lc implementation, which the binaries already link. Its X25519 is three times as fast as the
 //! `hpke` crate's, and it avoids about twenty dependencies.
@@ -21,7 +22,7 @@ const ENCAPSULATED_BYTES: usize = 32;
 /// The context that a ciphertext is bound to. Opening requires the same variant and the same IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HpkeBinding {
-    /// An image's data key, sealed to the user who spent a view.
+    /// An image's data key, which decrypts the image. A node *releases* it to a user who spends one of their views.
     Release {
         cluster: ClusterId,
         image: ImageId,
@@ -43,14 +44,14 @@ pub enum HpkeBinding {
         /// The lease holder, who is the only user able to open it.
         user: UserId,
     },
-    /// The image name in an inbox item.
+    /// The image name in an inbox item (a "letter").
     Letter {
         cluster: ClusterId,
         image: ImageId,
         /// The inbox item's recipient.
         user: UserId,
     },
-    /// The blob key of an image stored in the cluster.
+    /// The blob key: the key for the second layer of encryption on an image that is stored in the cluster.
     SecondKey {
         cluster: ClusterId,
         image: ImageId,
@@ -100,7 +101,8 @@ impl PublicKey {
     /// Returns whether data can be sealed to this key. Weak keys are rejected, because anyone could compute the shared
     /// secret.
     pub fn is_valid_recipient(&self) -> bool {
-        SUITE.setup_sealer(&[], &HpkePublicKey(self.0.to_vec())).is_ok()
+        let empty_info = [];
+        SUITE.setup_sealer(&empty_info, &HpkePublicKey(self.0.to_vec())).is_ok()
     }
 }
 

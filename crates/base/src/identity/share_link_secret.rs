@@ -37,7 +37,8 @@ impl ShareLinkSecret {
         self.derive(TOKEN_PURPOSE)
     }
 
-    /// Derives the ID under which the cluster stores the link.
+    /// Derives the ID under which the cluster stores the link. It is a [`UserId`], so that permissions and audit
+    /// entries can treat a link like a user.
     pub fn id(&self) -> UserId {
         link_id(&self.token())
     }

@@ -109,6 +109,7 @@ impl Shared {
             // After this write, every record that has left the queue is either written or reported as dropped.
             let finished = state.pushed - state.records.len() as u64;
             drop(state);
+
             if dropped > 0 {
                 let notice = format!("({dropped} log lines dropped because the output was blocked or too slow)\n");
                 record = [notice.into_bytes(), record].concat();

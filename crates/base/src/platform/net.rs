@@ -26,8 +26,10 @@ const BIND_RETRIES: u32 = 3;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 fn bind(address: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    // Lets a server restart immediately. Windows does that by default; there, the option would allow taking over a port.
+    let default_protocol = None;
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, default_protocol)?;
+    // On Unix, this option lets a restarted server reuse its port immediately. Windows allows that by default, and
+    // there the option would allow taking over a port that is in use.
     socket.set_reuse_address(cfg!(unix))?;
     socket.bind(&address.into())?;
     Ok(socket)
@@ -41,10 +43,12 @@ pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
     let mut result = bind(address);
     // `is_unbound` in another process may be holding the port for a moment.
     for _ in 0..BIND_RETRIES {
-        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            std::thread::sleep(BIND_RETRY_DELAY);
-            result = bind(address);
+        let is_port_taken = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+        if !is_port_taken {
+            break;
         }
+        std::thread::sleep(BIND_RETRY_DELAY);
+        result = bind(address);
     }
     let socket = result?;
     // Windows caps the queue at about 200, unless the length is negated (`SOMAXCONN_HINT`).
@@ -52,12 +56,14 @@ pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Whether `address` is a loopback address on which no socket of this machine listens.
+/// Whether `address` is a loopback address on which no socket of this machine listens. Briefly binds the port to find
+/// out.
 fn is_unbound(address: SocketAddr) -> bool {
     if !address.ip().is_loopback() || bind(address).is_err() {
         return false;
     }
-    // On macOS and Windows, a socket on the wildcard address does not conflict with one on a specific address.
+    // The successful bind is not proof: on macOS and Windows, it succeeds even if a socket listens on the wildcard
+    // address. So check the same port on both wildcard addresses, and on the IPv6 loopback address.
     let others = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::LOCALHOST.into()];
     !others.into_iter().any(|ip| is_in_use(SocketAddr::new(ip, address.port())))
 }
@@ -103,6 +109,7 @@ pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<st
         match std::net::TcpStream::connect_timeout(&address, LOOPBACK_CONNECT_TIMEOUT) {
             Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error),
             Err(_) if is_unbound(address) => return Err(ErrorKind::ConnectionRefused.into()),
+            // The connection is overdue, but the port is bound. Try again below, with the full timeout.
             Err(_) => {}
             Ok(stream) => return Ok(stream),
         }
@@ -110,7 +117,7 @@ pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<st
     std::net::TcpStream::connect_timeout(&address, timeout)
 }
 
-/// Returns the text to append to a connection error that has another cause on this system.
+/// Returns text to append to a connection error's message, if this system has an additional possible cause for it.
 pub fn connect_hint(kind: ErrorKind) -> Option<&'static str> {
     if cfg!(target_os = "macos") && kind == ErrorKind::HostUnreachable {
         Some(", or this terminal lacks the Local Network permission in System Settings > Privacy & Security")

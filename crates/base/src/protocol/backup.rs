@@ -25,6 +25,7 @@ pub mod route {
     pub const BACKUP: &str = "/api/v1/cluster/backup";
 }
 
+/// The magic bytes, without the version byte that follows them.
 const MAGIC: [u8; 7] = *b"ICBACK\0";
 /// Version of the container format. The state records its own cluster version.
 const FORMAT_VERSION: u8 = 1;
@@ -52,7 +53,7 @@ pub struct BackupMetadata {
     pub position: LogPosition,
     /// Creation time, in Unix milliseconds.
     pub made_unix_ms: u64,
-    /// IDs of the cluster keys in use at the time. A restored cluster needs these keys to unseal existing images.
+    /// IDs of the cluster keys in use at the time. A restored cluster needs these keys to decrypt existing images.
     pub keys: Vec<KeyId>,
     /// The membership at the time of the backup.
     pub members: Vec<BackupMember>,

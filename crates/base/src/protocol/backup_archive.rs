@@ -1,4 +1,4 @@
-//! Version 2 of the backup format, which adds the blobs to a [backup of the state](super::backup).
+//! Version 2 of the backup format, which adds the blobs (stored images) to a [backup of the state](super::backup).
 //!
 //! ```text
 //! magic     8 bytes; the last one is 2
@@ -7,9 +7,16 @@
 //! end       a record with the number of blobs
 //! ```
 //!
-//! A record is a tag byte and a big-endian u64, which is the length of the content or the number of blobs. A blob's
-//! hash precedes its content. The state and each blob are verified by their own hash, so an archive is written and read
-//! in one pass, and damage to one blob does not affect the others.
+//! A record starts with a tag byte and a big-endian u64:
+//!
+//! ```text
+//! S  length  chunk
+//! B  length  hash  content
+//! E  number of blobs
+//! ```
+//!
+//! The state and each blob are verified by their own hash, so an archive is written and read in one pass, and damage to
+//! one blob does not affect the others.
 
 use std::io::{self, ErrorKind, Read};
 

@@ -1,8 +1,10 @@
 //! Blobs: images stored in the cluster so that recipients can fetch them while the owner is offline.
 //!
-//! A blob is a sealed file, encrypted again with a key that no node has (`identity/blob_key.rs`). The ledger determines
-//! which blobs are retained: those referenced by open offers. Each node stores them in its "kept" directory (see
-//! `services/blobs/`).
+//! A blob is an encrypted image, encrypted again with a key that no node has (`identity/blob_key.rs`). Nodes retain the
+//! blobs that the ledger (the replicated state) references, in a share link or in an owner's open *offer* of an image
+//! to a recipient. See `services/blobs/`.
+//!
+//! Serialized names and routes call a blob "kept", a chunk a "piece", and an offer a "letter".
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -40,17 +40,19 @@ impl ClusterVersion {
     pub const UNVERSIONED: ClusterVersion = ClusterVersion(7);
     /// The oldest version that this binary supports.
     pub const OLDEST: ClusterVersion = ClusterVersion(7);
-    /// The first version in which share links hold 1,000 images, and can lose images or change their expiry.
-    pub const EDITABLE_LINKS: ClusterVersion = ClusterVersion(9);
-    /// The first version with blob storage.
-    pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The newest version that this binary supports.
     pub const NEWEST: ClusterVersion = ClusterVersion(13);
+
+    /// The first version in which the cluster stores images, as *blobs*.
+    pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The first version in which all nodes accept invitations bound to a user name.
     pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
-    /// The first version that stores an invitation and its receipt atomically.
+    /// The first version in which share links hold 1,000 images, and can lose images or change their expiry.
+    pub const EDITABLE_LINKS: ClusterVersion = ClusterVersion(9);
+    /// The first version that stores an invitation atomically with its receipt, which keeps a retry from inviting
+    /// again.
     pub const INVITATION_RECEIPTS: ClusterVersion = ClusterVersion(9);
-    /// The first version whose snapshots record which blobs were withdrawn.
+    /// The first version whose snapshots record the blobs whose last offer or share link was withdrawn.
     pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
     /// The first version in which all nodes look up blobs in a per-cluster subdirectory.
     pub const BLOB_SUBDIRECTORIES: ClusterVersion = ClusterVersion(9);

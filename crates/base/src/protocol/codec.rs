@@ -5,9 +5,12 @@
 //!
 //! Encoding and decoding apply the same limit to the encoded bytes, so every encodable value can be decoded.
 //!
-//! A malicious length prefix costs little memory. Serde preallocates at most 1 MiB for a sequence, a byte string
-//! allocates at most 16 frames' worth of untouched zero pages, and borrowed data such as snapshot parts allocates
-//! nothing. The persistent maps would preallocate the claimed length, so `core::ledger` deserializes them manually.
+//! A malicious length prefix costs little memory:
+//!
+//! - For a sequence, Serde preallocates at most 1 MiB.
+//! - A byte string allocates at most 16 times the size limit, in zeroed pages that are never touched.
+//! - Borrowed data, such as the parts of a snapshot, allocates nothing.
+//! - The ledger's persistent maps would preallocate the claimed length, so `core::ledger` deserializes them manually.
 
 use std::io;
 
@@ -24,9 +27,9 @@ pub const MAX_MESSAGE_BYTES: usize = 9 << 20;
 /// Maximum size of an encoded snapshot: 1 GiB.
 pub const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
-/// Ratio of bincode's read limit to the input size limit. bincode counts each integer at its full width, up to 16
-/// bytes, although small numbers, lengths and tags encode as one byte. A lower factor would reject values that were
-/// encoded within the limit.
+/// bincode stops decoding once it has used up a budget of bytes. It charges each integer at its full width, up to 16
+/// bytes, although small numbers, lengths and tags encode as one byte. The budget must therefore be this multiple of
+/// the size limit, or bincode would reject values that were encoded within the limit.
 const DECODE_BUDGET_FACTOR: usize = 16;
 const MESSAGE_DECODE_BUDGET: usize = DECODE_BUDGET_FACTOR * MAX_MESSAGE_BYTES;
 const SNAPSHOT_DECODE_BUDGET: usize = DECODE_BUDGET_FACTOR * MAX_SNAPSHOT_BYTES;

@@ -3,6 +3,9 @@
 //! A node that suspects the coordinator starts a *round*: it collects every node's status (its *standing*) and
 //! nominates the highest-ranked candidate. The nominee then *campaigns* for Raft's votes, and announces the result. A
 //! *leadership* is a coordinator together with its term, and the *vacancy* is the leadership that is to be replaced.
+//!
+//! The node that starts a round is its *caller*. If rounds produce no coordinator for too long, a timeout called the
+//! *dead-man switch* enables Raft's own elections.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

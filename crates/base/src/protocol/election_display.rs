@@ -1,4 +1,6 @@
 //! Human-readable formatting of election causes and results.
+//!
+//! In a result, `standings` are the candidates' statuses, and `vacancy` is the previous coordinator and its term.
 
 use std::fmt;
 
@@ -46,7 +48,8 @@ impl fmt::Display for CampaignKind {
 /// ```
 impl fmt::Display for ElectionResult {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.format(formatter, &[])
+        let no_load_parts = [];
+        self.format(formatter, &no_load_parts)
     }
 }
 

@@ -1,10 +1,12 @@
 //! Explains an election from its record: why the winner won, and why a node ranks lower than its load suggests.
 //!
-//! An election ranks nodes by log, state, `election.prefer`, load and ID, in that order (rule E1 in `core::election`).
+//! An election ranks nodes by log, state, `election.prefer`, load and ID, in that order (see `core::election`).
 //! The record's `standings` list the nodes by rank, with all of these criteria except the preference. An order that
 //! nothing else explains is therefore due to the preference.
 //!
-//! A *rival* is a node that was eligible to win instead of the winner.
+//! A *rival* is a node that was eligible to win instead of the winner. A node's *merit* is its rank by state, load and
+//! ID alone. In the record, `caller` started the election or the transfer, and `vacancy` names the previous
+//! coordinator.
 
 use crate::id::{NodeId, NodeLoad};
 use crate::protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict};
@@ -22,14 +24,16 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
     let rivals: Vec<_> = result.standings.iter().filter(is_rival).collect();
 
     if !was_ranked(result) {
-        // The winner received a leadership transfer. Equal loads never cause one, so a tie cannot be the explanation.
-        let is_best = rivals.iter().all(|rival| merit(winner) < merit(rival) && winner.load != rival.load);
+        // The winner received a leadership transfer. Its load explains that only if it beats every rival without a tie,
+        // because equal loads never cause a transfer.
+        let is_best = rivals.iter().all(|rival| has_better_merit(winner, rival) && winner.load != rival.load);
         if result.cause == ElectionCause::Preferred || !is_best {
             return Some(("transfer", format!("was chosen by node {caller}")));
         }
         return Some(explain_by_load(result, winner, &rivals));
     }
 
+    // Check whether the winner won although a rival ranked higher.
     if let Some(top_rival) = ranked_above(result, winner).find(is_rival) {
         if result.campaign == Some(CampaignKind::Initialise) {
             return Some(("started with --bootstrap", "was started with --bootstrap".to_owned()));
@@ -42,7 +46,7 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
     }
 
     // The winner ranked first. A rival with a better merit can only have lost by its log or by the preference.
-    let better_rivals: Vec<_> = rivals.iter().filter(|rival| merit(rival) < merit(winner)).collect();
+    let better_rivals: Vec<_> = rivals.iter().filter(|rival| has_better_merit(rival, winner)).collect();
     if let Some(rival) = better_rivals.iter().find(|rival| !is_lagging(result, rival)) {
         return Some(("preferred node", format!("was the preferred node (load {} vs. {})", winner.load, rival.load)));
     }
@@ -62,7 +66,8 @@ pub fn explain_rank(result: &ElectionResult, candidate: &CandidateStatus) -> Opt
     if !was_ranked(result) {
         return None;
     }
-    // Compare with the most loaded node that ranks higher. Among equal loads, take the highest ID.
+    // Of the nodes that rank higher, take the one that looks worst: the highest load, and then the highest ID. If even
+    // that node has a lower load than the candidate, there is nothing to explain.
     let other = ranked_above(result, candidate).max_by_key(|other| (other.load, other.member.node))?;
     if other.load < candidate.load {
         return None;
@@ -75,7 +80,7 @@ pub fn explain_rank(result: &ElectionResult, candidate: &CandidateStatus) -> Opt
     if candidate.state != NodeState::Active && other.state == NodeState::Active {
         return Some("not active");
     }
-    Some(if merit(other) < merit(candidate) { "higher ID" } else { "less preferred" })
+    Some(if has_better_merit(other, candidate) { "higher ID" } else { "less preferred" })
 }
 
 /// Explains a win for which the load and the ID suffice.
@@ -102,6 +107,7 @@ fn explain_by_load(
 /// winner collected the standings only after it had won.
 fn was_ranked(result: &ElectionResult) -> bool {
     let was_election_round = result.caller.is_some() && !result.cause.is_leadership_transfer();
+    // A campaign proves a nomination even if the cause is a transfer, because a failed transfer leads to an election.
     result.campaign.is_some() || was_election_round
 }
 
@@ -120,6 +126,10 @@ struct Merit {
     node: NodeId,
 }
 
+fn has_better_merit(candidate: &CandidateStatus, other: &CandidateStatus) -> bool {
+    merit(candidate) < merit(other)
+}
+
 fn merit(candidate: &CandidateStatus) -> Merit {
     Merit { is_inactive: candidate.state != NodeState::Active, load: candidate.load, node: candidate.member.node }
 }
@@ -133,12 +143,14 @@ fn is_lagging(result: &ElectionResult, candidate: &CandidateStatus) -> bool {
 /// Whether the candidate's state and role let it compete with the winner.
 fn is_eligible(result: &ElectionResult, candidate: &CandidateStatus, winner: &CandidateStatus) -> bool {
     let was_coordinator = result.vacancy.is_some_and(|vacancy| vacancy.node == candidate.member.node);
-    // For the previous coordinator, `finding` is its verdict on itself.
+    // `finding` is a node's verdict on the previous coordinator. That coordinator reports one of these two verdicts on
+    // itself while it is still the Raft leader, and a leader cannot campaign.
     let is_still_leader = matches!(candidate.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent);
     let must_step_down =
         matches!(result.cause, ElectionCause::PlannedStop | ElectionCause::DiskStall | ElectionCause::MembershipChange);
     if was_coordinator && (is_still_leader || must_step_down) {
         return false;
     }
+    // A node that is not Active competes only with a winner in the same state.
     candidate.state == NodeState::Active || candidate.state == winner.state
 }

@@ -1,4 +1,4 @@
-//! The frames of cluster version 11 and later.
+//! The frames (messages between nodes) of cluster version 11 and later.
 //!
 //! An encoded frame starts with a tag, the index of its variant. [`PeerWireFrame`] is part of the public API, so it
 //! cannot gain variants. A newer frame is therefore encoded as the first unused tag, followed by a [`LaterFrame`].
@@ -26,10 +26,11 @@ pub enum ExtendedFrame {
 
 /// A frame that was added in cluster version 11 or later.
 ///
-/// Append new frames here, and gate each on a cluster version. `image_cloud` must not export this type.
+/// Append new frames here, and gate each on a cluster version. The public `image_cloud` crate must not export this
+/// type, or it could not gain variants either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LaterFrame {
-    /// Replaces the other heartbeats from
+    /// Replaces the heartbeats of [`PeerWireFrame`], starting with cluster version
     /// [`HEARTBEAT_ACKS`](crate::protocol::cluster_version::ClusterVersion::HEARTBEAT_ACKS).
     Heartbeat(Heartbeat, LoadReport, HeartbeatAcks),
     /// A heartbeat between two followers, with the time within which the next one follows. Requires

@@ -40,7 +40,8 @@ impl HeartbeatAcks {
         HeartbeatAcks { sent_at, peers }
     }
 
-    /// Returns the same acknowledgments for sending at a later time.
+    /// Returns the same acknowledgments for sending at a later time. The delay is added to each echo, so that peers do
+    /// not count it as round-trip time.
     pub fn delayed_until(&self, now: MonotonicTime) -> HeartbeatAcks {
         let delay = now.since(self.sent_at);
         let mut peers = self.peers.clone();

@@ -4,6 +4,9 @@
 //! Serialized names call an inbox item a "letter", and a blob stored in the cluster "kept". An image's *wrap* is the
 //! part of its header that only nodes can decrypt. It holds the image's *terms*: the owner, the initial rights and the
 //! expiry.
+//!
+//! A user's *presence* says where other users can reach them to fetch an image: directly, or through a node that relays
+//! the connection.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

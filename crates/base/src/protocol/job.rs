@@ -1,4 +1,7 @@
-//! Client-to-node messages for image jobs.
+//! Client-to-node messages for image jobs, and the HTTP routes for jobs and node administration.
+//!
+//! A client first *announces* a job to all nodes, with an [`EncryptionRequest`] whatever the operation. The coordinator
+//! responds with a *placement*: the node to which the client should upload the image.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -33,7 +36,7 @@ impl JobWork {
     /// Sizes are announced by clients. The limit keeps sums of work from overflowing.
     const MAX_BYTES: u64 = 1 << 32;
 
-    /// Estimates the work of an operation on an image of `bytes` bytes.
+    /// Estimates the work of an operation on an image of `bytes` bytes. One unit is the work of sealing one byte.
     pub fn new(operation: ImageJobKind, bytes: u64) -> JobWork {
         let bytes = bytes.clamp(1, Self::MAX_BYTES);
         JobWork(match operation {

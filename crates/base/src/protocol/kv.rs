@@ -2,6 +2,8 @@
 //!
 //! Keys are UTF-8 in this API. Printable values (see [`as_printable_text`]) are sent as text in `value`, and all others
 //! as base64 in `value_base64`.
+//!
+//! The store is part of the *ledger*, the state that Raft replicates.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -335,7 +337,7 @@ pub mod route {
     /// `GET`: a stream of [`KvWatchEvent`](super::KvWatchEvent) values as server-sent events. Query: `prefix=`,
     /// `after=REVISION`.
     pub const WATCH: &str = "/api/v1/watch";
-    /// The comment with which a node ends a watch stream if it may be missing changes.
+    /// The server-sent events comment with which a node ends a watch stream if it may be missing changes.
     pub const WATCH_WITHOUT_QUORUM: &str = "no quorum: this node may be missing changes; hint: resume on another node";
 
     /// Returns the URL path for a key. Returns `None` for `.` and `..`, which URL parsers treat as dot segments even

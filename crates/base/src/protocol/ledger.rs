@@ -2,6 +2,9 @@
 //!
 //! The ledger is the replicated state. It has tables for key-value pairs, users, images, inbox items and share links.
 //! Every node applies each [`LedgerWriteCommand`] in log order, which yields a [`LedgerCommandResult`].
+//!
+//! An *inbox item* (`Letter` in the stored names) is one user's request or offer to another. A *right* is the number of
+//! times that a user may view an image.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -108,8 +111,8 @@ impl LedgerWriteCommand {
         }
     }
 
-    /// Returns whether the write opens an image or revokes a right to one. Revocations count as views so that
-    /// both get the extra headroom that views have when the ledger is full.
+    /// Returns whether the write opens an image or revokes a right to one. Such writes may exceed the ledger's size
+    /// limit by a margin, so that users can still view images and revoke access when the ledger is full.
     pub fn is_view(&self) -> bool {
         match &self.request {
             LedgerRequest::Image(command) => {
@@ -140,6 +143,7 @@ impl LedgerWriteCommand {
             }
             LedgerRequest::Letter(command) => matches!(command.action, InboxAction::Close { .. }),
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::Close { .. }),
+            // Whether an image command needs space depends on the ledger's contents, so the ledger decides that itself.
             LedgerRequest::Image(_) | LedgerRequest::ReserveUpload { .. } => false,
         }
     }
@@ -285,7 +289,7 @@ pub enum LedgerCommandOutput {
     User,
     /// The output of an image command.
     Image(ImageRightsOutcome),
-    /// The output of an inbox command.
+    /// The output of an inbox command, or of an owner's share link command.
     Letter(InboxOutcome),
 }
 

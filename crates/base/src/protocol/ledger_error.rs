@@ -1,4 +1,8 @@
 //! Errors returned when the ledger rejects a command.
+//!
+//! The ledger is the replicated state. In the variant names, a *letter* is an inbox item (a request for views or an
+//! offer of an image), a *right* is a user's permission to view an image, and *kept* refers to the files (blobs) that
+//! the cluster stores for users.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -149,7 +153,7 @@ pub enum LedgerError {
     /// The share link does not exist, or does not include the image.
     #[error("this link has expired or been revoked")]
     NoSuchLink,
-    /// The request ID is older than the view TTL.
+    /// A share link's visitor repeated the request ID of a view that is no longer valid (see `VIEW_TTL_MS`).
     #[error("this view has expired; hint: open the image again (this uses another view)")]
     ViewOver,
     /// The share link's image list is not the one that the edit is based on.

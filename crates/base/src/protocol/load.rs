@@ -28,11 +28,11 @@ impl LoadParts {
         NodeLoad::from_hundredths(parts.into_iter().map(NodeLoad::hundredths).fold(0, u32::saturating_add))
     }
 
-    /// Returns the parts of a `load` that was measured a moment earlier or later. The difference is attributed to
-    /// jobs, the only part that changes quickly.
+    /// Adjusts the parts so that they add up to `load`, a total that was measured a moment earlier or later. Only
+    /// `jobs` is adjusted, because the other parts change slowly.
     pub fn with_total(self, load: NodeLoad) -> LoadParts {
-        let others = LoadParts { jobs: NodeLoad::default(), ..self }.total();
-        let jobs_hundredths = load.hundredths().saturating_sub(others.hundredths());
+        let load_without_jobs = LoadParts { jobs: NodeLoad::default(), ..self }.total();
+        let jobs_hundredths = load.hundredths().saturating_sub(load_without_jobs.hundredths());
         LoadParts { jobs: NodeLoad::from_hundredths(jobs_hundredths), ..self }
     }
 }

@@ -1,4 +1,7 @@
 //! Cluster membership as stored in the log, and membership change requests.
+//!
+//! A member is identified by its node ID and its *incarnation*, the random ID of its data directory. A node that loses
+//! its data therefore becomes a different member.
 
 use std::fmt;
 use std::time::Duration;
@@ -26,8 +29,8 @@ pub const DEFAULT_CATCH_UP_TIMEOUT_MS: u64 = 60_000;
 /// Maximum cluster size. More voters would make the cluster slower, not safer.
 pub const MAX_MEMBERS: usize = 31;
 
-/// Maximum lag, in entries, at which a member is considered caught up. Equals four full append messages, because under
-/// load the latest entries are always in flight.
+/// Maximum lag, in entries, at which a member is considered caught up. Some lag must be allowed, because under
+/// load the latest entries are always in flight. This many entries fill four append messages.
 pub const MAX_CATCH_UP_LAG: u64 = 128;
 
 /// Default offset of the peer port from the HTTP port.
@@ -205,7 +208,7 @@ impl MembershipChangeRequest {
             MembershipChangeKind::Remove => incarnations.is_empty(),
             MembershipChangeKind::Add | MembershipChangeKind::Replace => {
                 let Some(address) = &self.address else { return false };
-                // The change is complete only once the node is listed exactly once.
+                // During a replacement, the old and the new incarnation may both be listed.
                 let [member] = incarnations.as_slice() else { return false };
                 member.role == MemberRole::Voter && member.address == address.to_string() && !members.is_changing
             }

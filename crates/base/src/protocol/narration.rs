@@ -31,7 +31,8 @@ pub fn election(result: &ElectionResult, when: &str) -> String {
         let CandidateStatus { member, load, state, .. } = candidate;
         text += &format!("\n  node {}   load {:>5}", member.node, load.to_string());
         // A state matters only if it sets a node apart. At startup, all are Recovering.
-        if *state != NodeState::Active && result.standings.iter().any(|other| other.state != *state) {
+        let states_differ = result.standings.iter().any(|other| other.state != *state);
+        if *state != NodeState::Active && states_differ {
             text += &format!("   {state}");
         }
         if member.node == winner {
@@ -45,6 +46,7 @@ pub fn election(result: &ElectionResult, when: &str) -> String {
 
 /// Returns why the winner won, e.g. ": lowest load", or an empty string if the reason is unknown.
 fn reason_suffix(result: &ElectionResult) -> String {
+    // `vacancy` names the previous coordinator, whose place this election filled.
     if result.cause.is_leadership_transfer()
         && let Some(previous) = result.vacancy
     {
@@ -55,12 +57,12 @@ fn reason_suffix(result: &ElectionResult) -> String {
         };
     }
     match explain_win(result) {
-        Some((reason, _)) => format!(": {reason}"),
+        Some((reason, _long_reason)) => format!(": {reason}"),
         None => String::new(),
     }
 }
 
-/// Describes the end of `node`'s state sync.
+/// Reports that `node` is active again, and how many missed log entries it received if `from` is another node.
 pub fn recovery(node: NodeId, from: Option<NodeId>, entries: u64, took_ms: u64) -> String {
     let entries = pluralize(entries, "log entry", "log entries");
     match from {

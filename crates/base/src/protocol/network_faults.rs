@@ -41,7 +41,11 @@ pub struct NetworkLinkFault {
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum InvalidLinkFaultError {
     #[error("node {peer}: delay_ms is {have}, which exceeds the maximum of {}", NetworkLinkFault::MAX_DELAY_MS)]
-    TooLong { peer: NodeId, have: u64 },
+    TooLong {
+        peer: NodeId,
+        /// The requested delay, in milliseconds.
+        have: u64,
+    },
     /// The jitter would allow a negative delay.
     #[error("node {peer}: jitter_ms is {jitter_ms}, which exceeds delay_ms ({delay_ms})")]
     JitterOverDelay { peer: NodeId, jitter_ms: u64, delay_ms: u64 },
@@ -139,7 +143,7 @@ pub fn find_partitions(unreachable: &BTreeMap<NodeId, BTreeSet<NodeId>>) -> Vec<
     let are_connected = |a: &NodeId, b: &NodeId| !unreachable[a].contains(b) && !unreachable[b].contains(a);
     let mut partitions: Vec<BTreeSet<NodeId>> = Vec::new();
     for node in unreachable.keys() {
-        // The node joins all partitions to which it has a connection into one.
+        // All partitions that this node can reach are connected through it, so merge them.
         let mut merged = BTreeSet::from([*node]);
         let mut separate = Vec::new();
         for partition in partitions {

@@ -5,6 +5,9 @@
 //! [`codec`](crate::protocol::codec). The dialer's first frame is a [`PeerHandshakeRequest`], the listener's first
 //! frame is a [`PeerHandshakeResponse`], and all later frames are
 //! [`ExtendedFrame`](crate::protocol::extended_frame::ExtendedFrame)s.
+//!
+//! The *dialer* is the node that opens the connection, and the *listener* accepts it. An *incarnation* is the random ID
+//! of a node's data directory. A *blob* (`Kept` in the variant names) is a file that the cluster stores for a user.
 
 use std::fmt;
 use std::time::Duration;
@@ -239,6 +242,7 @@ pub enum HandshakeRejection {
     },
     /// The node has stale data: its directory was rolled back, losing votes and entries that it had acknowledged. The
     /// leader notifies the node, which then rejects its own incoming connections with this reason.
+    // The node's address is not known here, so the suggested command has the placeholder ADDRESS.
     #[error("{}", StaleData { has: *.has, had: *.had }.recovery_message(.caller.node, "ADDRESS"))]
     OldCopy {
         /// The node with stale data.
@@ -280,7 +284,7 @@ pub enum HandshakeRejection {
     },
 }
 
-/// A frame sent after the handshake, as of cluster version 10.
+/// The frames that can follow the handshake up to cluster version 10. `ExtendedFrame` adds those of later versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "NodeFrame")]
 pub enum PeerWireFrame {

@@ -1,5 +1,8 @@
 //! The measurements that clients and nodes exchange for job placement. They travel as JSON in headers, because the
 //! released message bodies reject unknown fields. Either side works without them.
+//!
+//! *Placement* is the choice of a node for a job. A client *announces* its jobs to the cluster, and the coordinator
+//! places them.
 
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +77,7 @@ pub struct PlacementHints {
     pub nodes: Vec<NodeHint>,
     /// For each announced job, the node that the client has already sent it to, if any.
     pub chosen: Vec<Option<NodeId>>,
-    /// Whether the client tests slow nodes with copies of its jobs, so that the coordinator need not.
+    /// Whether the client tests slow nodes with copies of its jobs, in which case the coordinator skips its own tests.
     pub runs_trials: bool,
 }
 

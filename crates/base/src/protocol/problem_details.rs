@@ -222,8 +222,8 @@ impl ProblemDetails {
         }
     }
 
-    /// Creates the error for a request ID reused with different content, where replaying the cached response would be
-    /// wrong.
+    /// Creates the error for a request ID that was reused with different content. The response that is cached under
+    /// this ID belongs to the earlier request, so it must not be replayed.
     pub fn reused_id(id: RequestId) -> Self {
         let detail =
             format!("request ID {id} was already used for a different request; hint: use a unique ID for each request");

@@ -1,8 +1,8 @@
-//! Access rights for sealed images: per-user view quotas, the commands that change them, and the audit chain.
+//! Access rights for encrypted images: per-user view quotas, the commands that change them, and the audit chain.
 //!
 //! A *right* is one user's [`ViewBalance`] for one image. An image's *wrap* is the part of its header that only nodes
 //! can decrypt. It holds the image's *terms*: the owner, the initial rights and the expiry. The *audit chain* is the
-//! hash-chained log of the commands applied to an image.
+//! hash-chained log of the commands applied to an image. A [`Link`] is one hash of that chain, not a share link.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub struct UnwrappedAccessTerms {
 /// Validates the number of users and each user's view count.
 ///
 /// # Errors
-/// Returns [`LedgerError::TooManyRights`] or [`LedgerError::TooManyViews`].
+/// Returns [`LedgerError::TooManyRights`] or [`LedgerError::TooManyViews`]. The latter also covers a count of zero.
 pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), LedgerError> {
     if rights.len() > MAX_RIGHTS {
         return Err(LedgerError::TooManyRights);
@@ -137,15 +137,15 @@ impl ImageRightsAction {
         }
     }
 
-    /// Returns whether a rejection is re-evaluated on a retry with the same request ID. This applies to views, because
-    /// the recipient's client reuses a view's request ID until it has the image.
+    /// Returns whether a retry of a rejected request is evaluated again, instead of getting the stored rejection. Views
+    /// need this: a client reuses a view's request ID until it has the image, and the owner may grant views meanwhile.
     pub const fn is_reevaluated_on_retry(&self) -> bool {
         matches!(self, ImageRightsAction::View)
     }
 
-    /// Returns whether the action is accepted while the table of rejected requests is full. Views are accepted because
-    /// their rejections are not stored. Actions that only reduce rights are accepted so that an owner can stop the user
-    /// who is filling the table.
+    /// Returns whether the action is accepted while the deduplication table, which stores results for retries, is full.
+    /// Views are accepted because they add nothing to that table. Actions that only reduce rights are accepted so that
+    /// an owner can stop the user who is filling it.
     pub const fn is_allowed_when_dedup_full(&self) -> bool {
         self.is_reevaluated_on_retry() || self.only_reduces_rights()
     }

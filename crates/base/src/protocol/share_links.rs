@@ -2,8 +2,10 @@
 //!
 //! A link carries a secret in its URL fragment, which browsers never send to the server. Two values are derived from
 //! the secret with unsalted HKDF-SHA256: the *token*, which identifies the link to the cluster, and the key of the
-//! *image list*. The list is a nonce-prefixed blob that gives each image's blob and blob key. Obtaining an image's data
-//! key from the cluster costs one view.
+//! *image list*. The list and the images are stored in the cluster as encrypted files, called *blobs*.
+//!
+//! Each image is encrypted twice. The list names the image's blob and holds the outer key, the *blob key*. The inner
+//! key, the *data key*, must be requested from the cluster, which costs one view.
 //!
 //! An image's *wrap* is the part of its header that only nodes can decrypt. It holds the image's *terms*: the owner,
 //! the initial rights and the expiry.
@@ -41,8 +43,8 @@ pub fn link_id(token: &[u8; 32]) -> UserId {
     UserId(blake3::derive_key("image-cloud 2026 link id v1", token))
 }
 
-/// A share link that has not been assigned a number yet. Created only by a node that has decrypted the wraps of its
-/// images.
+/// A share link as submitted to the ledger, which gives it the number by which its owner refers to it. Only a node can
+/// create this value, because the terms come from the decrypted wraps of the images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "NewLink")]
 pub struct NewShareLink {
@@ -85,7 +87,7 @@ pub enum ShareLinkAction {
     },
     /// The owner revokes the link with this number.
     Close { number: u64 },
-    /// A visitor views an image. The caller is the link itself.
+    /// A visitor views an image. Visitors have no user ID, so the command's caller is the [`link_id`].
     View { image: ImageId },
     /// The owner creates or edits a link. Unlike [`Make`](Self::Make), it can also remove images, and change the expiry
     /// and the views. Requires cluster version 9.

@@ -1,4 +1,7 @@
 //! The HTTP API for users and rights: request and response bodies, and routes.
+//!
+//! A *right* is the number of times that a user may view an image, and a *lease* reserves views for offline use. An
+//! image's *wrap* is the part of its header that only nodes can decrypt. See [`rights`](super::rights) for the model.
 
 use std::collections::BTreeMap;
 
@@ -299,7 +302,8 @@ fn parse_right(part: &str) -> Result<(&str, u64), String> {
         .split_once('=')
         .ok_or_else(|| format!("\"{escaped}\" is missing a view count (e.g. bob=3 or bob=1000)"))?;
     let name = name.trim();
-    if name.parse::<UserId>().is_err() {
+    let is_user_id = name.parse::<UserId>().is_ok();
+    if !is_user_id {
         check_name(name)?;
     }
     let parse_views = integer_parser(1..=MAX_VIEWS);

@@ -1,4 +1,7 @@
 //! The status that a node reports about itself and its peers.
+//!
+//! In field names, `level` is the cluster version. Fields with `if_known` or `known_items` ignore values that only a
+//! newer release knows, so that the rest of the status can still be read.
 
 use std::fmt;
 

@@ -69,8 +69,8 @@ impl UserPublicKeys {
     }
 }
 
-/// The signature metadata stored in the log. The receiving node verifies the signature itself; `apply` checks that the
-/// keys are still current and that the request is recent.
+/// The signature metadata stored in the log. The receiving node verifies the signature itself; the ledger checks that
+/// the keys are still current and that the request is recent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Signed")]
 pub struct SignatureKeyAndTime {
@@ -121,8 +121,8 @@ pub enum UserAccountCommand {
         /// Deadline for re-registering.
         until: UnixMillis,
     },
-    /// Creates a single-use invitation and its receipt, unless the receipt exists. Administrators only. Requires
-    /// cluster version 9.
+    /// Like [`Invite`](Self::Invite), but safe to retry: it also stores a *receipt* for the request, and creates no
+    /// invitation if that receipt already exists. Administrators only. Requires cluster version 9.
     InviteOnce {
         /// The hash of the secret.
         invitation: InvitationId,

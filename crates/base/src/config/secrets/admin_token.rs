@@ -40,13 +40,15 @@ impl AdminToken {
     /// Fails if the directory has no token, or on an I/O error.
     pub fn renew(directory: &Path) -> Result<(), SecretsError> {
         let directory = SecretDirectory::open(directory)?;
+        // Fail if there is no token to replace.
         directory.existing_path(ADMIN_TOKEN_FILE)?;
         let mut token = AdminToken::generate()?;
         token.0.replace_range(..REPLACEMENT_PREFIX.len(), REPLACEMENT_PREFIX);
         directory.write(ADMIN_TOKEN_FILE, &token.to_file_contents())
     }
 
-    /// Whether this token replaced another, in release 0.5.0 or later.
+    /// Whether [`renew`](Self::renew) created this token, in release 0.5.0 or later. Join codes from earlier releases
+    /// do not record which token issued them, so they are valid only until the first token is replaced.
     pub fn is_replacement(&self) -> bool {
         self.0.starts_with(REPLACEMENT_PREFIX)
     }

@@ -1,6 +1,7 @@
 //! Secret bundles for multi-machine clusters: one per node, plus one for the operator.
 //!
 //! A bundle is a directory with the secrets that one machine needs. Only the operator's bundle contains the CA key.
+//! [`key_ring`] explains current, old and retired cluster keys.
 
 use std::path::{Path, PathBuf};
 
@@ -49,6 +50,7 @@ pub fn generate(
     let operator_path = operator_dir(out_dir);
     let operator = match action {
         BundleAction::Create => create_operator_bundle(out_dir)?,
+        // These two actions differ only in which `nodes` the caller passes.
         BundleAction::Renew | BundleAction::Add => {
             let operator = SecretDirectory::open(&operator_path)?;
             collect_keys(out_dir)?;
@@ -114,7 +116,8 @@ pub fn distribute_keys(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
         for key in old {
             let id = key.id();
             if retired.contains(&id) {
-                key_ring::retire(&bundle.path(""), id)?;
+                let bundle_path = bundle.path("");
+                key_ring::retire(&bundle_path, id)?;
                 // `retire` leaves a backup of the key, which only the operator should have.
                 bundle.remove(&key_ring::retired_key_file(id))?;
             }
@@ -170,5 +173,6 @@ fn find_bundles(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
 
 pub(super) fn copy_secret(from: &SecretDirectory, to: &SecretDirectory, name: &str) -> Result<(), SecretsError> {
     let text = files::read(&from.existing_path(name)?)?;
+    // Reading strips the final newline.
     to.write(name, &(text + "\n"))
 }

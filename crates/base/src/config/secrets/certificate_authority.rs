@@ -165,13 +165,14 @@ impl IssuedCertificate {
     }
 }
 
-/// Builds the CA's certificate parameters. The CA name is derived from the cluster name, so issuing does not require
-/// parsing the CA certificate.
+/// Builds the CA's certificate parameters. The CA's name depends only on the cluster name, so `load` can
+/// rebuild the issuer from that name and the key.
 fn ca_params(cluster: &str, validity: CertificateValidity) -> Result<CertificateParams, SecretsError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("Image Cloud {cluster}"));
     params.subject_alt_names = vec![dns_san(&node_certificate::ca_name(cluster))?];
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let max_intermediate_cas = 0;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(max_intermediate_cas));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.not_before = to_datetime(validity.from_s)?;
     params.not_after = to_datetime(validity.until_s)?;

@@ -34,7 +34,7 @@ impl SecretDirectory {
     }
 
     /// Opens a directory, creating it durably if needed. Without the fsync, a power failure could lose the cluster key
-    /// while images sealed with it still exist.
+    /// while images encrypted with it still exist.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or is too permissive.
@@ -119,8 +119,9 @@ impl SecretDirectory {
         loop {
             let file = open_private_file(&path).map_err(io_error(&path))?;
             file.lock().map_err(io_error(&path))?;
-            let id = open_file_id(&file).map_err(io_error(&path))?;
-            if file_id(&path).is_ok_and(|current| current == id) {
+            let locked_id = open_file_id(&file).map_err(io_error(&path))?;
+            let is_still_at_path = file_id(&path).is_ok_and(|id| id == locked_id);
+            if is_still_at_path {
                 check_permissions(&path, file_mode(&file), PRIVATE_FILE_MODE)?;
                 self.sync()?;
                 return Ok(file);

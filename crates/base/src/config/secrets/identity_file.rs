@@ -78,6 +78,7 @@ pub struct UserIdentityFile {
     pub name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
+    /// The secret under a passphrase. Exactly one of `secret` and `encrypted` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "locked")]
     encrypted: Option<PassphraseEncryptedSecret>,
@@ -115,6 +116,7 @@ struct PassphraseEncryptedSecret {
     passes: u32,
     lanes: u32,
     salt: String,
+    /// The ciphertext and its authentication tag, in base64.
     sealed: String,
 }
 
@@ -199,8 +201,10 @@ impl UserIdentityFile {
             passes: PASSES,
             lanes: LANES,
             salt: BASE64_STANDARD.encode(salt),
+            // Filled in below, because the key is derived from the other fields.
             sealed: String::new(),
         };
+        // These parameters are valid, so derivation fails only if memory runs out, which has no error of its own.
         let (key, nonce) = encrypted.derive_key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
         let mut sealed = secret.to_vec();
         key.seal_in_place_append_tag(nonce, Aad::from(self.associated_data()), &mut sealed)

@@ -3,6 +3,9 @@
 //! A *ring* is all the keys in one secrets directory: the current key in `cluster.key`, and the old and retired keys in
 //! `old-keys.toml`. A ring in memory is *complete* once it includes the current key's secret.
 //!
+//! The current key *seals* (encrypts) new images, and old keys only unseal existing ones. Rotation generates a new
+//! current key, which makes the previous one old. Retirement takes an old key out of use.
+//!
 //! Rotation writes `old-keys.toml` *before* `cluster.key`, and readers read `cluster.key` first, so a reader always
 //! finds a key that was just rotated out. Retirement moves the key to `retired-ID.key`. That file is never loaded; it
 //! exists so that an accidental retirement can be undone manually.
@@ -108,6 +111,7 @@ fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
     let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let previous_key = read_cluster_key(&path)?;
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
+    // A cluster's first key has no entry until the first rotation.
     ring.get_or_insert(previous_key.id(), modified_ms(&path)?);
     let mut ring = ring.with_current(previous_key);
 
@@ -131,8 +135,8 @@ fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
 pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(String, String)>, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
     let keys = read_cluster_keys(&path)?;
-    let is_old = keys.old.iter().any(|key| key.id() == peer_key_id) || keys.retired.contains(&peer_key_id);
-    if !is_old || keys.current.id() == peer_key_id {
+    let is_superseded = keys.old.iter().any(|key| key.id() == peer_key_id) || keys.retired.contains(&peer_key_id);
+    if keys.current.id() == peer_key_id || !is_superseded {
         return Ok(None);
     }
     let current = files::read(&path)?;
@@ -182,7 +186,8 @@ pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, Secre
         }
 
         // The current key's secret is stored only in `cluster.key`.
-        merged.get_or_insert(current_key.id(), UNKNOWN_CREATION_MS).secret = None;
+        let current_entry = merged.get_or_insert(current_key.id(), UNKNOWN_CREATION_MS);
+        current_entry.secret = None;
         merged.sorted().write(&directory)?;
         if current_key != previous_key {
             directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
@@ -214,10 +219,11 @@ pub(super) fn copy_or_import(from: &Path, to: &SecretDirectory) -> Result<(), Se
 /// Like [`import`], for a directory that may have no keys yet.
 pub(super) fn install(directory: &SecretDirectory, current: &str, old: &str) -> Result<(), SecretsError> {
     if directory.has(CLUSTER_KEY_FILE) {
-        import(&directory.path(""), current, old)?;
+        let directory_path = directory.path("");
+        import(&directory_path, current, old)?;
         return Ok(());
     }
-    // The current key comes last: its presence marks the ring as complete.
+    // Write the current key last, because the check above takes its presence to mean that all keys are installed.
     for (name, text) in [(OLD_KEYS_FILE, old), (CLUSTER_KEY_FILE, current)] {
         if !text.is_empty() {
             directory.write(name, &format!("{text}\n"))?;
@@ -226,12 +232,11 @@ pub(super) fn install(directory: &SecretDirectory, current: &str, old: &str) -> 
     Ok(())
 }
 
-/// Retires an old key, keeping only its ID in the key ring.
+/// Retires an old key in the secrets directory at `path`, keeping only its ID in the key ring.
 ///
 /// # Errors
 /// Fails if the key is current or unknown, or if a file is too permissive, corrupt or inaccessible.
-pub fn retire(directory: &Path, id: KeyId) -> Result<RetireKeyOutcome, SecretsError> {
-    let path = directory;
+pub fn retire(path: &Path, id: KeyId) -> Result<RetireKeyOutcome, SecretsError> {
     let directory = SecretDirectory::open(path)?;
     let _lock = directory.lock()?;
     if cluster_key::read(&directory)?.id() == id {
@@ -241,7 +246,10 @@ pub fn retire(directory: &Path, id: KeyId) -> Result<RetireKeyOutcome, SecretsEr
     let Some(key) = ring.keys.iter_mut().find(|key| key.id == id && key.is_old_or_retired()) else {
         return Err(SecretsError::NoSuchKey { path: path.to_owned(), id });
     };
-    let Some(secret) = key.secret.take() else { return Ok(RetireKeyOutcome::Before) };
+    let Some(secret) = key.secret.take() else {
+        // The key was already retired.
+        return Ok(RetireKeyOutcome::Before);
+    };
     key.retired_ms = Some(unix_millis());
     let name = retired_key_file(id);
     directory.write(&name, &cluster_key::render(&secret.key.0))?;
@@ -262,6 +270,7 @@ pub fn list(directory: &Path) -> Result<Vec<ClusterKeyMetadata>, SecretsError> {
     let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let current = read_cluster_key(&path)?.id();
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
+    // A cluster's first key has no entry until the first rotation.
     ring.get_or_insert(current, modified_ms(&path)?);
 
     let mut records = Vec::new();
@@ -300,7 +309,7 @@ struct KeyRingFile {
 }
 
 /// An entry in `old-keys.toml`. An old key has a secret, a retired key has a retirement time, and the current key has
-/// neither.
+/// neither. In a complete ring in memory, the current key has its secret too.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[serde(rename = "Key")]
@@ -389,18 +398,26 @@ impl KeyRingFile {
         let was_interrupted = self.keys.len() < original_count;
         self.repair_timestamps();
 
-        let newest_other = self.keys.iter().filter(|key| key.id != id).map(KeyRingFileEntry::rank).max();
         let entry = self.get_or_insert(id, UNKNOWN_CREATION_MS);
+        // A restored backup can put a retired key in `cluster.key`. That key stays retired.
         entry.secret = if entry.retired_ms.is_none() { Some(HexClusterKey { key: current }) } else { None };
 
-        // Make the current key the newest, so that it stays current, unless an interrupted command was replacing it.
-        if !was_interrupted
-            && let Some(other) = newest_other
-            && other > entry.rank()
-        {
-            entry.created_ms = other.created_ms.saturating_add(1);
+        // `import` chooses the newest key, so the current key must be the newest to stay current. But if an interrupted
+        // command was replacing that key, it must not move ahead of its successors.
+        if !was_interrupted {
+            self.make_newest(id);
         }
         self
+    }
+
+    /// Moves the key's timestamp to just after that of the newest other key, unless the key is already the newest.
+    fn make_newest(&mut self, id: KeyId) {
+        let other_keys = self.keys.iter().filter(|key| key.id != id);
+        let Some(newest_other) = other_keys.map(KeyRingFileEntry::rank).max() else { return };
+        let entry = self.get_or_insert(id, UNKNOWN_CREATION_MS);
+        if entry.rank() < newest_other {
+            entry.created_ms = newest_other.created_ms.saturating_add(1);
+        }
     }
 
     /// Makes the timestamps follow the order of the entries. Releases before 0.6.0 recorded the clock's time even if it
@@ -428,10 +445,17 @@ impl KeyRingFile {
             return None;
         }
         let mut merged = self.clone();
-        for key in other.keys.iter().filter(|key| key.secret.is_some() || is_known(key)) {
+        for key in &other.keys {
+            // A retired key has no secret, so all that it can contribute is the timestamp of a key in this ring.
+            let is_retired_in_other = key.secret.is_none();
+            if is_retired_in_other && !is_known(key) {
+                continue;
+            }
             let entry = merged.get_or_insert(key.id, UNKNOWN_CREATION_MS);
+            // Taking the later timestamp gives the same result on both nodes.
             entry.created_ms = entry.created_ms.max(key.created_ms);
-            if entry.retired_ms.is_none() && key.secret.is_some() {
+            let is_retired_here = entry.retired_ms.is_some();
+            if !is_retired_here && !is_retired_in_other {
                 entry.secret.clone_from(&key.secret);
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `cluster.key` | The current cluster key, which unseals images sealed by the cluster |
+//! | `cluster.key` | The current cluster key, with which the cluster seals (encrypts) and unseals images |
 //! | `old-keys.toml` | Previous keys, still valid for unsealing, and the IDs of retired keys; see [`key_ring`] |
 //! | `ca.pem` | The cluster CA certificate. A certificate signed by this CA identifies a node of the cluster |
 //! | `ca.key` | The CA's private key. In a cluster that uses [`bundles`], only the operator has it |
@@ -183,14 +183,17 @@ pub fn load_or_create_with_addresses(
     if !directory.has(ADMIN_TOKEN_FILE) {
         directory.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
     }
-    // The CA key is written before the CA certificate. If no certificate exists, the first start was interrupted
-    // between the two writes. No node trusts that CA yet, so it is safe to replace.
+    // If there is no certificate at all, no node trusts a CA yet, so generate one. This may overwrite a CA key that an
+    // interrupted first start left without its certificate.
     if !directory.names()?.iter().any(|name| name.ends_with(".pem")) {
         let ca = CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?;
         ca.store(&directory)?;
     }
     if needs_certificate(&directory, node, addresses) {
-        let hosts: Vec<HostAndPort> = addresses.iter().map(|address| SocketAddr::new(*address, 0).into()).collect();
+        // A certificate names only hosts.
+        let unused_port = 0;
+        let hosts: Vec<HostAndPort> =
+            addresses.iter().map(|address| SocketAddr::new(*address, unused_port).into()).collect();
         let ca = CertificateAuthority::load(&directory)?;
         let certificate = ca.issue(node, &hosts, CertificateValidity::for_node(now_s()))?;
         certificate.store(&directory, node)?;
@@ -213,10 +216,13 @@ pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> 
     }
     let cluster_dir = SecretDirectory::open(cluster_dir)?;
     let node_dir = SecretDirectory::create(node_dir)?;
-    key_ring::copy_or_import(&cluster_dir.path(""), &node_dir)?;
+    let cluster_path = cluster_dir.path("");
+    // Importing keys may take the directory's lock, so it must happen before the lock is taken here.
+    key_ring::copy_or_import(&cluster_path, &node_dir)?;
     let _lock = node_dir.lock()?;
     let ca = CertificateAuthority::load(&cluster_dir)?;
-    let certificate = ca.issue(node, &[], CertificateValidity::for_node(now_s()))?;
+    let extra_hosts = [];
+    let certificate = ca.issue(node, &extra_hosts, CertificateValidity::for_node(now_s()))?;
     certificate.store(&node_dir, node)?;
     // Copy the CA certificate last: its presence marks the directory as complete.
     for name in [ADMIN_TOKEN_FILE, CA_CERT_FILE] {
@@ -287,6 +293,7 @@ fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpA
     match NodeTlsCredentials::read(directory, node, now_s() + RENEWAL_WINDOW_S) {
         Ok(credentials) => !addresses.iter().all(|address| credentials.is_valid_for(*address)),
         Err(SecretsError::Certificate { fault, .. }) => matches!(fault, NodeCertificateError::Expired { .. }),
+        // Other problems are left for `load` to report.
         Err(_) => false,
     }
 }

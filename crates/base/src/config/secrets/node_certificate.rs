@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
 use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
@@ -93,10 +93,9 @@ impl NodeTlsCredentials {
     pub fn expires_at_s(&self) -> u64 {
         // `webpki` exposes the expiry time only in the error for an expired certificate.
         let far_future = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 2));
-        let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
         let Ok(end_entity) = EndEntityCert::try_from(&self.certificate) else { return 0 };
         let Ok(anchor) = anchor_from_trusted_cert(&self.authority) else { return 0 };
-        match end_entity.verify_for_usage(algorithms, &[anchor], &[], far_future, KeyUsage::client_auth(), None, None) {
+        match verify_chain(&end_entity, anchor, far_future) {
             Err(webpki::Error::CertExpired { not_after, .. }) => not_after.as_secs(),
             _ => 0,
         }
@@ -133,18 +132,27 @@ fn verify_certificate(
         let found = end_entity.valid_dns_names().next().unwrap_or("an unknown subject").to_owned();
         return Err(NodeCertificateError::NotForThisNode { found, wanted: expected_name.to_owned() });
     }
-    let anchors = [anchor_from_trusted_cert(ca).map_err(|_| NodeCertificateError::NoAuthority)?];
-    let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    let anchor = anchor_from_trusted_cert(ca).map_err(|_| NodeCertificateError::NoAuthority)?;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
-    let result = end_entity.verify_for_usage(algorithms, &anchors, &[], now, KeyUsage::client_auth(), None, None);
-    match result {
-        Ok(_) => Ok(()),
+    match verify_chain(&end_entity, anchor, now) {
+        Ok(()) => Ok(()),
         Err(webpki::Error::CertExpired { not_after, .. }) => {
             Err(NodeCertificateError::Expired { ago_s: now_s.saturating_sub(not_after.as_secs()) })
         }
         Err(webpki::Error::CertNotValidYet { .. }) => Err(NodeCertificateError::NotYetValid),
         Err(error) => Err(NodeCertificateError::NotSigned(error.to_string())),
     }
+}
+
+/// Checks that `ca` signed the certificate, and that the certificate can authenticate a TLS client at `time`.
+fn verify_chain(certificate: &EndEntityCert<'_>, ca: TrustAnchor<'_>, time: UnixTime) -> Result<(), webpki::Error> {
+    let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    let intermediates = [];
+    let usage = KeyUsage::client_auth();
+    let revocation_lists = None;
+    let extra_check = None;
+    certificate.verify_for_usage(algorithms, &[ca], &intermediates, time, usage, revocation_lists, extra_check)?;
+    Ok(())
 }
 
 /// Returns the DNS name in a node's certificate.
@@ -172,6 +180,7 @@ pub(super) fn ca_name(cluster: &str) -> String {
 
 /// Extracts the cluster name from a CA certificate.
 pub fn cluster_name_from_ca(ca: &CertificateDer<'_>) -> Option<String> {
+    // `webpki` exposes DNS names only on its type for end-entity certificates, so parse the CA's as one.
     let certificate = EndEntityCert::try_from(ca).ok()?;
     let cluster = certificate.valid_dns_names().find_map(|name| name.strip_suffix(DNS_SUFFIX)?.strip_suffix('.'));
     cluster.map(str::to_owned)

@@ -11,7 +11,8 @@ use super::shared_files::NODE_FILES;
 use super::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE};
 use crate::platform::fs::{is_file_manager_metadata, is_private_mode, path_mode, restrict_hint, restrict_tree_hint};
 
-/// The files by which the secrets of a cluster, and a user's key store, are recognized.
+/// The files that count as secrets. `identity.toml` is in the *key store*, the directory where a client keeps user
+/// keys.
 const SECRET_FILES: [&str; 4] = [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, "identity.toml"];
 
 /// The deepest layout is the key store's `CLUSTER/NAME/identity.toml`.

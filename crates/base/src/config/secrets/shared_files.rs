@@ -11,8 +11,8 @@ use crate::platform::fs::{remove_dir_all, rename};
 /// The files of an administrator's client.
 pub const CLIENT_FILES: &[&str] = &[CA_CERT_FILE, ADMIN_TOKEN_FILE];
 
-/// The files of a node, which issues its own certificate. The current key is read before the old ones, so that a
-/// concurrent rotation cannot hide a key.
+/// The files of a node, which issues its own certificate. The order matters: a key rotation moves the current key
+/// to the old keys, so reading the old keys first could miss that key in both files.
 pub const NODE_FILES: &[&str] = &[CA_CERT_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE, OLD_KEYS_FILE];
 
 /// Reads the files with these names. Only the old keys may be missing.

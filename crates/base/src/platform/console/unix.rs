@@ -12,7 +12,7 @@ use rustix::termios::{LocalModes, OptionalActions, QueueSelector, tcflush, tcget
 
 use super::MAX_LINE_LENGTH;
 
-/// Runs a binary's `main` with a stack of 8 MiB and a terminal that interprets ANSI escape sequences. Unix provides both.
+/// Runs a binary's `main`. Unlike Windows, Unix needs no setup to get a stack of 8 MiB and ANSI escape sequences.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     main()
 }
@@ -32,7 +32,7 @@ pub fn enable_echo() {
     }
 }
 
-/// Opens a file, or stdin for [`STDIN_PATH`](super::STDIN_PATH), for reading.
+/// Opens a file for reading. [`STDIN_PATH`](super::STDIN_PATH) needs no special case, because it exists on Unix.
 pub fn open_input(path: &Path) -> io::Result<File> {
     File::open(path)
 }
@@ -78,7 +78,8 @@ impl TerminalLineReader {
 fn is_line_ready() -> bool {
     let stdin = stdin();
     let mut descriptors = [PollFd::new(&stdin, PollFlags::IN)];
-    match poll(&mut descriptors, Some(&Timespec::default())) {
+    let no_wait = Timespec::default();
+    match poll(&mut descriptors, Some(&no_wait)) {
         // macOS cannot poll some terminal devices, such as /dev/tty. Ask for the number of unread bytes instead.
         Ok(_) if descriptors[0].revents().contains(PollFlags::NVAL) => ioctl_fionread(&stdin) != Ok(0),
         Ok(ready_count) => ready_count > 0,

@@ -14,7 +14,7 @@ use super::{MAX_LINE_LENGTH, STDIN_PATH};
 /// The stack of the main thread on Linux and macOS. Windows reserves 1 MiB, which debug builds can exceed.
 const MAIN_STACK_BYTES: usize = 8 << 20;
 
-// Flags of `SetConsoleMode`.
+// Flags of `SetConsoleMode`. The first two are for input handles and the last is for output handles, so values repeat.
 const ENABLE_LINE_INPUT: u32 = 0x2;
 const ENABLE_ECHO_INPUT: u32 = 0x4;
 const ENABLE_VIRTUAL_TERMINAL_PROCESSING: u32 = 0x4;

@@ -38,6 +38,7 @@ pub const OPEN_FILES_PREVENT_DIRECTORY_RENAME: bool = cfg!(windows);
 pub struct FileId {
     /// Identifies the file system.
     pub device: u64,
+    /// Identifies the file within its file system: the inode number on Unix.
     index: u64,
 }
 
@@ -46,6 +47,7 @@ pub struct FileId {
 pub struct FileVersion {
     id: FileId,
     bytes: u64,
+    /// A timestamp in the system's own unit. It is only compared for equality.
     changed_at: i128,
 }
 
@@ -70,7 +72,7 @@ pub const fn is_private_mode(mode: u32) -> bool {
 
 /// Makes the creation, renaming and removal of a directory's entries as durable as its file system allows.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
-    try_sync_directory(path)?;
+    let _is_supported = try_sync_directory(path)?;
     Ok(())
 }
 

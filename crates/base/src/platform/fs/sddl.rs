@@ -40,7 +40,7 @@ fn is_harmless(entry: &str, user: &str) -> bool {
     let fields: Vec<&str> = entry.trim_end_matches(')').split(';').collect();
     match fields[..] {
         ["D", ..] => true,
-        ["A", _, _, _, _, account] => is_trusted(account, user),
+        ["A", _flags, _rights, _object_type, _inherited_type, account] => is_trusted(account, user),
         _ => false,
     }
 }
@@ -54,7 +54,8 @@ pub(super) enum Scope {
     Tree,
 }
 
-/// Tells `user`, whose SID is `sid`, how to make `path` private.
+/// Tells the user how to make `path` private. `user` is their account as a descriptor names it, which may be an alias.
+/// `sid` is the same account's numeric security identifier, which `icacls` needs.
 pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path, scope: Scope) -> String {
     // A trailing backslash would escape the closing quote.
     let path = path.components().as_path().display();
@@ -77,8 +78,9 @@ pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path
 }
 
 fn has_trusted_owner(descriptor: &str, user: &str) -> bool {
-    let owner = descriptor.strip_prefix("O:").and_then(|rest| rest.split_once("D:"));
-    owner.is_some_and(|(owner, _)| is_trusted(owner, user))
+    let Some(rest) = descriptor.strip_prefix("O:") else { return false };
+    let Some((owner, _access_list)) = rest.split_once("D:") else { return false };
+    is_trusted(owner, user)
 }
 
 fn is_trusted(account: &str, user: &str) -> bool {

@@ -40,7 +40,7 @@ pub const DIRECTORY_LOCK_FILE: Option<&str> = None;
 
 /// Opens the file whose lock stands for a directory. Here, that is the directory itself.
 pub fn open_directory_lock(path: &Path) -> io::Result<File> {
-    // Without the dot, opening a named pipe would block.
+    // If `path` is a named pipe instead of a directory, opening it would block. Opening `path/.` fails instead.
     File::open(path.join("."))
 }
 
@@ -80,12 +80,13 @@ pub fn restrict_hint(path: &Path, mode: u32) -> String {
 
 /// Tells the user how to make a directory and everything in it private.
 pub fn restrict_tree_hint(directory: &Path) -> String {
-    // Without the final slash, macOS would not follow a link to the directory.
+    // Joining "" appends a slash, without which macOS would not follow a link to the directory.
     chmod_hint("-R go-rwx", &directory.join(""))
 }
 
 fn chmod_hint(arguments: &str, path: &Path) -> String {
     let chmod = format!("run `chmod {arguments} {}`", quote_path(path));
+    // A file system without permissions typically reports mode 0777 for everything, and ignores `chmod`.
     if path_mode(path).is_ok_and(|mode| mode == 0o777) {
         return format!(
             "move to a directory on another file system, such as your home directory, if this one has no permissions, \
@@ -239,6 +240,7 @@ pub fn touch(path: &Path) -> io::Result<()> {
 /// Reserves disk space for an empty file without changing its length. Best effort, and only on Linux.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub fn preallocate(file: &File, bytes: u64) {
+    // The range starts at offset 0, and `fallocate` rejects an empty one.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes.max(1));
 }
@@ -246,6 +248,7 @@ pub fn preallocate(file: &File, bytes: u64) {
 /// Drops a file from the page cache. Best effort, and only on Linux.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub fn evict_from_cache(file: &File) {
+    // Offset 0 without a length means the entire file.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }

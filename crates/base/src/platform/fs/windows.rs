@@ -40,8 +40,8 @@ const ERROR_DIR_NOT_EMPTY: i32 = 145;
 /// The delays between attempts on a file that is in use, about one second in total.
 const RETRY_DELAYS_MS: [u64; 8] = [1, 5, 15, 30, 60, 125, 250, 500];
 
-/// A directory gets its access list after it is created. An existing directory that is still empty is therefore
-/// restricted too, because another process may be between the two steps.
+/// Creating a directory and restricting it are two steps. An existing directory that is still empty is restricted too,
+/// because the process that created it may not have reached the second step.
 pub fn create_private_directories(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists()) {
         create_private_directories(parent)?;
@@ -63,7 +63,8 @@ pub fn create_new_private_directory(path: &Path) -> io::Result<()> {
     result
 }
 
-/// The file is not shared for reading, so nobody can obtain a handle under the access list that it first inherits.
+/// A new file has its directory's access list until this function replaces that list. The file is opened without read
+/// sharing, so that nobody else can open it in between.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.create_new(true).write(true).access_mode(GENERIC_READ | GENERIC_WRITE | WRITE_DAC);
@@ -81,6 +82,8 @@ pub fn open_private_file(path: &Path) -> io::Result<File> {
     retry_while_in_use(|| {
         loop {
             match OpenOptions::new().read(true).write(true).open(path) {
+                // Create a missing file below. A dangling link can be neither opened nor created, so it would loop
+                // forever.
                 Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {}
                 result => return result,
             }
@@ -198,9 +201,11 @@ fn to_sddl(descriptor: &SecurityDescriptor, information: SecurityInformation) ->
 /// Does nothing on a file system without access lists.
 fn set_access_list(file: &mut File, object_type: SeObjectType, list: &str) -> io::Result<()> {
     let descriptor: LocalBox<SecurityDescriptor> = list.parse()?;
+    // `D:P` starts a protected list, which inherits no entries from the parent directory.
     let inheritance =
         if list.starts_with("D:P") { SecurityInformation::ProtectedDacl } else { SecurityInformation::UnprotectedDacl };
     let information = SecurityInformation::Dacl | inheritance;
+    // The `None` arguments leave the owner, the group and the audit list unchanged.
     match wrappers::SetSecurityInfo(file, object_type, information, None, None, descriptor.dacl(), None) {
         Err(error) if is_unsupported(&error) => Ok(()),
         result => result,
@@ -208,6 +213,7 @@ fn set_access_list(file: &mut File, object_type: SeObjectType, list: &str) -> io
 }
 
 pub fn file_id(path: &Path) -> io::Result<FileId> {
+    // Reading attributes needs no additional access rights, hence the 0 here and in `file_version`.
     open_file_id(&open_with_access(path, 0)?)
 }
 
@@ -275,7 +281,7 @@ pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
 const LOCK_FILE: &str = "data.lock";
 pub const DIRECTORY_LOCK_FILE: Option<&str> = Some(LOCK_FILE);
 
-/// Windows cannot lock a directory.
+/// Opens a lock file in the directory, because Windows cannot lock the directory itself.
 pub fn open_directory_lock(path: &Path) -> io::Result<File> {
     open_private_file(&path.join(LOCK_FILE))
 }
@@ -292,6 +298,7 @@ pub fn remove_dir_all(path: &Path) -> io::Result<()> {
     retry_while_in_use(|| fs::remove_dir_all(path))
 }
 
+/// Returns `false`, because Windows cannot swap two names atomically.
 pub fn exchange(_first: &Path, _second: &Path) -> io::Result<bool> {
     Ok(false)
 }
@@ -326,6 +333,7 @@ pub fn os_string_from_bytes(bytes: Vec<u8>) -> OsString {
 
 /// Opens a file or directory with the given access rights, and the right to read its attributes.
 fn open_with_access(path: &Path, access: u32) -> io::Result<File> {
+    // Windows opens a directory only with the "backup semantics" flag.
     OpenOptions::new().access_mode(access | FILE_READ_ATTRIBUTES).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 

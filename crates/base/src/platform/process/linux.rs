@@ -14,9 +14,8 @@ pub fn set_batch_scheduling(added_niceness: i32) {
     let niceness = (current_niceness + added_niceness).min(MAX_NICENESS);
 
     let policy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
-    // The library also sets the niceness after the policy, and `Max` requests the highest priority. That fails for
-    // unprivileged users, leaving the niceness unchanged. For root it succeeds, and the call below restores the
-    // niceness.
+    // Only the policy is wanted from this call, but the library always sets a priority afterward. `Max` is harmless: an
+    // unprivileged user is denied it and keeps the current niceness, and root's is corrected by the next call.
     let _ = set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Max, policy);
     if let Err(error) = rustix::process::setpriority_process(None, niceness) {
         verbose!("cannot set thread niceness: {error}");
@@ -38,6 +37,7 @@ pub fn ignores_hangup() -> bool {
     let ignored_signals = status_field("SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok());
     match ignored_signals {
         Some(mask) => mask & SIGHUP_BIT != 0,
+        // If the mask is unknown, assume that the process should keep running.
         None => true,
     }
 }

@@ -44,8 +44,8 @@ pub fn ignores_hangup() -> bool {
     !std::io::stdout().is_terminal() && !std::io::stderr().is_terminal()
 }
 
-/// Returns the total idle time of all cores. `sysinfo` would ask the performance counters, which may be disabled, and
-/// which crash under Wine.
+/// Returns the total idle time of all cores. Other systems use the `sysinfo` crate for this, but on Windows it reads
+/// the performance counters, which may be disabled, and which crash under Wine.
 #[cfg(windows)]
 pub fn system_idle_time() -> Option<Duration> {
     let (idle, ..) = winsafe::GetSystemTimes().ok()?;

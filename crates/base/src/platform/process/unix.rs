@@ -1,4 +1,5 @@
-//! Signals, children and resource limits on Linux and macOS.
+//! Signals, children and resource limits on Linux and macOS. The comments here also document the interface that
+//! `windows.rs` implements.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -41,6 +42,7 @@ impl Signal {
 
 /// Keeps the terminal's Ctrl-C from reaching the child.
 pub fn set_own_process_group(command: &mut Command) -> &mut Command {
+    // Group ID 0 creates a new group that the child leads.
     command.process_group(0)
 }
 
@@ -59,7 +61,8 @@ impl Daemon {
         const FIRST_OTHER_DESCRIPTOR: i32 = 3;
         // Rust opens its own files close-on-exec. Descriptors that this process inherited, such as the lock of
         // `flock`, lack that flag and would stay open in the daemon.
-        close_fds::set_fds_cloexec_threadsafe(FIRST_OTHER_DESCRIPTOR, &[]);
+        let keep_open = [];
+        close_fds::set_fds_cloexec_threadsafe(FIRST_OTHER_DESCRIPTOR, &keep_open);
         Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().map(Daemon)
     }
 

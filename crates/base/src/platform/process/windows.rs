@@ -76,9 +76,10 @@ impl Daemon {
         // The console is hidden, not absent. Without one, each of the process's children would open a window.
         let flags = co::CREATE::NEW_PROCESS_GROUP | co::CREATE::NO_WINDOW;
         let mut startup = STARTUPINFO::default();
-        // Passes null handles. Otherwise the process may get copies of this one's standard streams.
+        // Use the handles in `startup`, which are null. Otherwise the daemon may get this process's standard streams.
         startup.dwFlags = co::STARTF::USESTDHANDLES;
         let inherit_handles = false;
+        // The empty arguments select the default security attributes, environment and working directory.
         CreateProcess(
             program.to_str(),
             Some(&command_line),
