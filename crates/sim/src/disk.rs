@@ -1,4 +1,6 @@
 //! A simulated disk. Writes are visible immediately and synced later, in order. A crash can lose unsynced writes.
+//!
+//! The *checker* is the `InvariantChecker`, which inspects the disks to verify Raft's safety properties.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -31,6 +33,7 @@ const OUTLIER_PROBABILITY: f64 = 0.02;
 pub struct PersistedRaftLog {
     pub vote: Option<Vote>,
     pub entries: BTreeMap<u64, Entry>,
+    /// The last entry that was removed because a snapshot covers it.
     pub purged: Option<LogId>,
     pub committed: Option<LogId>,
 }
@@ -87,6 +90,7 @@ pub struct SimDisk {
     /// The log that is certain to survive a crash.
     synced: PersistedRaftLog,
     pending: VecDeque<RaftLogWrite>,
+    /// The number of writes so far, which is also the sequence number of the latest one.
     pub write_count: u64,
     /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
     epoch: u64,
@@ -120,7 +124,8 @@ impl SimDisk {
         let latency = self.slow_latency.clone()?;
         let now = now();
         self.slow_syncs.retain(|sync| sync.end > now);
-        if self.slow_syncs.len() < 2 {
+        let has_queued_sync = self.slow_syncs.len() >= 2;
+        if !has_queued_sync {
             let start = self.slow_syncs.back().map_or(now, |sync| sync.end);
             self.slow_syncs.push_back(start..start + self.rng.random_range(latency));
         }
@@ -238,13 +243,13 @@ struct BufferedWrite {
 
 impl SimRaftLog {
     /// Buffers a write. Returns `None` if the node has crashed.
-    fn write(&self, write: RaftLogWrite) -> Option<BufferedWrite> {
+    fn buffer(&self, write: RaftLogWrite) -> Option<BufferedWrite> {
         let mut disk = self.disk.lock();
         if disk.epoch != self.epoch {
             return None;
         }
-        // Keep the purged entries for the checker, which treats them as committed. They may not be if the log lacks the
-        // purge point, because a snapshot is then replacing the entire log.
+        // A purge up to an entry of this log removes only committed entries, so keep those for the checker. Any other
+        // purge means that a snapshot replaces the entire log, including entries that were never committed.
         if let RaftLogWrite::Purge(up_to) = &write
             && disk.visible.contains(*up_to)
         {
@@ -266,7 +271,7 @@ impl SimRaftLog {
 
     /// Writes and syncs. Never completes if the node has crashed.
     async fn write_synced(&self, write: RaftLogWrite) -> Result<(), io::Error> {
-        if let Some(buffered) = self.write(write)
+        if let Some(buffered) = self.buffer(write)
             && self.sync(buffered).await
         {
             return Ok(());
@@ -285,6 +290,7 @@ impl SimRaftLog {
         if disk.epoch != self.epoch {
             return false;
         }
+        // A lossy disk reports success too, but leaves the writes pending.
         while disk.fsync_mode == FsyncMode::Durable && disk.synced_sequence() < buffered.sequence {
             let write = disk.pending.pop_front().unwrap();
             disk.synced.apply(write);
@@ -323,12 +329,13 @@ impl RaftLogStorage<TypeConfig<SimRuntime>> for SimRaftLog {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.write(RaftLogWrite::Committed(committed));
+        self.buffer(RaftLogWrite::Committed(committed));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let disk = self.disk.lock();
+        // Limit the commit position to the end of the log. The result is `None` if either is `None`.
         Ok(disk.visible.committed.min(disk.visible.last()))
     }
 
@@ -337,7 +344,7 @@ impl RaftLogStorage<TypeConfig<SimRuntime>> for SimRaftLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if let Some(write) = self.write(RaftLogWrite::Append(entries.into_iter().collect())) {
+        if let Some(write) = self.buffer(RaftLogWrite::Append(entries.into_iter().collect())) {
             let log = self.clone();
             SimRuntime::spawn(async move {
                 if log.sync(write).await {
@@ -349,12 +356,13 @@ impl RaftLogStorage<TypeConfig<SimRuntime>> for SimRaftLog {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        // Mirrors the real log; see `LogStore::truncate_after`.
-        self.write_synced(RaftLogWrite::TruncateFrom(last.map_or(0, |id| id.index() + 1))).await
+        let first_removed = last.map_or(0, |id| id.index() + 1);
+        // As in the real log, a truncation is synced, so that the log cannot contradict a later snapshot after a crash.
+        self.write_synced(RaftLogWrite::TruncateFrom(first_removed)).await
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
-        self.write(RaftLogWrite::Purge(up_to));
+        self.buffer(RaftLogWrite::Purge(up_to));
         Ok(())
     }
 }

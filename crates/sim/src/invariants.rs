@@ -34,13 +34,13 @@ pub enum RaftInvariant {
     Stability,
     /// A running member accepts jobs, with or without a quorum.
     JobAvailability,
-    /// With a usable node, a job completes promptly, and each equal node gets its share.
+    /// With a usable node, a job completes promptly, and equally fast nodes each get a share of the jobs.
     JobProgress,
     /// The coordinator assigns jobs only to Active nodes that it does not suspect, by their instantaneous loads.
     Placement,
-    /// An election first nominates the top node, by averaged loads.
+    /// An election first nominates the node with the lowest averaged load.
     Nomination,
-    /// Once everything heals, no member is suspected.
+    /// Once everything heals, no member is suspected of having failed.
     Accuracy,
     /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::handle::LOCAL_RAFT_TIMEOUT) for each
     /// Raft operation, and at most [`PEER_RPC_TIMEOUT`](image_cloud_node::raft::handle::PEER_RPC_TIMEOUT) for each
@@ -93,6 +93,9 @@ impl RaftNodeObservation {
 
 /// Number of applied states retained for comparison.
 const MAX_RETAINED_STATES: usize = 256;
+
+/// The upper bound on the commit term of an entry that is only known to be committed because it was purged.
+const UNKNOWN_COMMIT_TERM: u64 = u64::MAX;
 
 /// Checks invariants across successive observations.
 #[derive(Default)]
@@ -182,9 +185,8 @@ impl InvariantChecker {
                     self.record_committed(*member, entry, vote_term)?;
                 }
             }
-            // Purged entries are committed, but their commit term is unknown.
             for entry in &node.newly_purged {
-                self.record_committed(*member, entry, u64::MAX)?;
+                self.record_committed(*member, entry, UNKNOWN_COMMIT_TERM)?;
             }
 
             let Some(applied) = node.applied.as_ref() else { continue };
@@ -223,7 +225,8 @@ impl InvariantChecker {
         for (member, node) in nodes {
             let Some(term) = node.leader_term else { continue };
             for (log_index, CommittedEntry { entry, max_commit_term }) in self.committed.range(node.purged_length()..) {
-                if *max_commit_term >= term {
+                let is_committed_in_earlier_term = *max_commit_term < term;
+                if !is_committed_in_earlier_term {
                     continue;
                 }
                 let actual = node.log.get(log_index);

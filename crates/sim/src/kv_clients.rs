@@ -1,5 +1,9 @@
 //! Simulated ledger clients. A few clients run concurrently against a small key set, each with one outstanding call,
 //! and every call is recorded in a history.
+//!
+//! A *call* is one read or write. It consists of *attempts*, each on one node. A node is identified by the `index` of
+//! its slot, which stands for one computer. The slot's `epoch` changes whenever its process exits, so an epoch
+//! identifies one process.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -46,6 +50,12 @@ const MISDIRECTED_SHARE: f64 = 0.25;
 
 /// The request IDs of [`SimClients::write_and_read`] start here, above those of the random calls.
 const FIRST_PROBE_ID: u64 = 1 << 62;
+
+/// The client number of [`SimClients::write_and_read`] in the history. It follows those of the random clients.
+const PROBE_CLIENT: usize = CLIENT_COUNT;
+
+/// Only writes use their request ID.
+const UNUSED_REQUEST_ID: u64 = 0;
 
 const KEYS: [&str; 2] = ["a", "b"];
 const COUNTER: &str = "counter";
@@ -96,6 +106,7 @@ impl SimClients {
         let world = &self.cluster.world;
         for round in 0..CALLS_PER_CLIENT {
             SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..250_000)))).await;
+            // The calls of all clients are numbered from 1. The number serves as the request ID.
             let number = (client * CALLS_PER_CLIENT + round) as u64 + 1;
             let start = now();
             let request = world.random(|rng| random_request(rng, number));
@@ -110,13 +121,14 @@ impl SimClients {
         *self.running.lock().unwrap() -= 1;
     }
 
-    /// Reads a key that was just written, on the follower that is furthest behind. A follower usually lags for
-    /// only milliseconds, so reads at random times hardly ever depend on its read barrier.
+    /// Reads a key that was just written, on the follower that is furthest behind. This tests the read barrier, which
+    /// makes a follower catch up before it responds. Reads at random times hardly ever test the barrier, because a
+    /// follower usually lags for only milliseconds.
     async fn read_back(&self, client: usize, key: Bytes) {
         let Some(index) = self.choose_lagging_follower() else { return };
-        let start = start_call().await;
+        let start = wait_for_next_instant().await;
         let request = KvRequest::Get(key);
-        let attempt = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, 0, &request)).await;
+        let attempt = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, UNUSED_REQUEST_ID, &request)).await;
         if let Ok(Some(response)) = attempt {
             self.record(client, start, request, Some(response));
         }
@@ -148,7 +160,8 @@ impl SimClients {
         let mut attempts = 0;
         while now().since(start) <= CALL_TIMEOUT {
             attempts += 1;
-            let id = if self.bug == InjectedClientBug::FreshIdOnRetry { (number << 32) | attempts } else { number };
+            let fresh_id = (number << 32) | attempts;
+            let id = if self.bug == InjectedClientBug::FreshIdOnRetry { fresh_id } else { number };
             let random_node = world.random(|rng| rng.random_range(world.slots()));
             let is_misdirected = world.random(|rng| rng.random_bool(MISDIRECTED_SHARE));
             let index = match world.leader() {
@@ -168,10 +181,9 @@ impl SimClients {
         let number = self.cluster.world.random(|rng| rng.random_range(FIRST_PROBE_ID..u64::MAX));
         let put = KvOperation::Put { key: "probe".into(), value: format!("v{number}").into(), expires_in_ms: None };
         for request in [KvRequest::Write(vec![put]), KvRequest::List] {
-            let start = start_call().await;
+            let start = wait_for_next_instant().await;
             let response = self.call_with_hedging(&nodes, number, &request).await;
-            // The random clients have the numbers below `CLIENT_COUNT`.
-            self.record(CLIENT_COUNT, start, request, Some(response));
+            self.record(PROBE_CLIENT, start, request, Some(response));
         }
     }
 
@@ -210,6 +222,7 @@ impl SimClients {
             return None;
         }
         let response = self.handle(index, id, request).await?;
+        // The response is lost if the process has exited or failed while it handled the request.
         if world.epoch(index) != epoch || !self.wait_until_serving(index, epoch).await {
             return None;
         }
@@ -223,12 +236,14 @@ impl SimClients {
         is_alive && self.cluster.inspect(index, |core| core.has_failed()) == Some(false)
     }
 
-    /// Whether the election has deposed the leader to which the node would forward a request.
+    /// Whether the node would forward a request to an outdated leader. The election runs on top of Raft, so it can
+    /// learn before Raft does that the leader (the coordinator) is gone or has been replaced.
     fn follows_deposed_leader(&self, index: usize, group: &RaftGroup<SimRuntime>) -> bool {
         let view = group.view();
         let coordinator = self.cluster.inspect(index, |core| core.election.coordinator()).flatten();
         let known = KnownLeader { me: group.me().node, coordinator, term: view.term, leader: view.leader };
-        group.ensure_leader().is_err() && known.raft_is_behind()
+        let must_forward = group.ensure_leader().is_err();
+        must_forward && known.raft_is_behind()
     }
 
     /// Handles a request on a node. Returns `None` if the node cannot serve it.
@@ -251,7 +266,11 @@ impl SimClients {
                 let ledger = applied.state.ledger();
                 let entries = match request {
                     KvRequest::Get(key) => ledger.get(key).into_iter().collect(),
-                    _ => ledger.list(b"", None, usize::MAX).items,
+                    _ => {
+                        let any_prefix = b"";
+                        let start_after = None;
+                        ledger.list(any_prefix, start_after, usize::MAX).items
+                    }
                 };
 
                 let payload = KvResponsePayload::Found(entries.into_iter().map(to_versioned).collect());
@@ -270,9 +289,9 @@ pub(crate) fn write_response(result: &LedgerCommandResult) -> KvResponse {
     KvResponse { commit: result.commit, revision: result.revision, payload: KvResponsePayload::from_write(outcome) }
 }
 
-/// Returns the start time of a call that follows another. The checkers treat calls that share an instant as concurrent,
-/// which would allow a read to miss the write before it.
-async fn start_call() -> MonotonicTime {
+/// Lets the clock advance, and returns the new time as the start of the next call. If a read started at the instant
+/// when the previous write ended, the checkers would treat the two as concurrent and allow the read to miss the write.
+async fn wait_for_next_instant() -> MonotonicTime {
     SimRuntime::sleep(Duration::from_micros(1)).await;
     now()
 }

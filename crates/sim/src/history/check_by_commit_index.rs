@@ -4,6 +4,10 @@
 //! Calls with an unknown outcome (indeterminate calls) have no position in that order. However, every change creates
 //! exactly one revision, so a gap in the observed revisions must come from indeterminate calls. The checker only has to
 //! search within those gaps.
+//!
+//! The checker replays the completed calls on a sequential store, the *model*. At each gap, it *places* one
+//! indeterminate write, the *candidate*, and continues. If the model later contradicts a response, the search is at a
+//! *dead end* and backtracks. The *conflict keys* of a dead end are the keys whose state caused it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -43,7 +47,7 @@ struct IndeterminateWrite<'a> {
     /// The revision that the write created, if known because a read returned a value that only this write puts.
     revision: Option<u64>,
     /// Whether the search has placed the write in a gap.
-    is_used: bool,
+    is_placed: bool,
 }
 
 /// A dead end in the search, given the writes chosen so far.
@@ -53,6 +57,14 @@ struct LinearizationDeadEnd {
     error: LinearizabilityError,
     /// The keys that caused the conflict. Any choice that leaves their history unchanged reaches the same conflict.
     keys: BTreeSet<Bytes>,
+}
+
+impl LinearizationDeadEnd {
+    /// The dead end of a candidate that fails right at its gap. It has no message, because `fill_gap` reports a
+    /// candidate's message only if the replay got past the gap.
+    fn at_gap(position: usize, keys: BTreeSet<Bytes>) -> LinearizationDeadEnd {
+        LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), keys }
+    }
 }
 
 /// A write that failed to fill a gap.
@@ -65,10 +77,10 @@ struct RejectedWriteCandidate {
 /// The conflicts of the candidates that failed to fill one gap.
 #[derive(Default)]
 struct GapConflicts {
-    /// Key sets of conflicts that were independent of the candidate. Any other write that does not touch these keys
-    /// hits the same conflict.
+    /// The conflict keys of each dead end whose candidate touched none of those keys. The candidate made no difference,
+    /// so any other write that leaves those keys alone reaches the same dead end.
     independent: Vec<BTreeSet<Bytes>>,
-    /// The candidates that took part in their conflict.
+    /// The candidates that touched a conflict key of their dead end, or that are placed in an earlier gap.
     rejected: Vec<RejectedWriteCandidate>,
 }
 
@@ -78,7 +90,8 @@ impl GapConflicts {
         if conflict_keys.is_disjoint(&keys) {
             self.independent.push(conflict_keys);
         } else {
-            self.rejected.push(RejectedWriteCandidate { conflict_keys: &conflict_keys | &keys, keys });
+            let all_keys = conflict_keys.union(&keys).cloned().collect();
+            self.rejected.push(RejectedWriteCandidate { keys, conflict_keys: all_keys });
         }
     }
 
@@ -87,10 +100,17 @@ impl GapConflicts {
         self.independent.iter().any(|conflict_keys| conflict_keys.is_disjoint(keys))
     }
 
-    /// Returns the keys that explain why every candidate failed.
+    /// Returns the keys that explain why every candidate failed: those of the independent conflicts, and those of each
+    /// rejected candidate that the independent conflicts do not already rule out.
     fn responsible_keys(&self) -> BTreeSet<Bytes> {
-        let unexplained = self.rejected.iter().filter(|write| !self.rules_out(&write.keys));
-        unexplained.map(|write| &write.conflict_keys).chain(&self.independent).flatten().cloned().collect()
+        let mut keys = BTreeSet::new();
+        for candidate in &self.rejected {
+            if !self.rules_out(&candidate.keys) {
+                keys.extend(candidate.conflict_keys.iter().cloned());
+            }
+        }
+        keys.extend(self.independent.iter().flatten().cloned());
+        keys
     }
 }
 
@@ -111,8 +131,8 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
         .iter()
         .filter_map(|call| call.response.as_ref().map(|response| CompletedKvCall { call, response }))
         .collect();
-    // Order the writes within an entry by revision. A no-op write follows the change that created its revision. Reads
-    // observe whole entries, so they come last.
+    // Sort by log entry. Within an entry, writes precede reads, because a read observes the whole entry. The writes are
+    // sorted by revision, and the change that created a revision precedes the no-op writes that observed it.
     completed.sort_by_key(|CompletedKvCall { call, response }| {
         (response.commit, call.request.is_read(), response.revision, !response.payload.is_change())
     });
@@ -143,7 +163,7 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
         HistoryReplaySearch { constraints, completed, indeterminate, attempts: 0, nogoods: BTreeMap::new() };
     match replay.replay_from(0, ReferenceKvStore::default()) {
         Ok(()) => {
-            summary.unknown_applied = replay.indeterminate.iter().filter(|write| write.is_used).count();
+            summary.unknown_applied = replay.indeterminate.iter().filter(|write| write.is_placed).count();
             Ok(summary)
         }
         Err(LinearizationDeadEnd { error, .. }) if replay.attempts <= MAX_ATTEMPTS => Err(error),
@@ -160,7 +180,7 @@ fn find_indeterminate_writes(history: &[RecordedKvCall], lower_bounds: Vec<u64>)
         let KvRequest::Write(operations) = &call.request else { continue };
         if call.response.is_none() && !operations.is_empty() {
             let keys = operations.iter().map(|operation| operation.key().clone()).collect();
-            writes.push(IndeterminateWrite { operations, keys, after_commit, revision: None, is_used: false });
+            writes.push(IndeterminateWrite { operations, keys, after_commit, revision: None, is_placed: false });
         }
     }
     writes
@@ -196,6 +216,7 @@ fn check_real_time_order(history: &[RecordedKvCall]) -> Result<Vec<u64>, Lineari
     let mut lower_bounds = vec![0; history.len()];
     for index in by_start {
         let call = &history[index];
+        // Update `latest` with the calls that finished before this one started.
         while let Some(finished) = by_end.next_if(|finished| finished.end < call.start) {
             let commit = finished.response.as_ref().map_or(0, |response| response.commit);
             if latest.is_none_or(|(_, latest_commit)| latest_commit < commit) {
@@ -227,6 +248,7 @@ impl HistoryReplaySearch<'_> {
             let is_past_revision = model.revision > revision_before;
             let actual = model.execute(&call.request);
             if is_past_revision || actual != response.payload {
+                // The model's revision does not depend on which writes were placed, so no key can explain a wrong one.
                 let keys = if is_past_revision {
                     BTreeSet::new()
                 } else {
@@ -252,11 +274,11 @@ impl HistoryReplaySearch<'_> {
         let commit = response.commit;
         let revision = model.revision + 1;
         let message = format!("{call:?}: no call in this history created the preceding revision {revision}");
-        let mut conflict =
+        let mut dead_end =
             LinearizationDeadEnd { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
         if let Some(keys) = self.find_nogood(revision, model) {
-            conflict.keys.clone_from(keys);
-            return Err(conflict);
+            dead_end.keys.clone_from(keys);
+            return Err(dead_end);
         }
 
         let mut tried: Vec<&[KvOperation]> = Vec::new();
@@ -268,8 +290,9 @@ impl HistoryReplaySearch<'_> {
                 continue;
             }
             let keys = write.keys.clone();
-            if write.is_used {
-                // This write could have filled the gap if it had not been placed earlier.
+            if write.is_placed {
+                // This write could have filled the gap if it had not been placed earlier. Blame its keys, so that the
+                // search reconsiders that earlier choice.
                 conflicts.rejected.push(RejectedWriteCandidate { conflict_keys: keys.clone(), keys });
                 continue;
             }
@@ -277,25 +300,25 @@ impl HistoryReplaySearch<'_> {
             tried.push(write.operations);
             self.attempts += 1;
             if self.attempts > MAX_ATTEMPTS {
-                // A conflict with no keys stops every caller from trying alternatives, which aborts the search.
-                return Err(conflict);
+                // Abort the search. This dead end has no keys, so it rules out every other candidate in earlier gaps.
+                return Err(dead_end);
             }
-            self.indeterminate[index].is_used = true;
+            self.indeterminate[index].is_placed = true;
             let result = self.try_candidate(position, model, index);
-            let Err(candidate_conflict) = result else { return Ok(()) };
-            self.indeterminate[index].is_used = false;
+            let Err(candidate_dead_end) = result else { return Ok(()) };
+            self.indeterminate[index].is_placed = false;
 
-            conflicts.record(keys, candidate_conflict.keys);
+            conflicts.record(keys, candidate_dead_end.keys);
             // Report the error of the candidate that got furthest.
-            if candidate_conflict.position > conflict.position {
-                conflict.position = candidate_conflict.position;
-                conflict.error = candidate_conflict.error;
+            if candidate_dead_end.position > dead_end.position {
+                dead_end.position = candidate_dead_end.position;
+                dead_end.error = candidate_dead_end.error;
             }
         }
 
-        conflict.keys = conflicts.responsible_keys();
-        self.record_nogood(revision, model, &conflict.keys);
-        Err(conflict)
+        dead_end.keys = conflicts.responsible_keys();
+        self.record_nogood(revision, model, &dead_end.keys);
+        Err(dead_end)
     }
 
     /// Returns the keys of a known dead end at this revision, if they are in the same state again.
@@ -324,17 +347,16 @@ impl HistoryReplaySearch<'_> {
         let IndeterminateWrite { operations, ref keys, .. } = self.indeterminate[index];
         let mut next = model.clone();
         let outcome = next.write(operations);
-        let conflict_keys = if outcome.is_err() || next.revision == model.revision {
-            keys.clone()
-        } else {
-            let remaining = self.indeterminate.iter().filter(|write| !write.is_used).map(|write| write.operations);
-            match self.constraints.find_unsatisfiable_key(&next, remaining) {
-                None => return self.replay_from(position, next),
-                Some(key) => BTreeSet::from([key.clone()]),
-            }
-        };
-        // The error needs no text, because `fill_gap` only reports those of later positions.
-        Err(LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), keys: conflict_keys })
+        let has_created_revision = outcome.is_ok() && next.revision != model.revision;
+        if !has_created_revision {
+            return Err(LinearizationDeadEnd::at_gap(position, keys.clone()));
+        }
+
+        let remaining = self.indeterminate.iter().filter(|write| !write.is_placed).map(|write| write.operations);
+        if let Some(key) = self.constraints.find_unsatisfiable_key(&next, remaining) {
+            return Err(LinearizationDeadEnd::at_gap(position, BTreeSet::from([key.clone()])));
+        }
+        self.replay_from(position, next)
     }
 
     /// Hashes the state of `keys` and the set of already placed writes that touch them.
@@ -344,7 +366,7 @@ impl HistoryReplaySearch<'_> {
             model.get(key).hash(&mut hasher);
         }
         for (index, write) in self.indeterminate.iter().enumerate() {
-            if write.is_used && !write.keys.is_disjoint(keys) {
+            if write.is_placed && !write.keys.is_disjoint(keys) {
                 index.hash(&mut hasher);
             }
         }

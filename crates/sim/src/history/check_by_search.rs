@@ -20,6 +20,9 @@ pub const MAX_CALLS: usize = 128;
 /// Maximum number of states that one search may visit.
 const MAX_STATES: usize = 2_000_000;
 
+/// The partition of the calls that touch no key, such as a list call in a history without keys.
+const KEYLESS_PARTITION: usize = usize::MAX;
+
 /// Checks a history with at most [`MAX_CALLS`] calls per partition of related keys.
 pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
     for partition in partition_by_key(history) {
@@ -42,19 +45,20 @@ fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
             Some(keys) => keys.iter().map(|key| partition_of[*key]).collect(),
             None => partition_of.values().copied().collect(),
         };
+        let Some(&merged) = linked.first() else { continue };
         for partition in partition_of.values_mut().filter(|partition| linked.contains(partition)) {
-            *partition = linked[0];
+            *partition = merged;
         }
     }
 
     let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
     for call in history {
-        let first = match keys_of(&call.request) {
+        // All keys of a call are now in the same partition, so its first key identifies that partition.
+        let partition = match keys_of(&call.request) {
             Some(keys) => keys.first().map(|key| partition_of[*key]),
             None => partition_of.values().next().copied(),
         };
-        // A list call that is not linked to any key forms its own partition.
-        partitions.entry(first.unwrap_or(usize::MAX)).or_default().push(call);
+        partitions.entry(partition.unwrap_or(KEYLESS_PARTITION)).or_default().push(call);
     }
     partitions.into_values().collect()
 }
@@ -74,6 +78,8 @@ type KvStoreContents = Vec<(Bytes, Bytes, u64)>;
 /// A set of calls as a bitset: bit `i` stands for the call at index `i`.
 type CallSet = u128;
 
+const NO_CALLS: CallSet = 0;
+
 /// A depth-first search that appends ("linearizes") one call at a time to the order.
 struct LinearizationSearch<'a> {
     calls: Vec<&'a RecordedKvCall>,
@@ -92,12 +98,12 @@ impl<'a> LinearizationSearch<'a> {
             .collect();
         calls.sort_by_key(|call| call.start);
         assert!(calls.len() <= MAX_CALLS, "too many calls to search: {}", calls.len());
-        LinearizationSearch { calls, visited: HashSet::new(), best_prefix: 0 }
+        LinearizationSearch { calls, visited: HashSet::new(), best_prefix: NO_CALLS }
     }
 
     fn run(mut self) -> Result<(), LinearizabilityError> {
         // The order must include every call with a response. The other calls may never have been applied.
-        let mut required: CallSet = 0;
+        let mut required = NO_CALLS;
         for (index, call) in self.calls.iter().enumerate() {
             if call.response.is_some() {
                 required |= 1 << index;
@@ -105,7 +111,7 @@ impl<'a> LinearizationSearch<'a> {
         }
         let count_required = |calls: CallSet| (calls & required).count_ones();
 
-        let mut stack: Vec<(CallSet, ReferenceKvStore)> = vec![(0, ReferenceKvStore::default())];
+        let mut stack: Vec<(CallSet, ReferenceKvStore)> = vec![(NO_CALLS, ReferenceKvStore::default())];
         while let Some((linearized, store)) = stack.pop() {
             if linearized & required == required {
                 return Ok(());
@@ -168,21 +174,21 @@ impl<'a> LinearizationSearch<'a> {
 fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) -> bool {
     match (left, right) {
         (KvResponsePayload::Found(left), KvResponsePayload::Found(right)) => {
-            strip_revisions(left) == strip_revisions(right)
+            entries_without_revisions(left) == entries_without_revisions(right)
         }
         (KvResponsePayload::Rejected(left), KvResponsePayload::Rejected(right)) => {
-            without_revision(left) == without_revision(right)
+            reason_without_revision(left) == reason_without_revision(right)
         }
         (left, right) => left == right,
     }
 }
 
 /// Strips the revision from the message of a failed comparison.
-fn without_revision(reason: &str) -> &str {
+fn reason_without_revision(reason: &str) -> &str {
     reason.split(" at revision ").next().unwrap_or(reason)
 }
 
-fn strip_revisions(entries: &[(Bytes, VersionedValue)]) -> KvStoreContents {
+fn entries_without_revisions(entries: &[(Bytes, VersionedValue)]) -> KvStoreContents {
     entries.iter().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.version)).collect()
 }
 
@@ -192,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    /// Guards `without_revision`, which depends on the wording of the error.
+    /// Guards `reason_without_revision`, which depends on the wording of the error.
     #[test]
     fn failed_comparisons_differ_only_by_key_existence() {
         let rejected =

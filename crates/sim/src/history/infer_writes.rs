@@ -2,6 +2,8 @@
 //!
 //! A write is indeterminate if its call got no response. A gap is a revision that no completed call created, so an
 //! indeterminate write must have created it.
+//!
+//! The store's *revision* counts all changes. A key's *version* counts the puts since that key was created.
 
 use std::collections::BTreeMap;
 
@@ -35,12 +37,9 @@ impl InferredWriteConstraints {
         completed: impl Iterator<Item = (&'a RecordedKvCall, &'a KvResponse)>,
         indeterminate: &[&[KvOperation]],
     ) -> InferredWriteConstraints {
-        let count_puts = |operations, key| put_keys(operations).filter(|other| *other == key).count();
-        let put_counts =
-            indeterminate.iter().flat_map(|operations| put_keys(operations).map(|key| count_puts(operations, key)));
         let mut constraints = InferredWriteConstraints {
             gaps: Vec::new(),
-            max_puts_per_write: put_counts.max().unwrap_or(0),
+            max_puts_per_write: max_puts_to_one_key(indeterminate),
             keys: BTreeMap::new(),
         };
 
@@ -102,27 +101,28 @@ impl InferredWriteConstraints {
         model: &ReferenceKvStore,
         remaining: impl Iterator<Item = &'a [KvOperation]> + Clone,
     ) -> Option<&Bytes> {
-        let since = model.revision;
+        let model_revision = model.revision;
         for (key, history) in &self.keys {
-            let Some((read_revision, next)) = history.reads.range(since..).next() else { continue };
-            let created = next.as_ref().map(|next| next.create_revision);
-            let is_satisfiable = match (model.get(key), next) {
-                // The key is absent, so the next read must not show that it already existed at this revision.
-                (None, _) => created.is_none_or(|created| created > since),
+            let Some((read_revision, next_read)) = history.reads.range(model_revision..).next() else { continue };
+            let created_at = next_read.as_ref().map(|next| next.create_revision);
+            let is_satisfiable = match (model.get(key), next_read) {
+                // The key is absent now. If the next read finds the key, it must have been created later.
+                (None, _) => created_at.is_none_or(|created_at| created_at > model_revision),
                 // The key does not change before the next read.
-                (Some(current), Some(next)) if next.mod_revision <= since => current == next,
+                (Some(current), Some(next)) if next.mod_revision <= model_revision => current == next,
                 // The key is overwritten, but not deleted, before the next read.
-                (Some(current), Some(next)) if next.create_revision <= since => {
-                    self.can_reach_by_puts(history, since, current, next)
+                (Some(current), Some(next)) if next.create_revision <= model_revision => {
+                    self.can_reach_by_puts(history, model_revision, current, next)
                 }
                 // The key must be deleted, and possibly recreated, before the next read.
                 (Some(_), _) => {
-                    let deleted_by = created.unwrap_or(*read_revision);
-                    let has_completed_delete = count_between(&history.deletes, since, deleted_by) > 0;
+                    let delete_deadline = created_at.unwrap_or(*read_revision);
+                    let has_completed_delete = count_between(&history.deletes, model_revision, delete_deadline) > 0;
                     if has_completed_delete {
                         continue;
                     }
-                    let has_gap = count_between(&self.gaps, since, deleted_by) > 0;
+                    // Only an indeterminate write can have deleted the key, and that write needs a gap.
+                    let has_gap = count_between(&self.gaps, model_revision, delete_deadline) > 0;
                     has_gap && remaining.clone().flat_map(deleted_keys).any(|deleted| deleted == key)
                 }
             };
@@ -133,19 +133,33 @@ impl InferredWriteConstraints {
         None
     }
 
-    /// Whether puts after revision `since` can turn `current` into `next`. Each put increments the version.
+    /// Whether puts after `model_revision` can turn `current` into `next`. Each put increments the version.
     fn can_reach_by_puts(
         &self,
         history: &KeyHistory,
-        since: u64,
+        model_revision: u64,
         current: &VersionedValue,
         next: &VersionedValue,
     ) -> bool {
         let Some(needed_puts) = next.version.checked_sub(current.version) else { return false };
-        let min_puts = count_between(&history.puts, since, next.mod_revision);
-        let max_puts = min_puts + self.max_puts_per_write * count_between(&self.gaps, since, next.mod_revision);
+        // The completed puts certainly happened. Each gap may add the puts of one indeterminate write.
+        let min_puts = count_between(&history.puts, model_revision, next.mod_revision);
+        let max_puts =
+            min_puts + self.max_puts_per_write * count_between(&self.gaps, model_revision, next.mod_revision);
         current.create_revision == next.create_revision && (min_puts..=max_puts).contains(&(needed_puts as usize))
     }
+}
+
+/// Returns the highest number of times that one of the writes puts the same key.
+fn max_puts_to_one_key(writes: &[&[KvOperation]]) -> usize {
+    let mut max_puts = 0;
+    for operations in writes {
+        for key in put_keys(operations) {
+            let puts = put_keys(operations).filter(|other| *other == key).count();
+            max_puts = max_puts.max(puts);
+        }
+    }
+    max_puts
 }
 
 /// Returns the keys that these operations set.

@@ -45,7 +45,9 @@ impl KvRequest {
 /// A response and its position in the log.
 #[derive(Clone, Debug)]
 pub struct KvResponse {
+    /// The index of the log entry that holds the write, or of the last entry that the read saw. Starts at 1.
     pub commit: u64,
+    /// The number of changes to the store, up to and including this call.
     pub revision: u64,
     pub payload: KvResponsePayload,
 }
@@ -65,6 +67,7 @@ pub struct VersionedValue {
     pub value: Bytes,
     pub create_revision: u64,
     pub mod_revision: u64,
+    /// The number of puts since the key was created.
     pub version: u64,
 }
 

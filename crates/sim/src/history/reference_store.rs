@@ -9,6 +9,7 @@ use super::{KvRequest, KvResponsePayload, VersionedValue};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReferenceKvStore {
+    /// The number of writes that have changed the store.
     pub revision: u64,
     keys: BTreeMap<Bytes, VersionedValue>,
 }
@@ -97,6 +98,7 @@ impl ReferenceKvStore {
     }
 
     fn put(&mut self, key: &Bytes, value: Bytes) {
+        // All operations of a write share the next revision. `write` advances to it once they have all succeeded.
         let mod_revision = self.revision + 1;
         let (create_revision, version) = match self.keys.get(key) {
             Some(old) => (old.create_revision, old.version + 1),

@@ -1,5 +1,8 @@
 //! Runs a light load on equal nodes, injects random faults into workers and client links, and checks the job invariants
 //! of ARCHITECTURE.md: jobs complete promptly, and each node gets its share.
+//!
+//! A client's *retry budget* limits the extra copies of jobs that it sends. Such a copy either rescues a slow job, or
+//! is a *trial*, which measures whether a slow node has recovered.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,10 +19,13 @@ use super::{JobRecord, JobWorld, Workload};
 /// The time that a job may lose on each faulty node that it tries.
 const TIME_PER_FAULTY_NODE: Duration = Duration::from_secs(5);
 
-/// Apart from the time lost on faulty nodes, a job may take this multiple of its own time.
+/// Apart from the time lost on faulty nodes, a job may take this multiple of its time on a healthy node.
 const MAX_SLOWDOWN: f64 = 10.0;
 
 const WORKERS_PER_NODE: u32 = 8;
+
+/// The number of jobs per node over which the shares are measured.
+const SAMPLED_JOBS_PER_NODE: u32 = 12;
 
 /// The end time of a fault that is still active.
 const NOT_ENDED: MonotonicTime = MonotonicTime(u64::MAX);
@@ -69,6 +75,7 @@ impl FaultyJobs {
     pub fn inject_random(&mut self, rng: &mut SmallRng) -> String {
         use JobFault::*;
         let node = rng.random_range(0..self.world.nodes.len());
+        // `StalledWorkers` is listed twice, which makes it twice as likely.
         let fault = *[None, StalledWorkers, StalledWorkers, SlowLink, LossyLink, Refused, Dropped, HalfOpen]
             .choose(rng)
             .unwrap();
@@ -92,6 +99,7 @@ impl FaultyJobs {
         self.world.nodes[node].is_stalled = fault == JobFault::StalledWorkers;
         self.changed_at = now;
         self.faulty_until[node] = match fault {
+            // An active fault ends now. A fault that has already ended keeps its end time.
             JobFault::None => self.faulty_until[node].map(|end| end.min(now)),
             // Only the existing connections break, so this fault ends immediately.
             JobFault::HalfOpen => Some(now),
@@ -108,7 +116,7 @@ impl FaultyJobs {
     }
 
     /// Checks that jobs have completed promptly since the last change of faults, which must have left a usable node.
-    /// A `load` on that node counts as part of a job's own time.
+    /// `load` is the other load on that node, which extends the time limit.
     pub fn check_completion(&self, load: f64) -> Result<(), String> {
         for job in &self.world.jobs {
             // The invariant only holds while the client has retry budget.
@@ -141,9 +149,9 @@ impl FaultyJobs {
             // An unfinished job is about to try another node.
             tried_nodes += 1;
         }
-        let own_time = self.job_time.mul_f64(MAX_SLOWDOWN * (1.0 + load));
+        let time_on_usable_node = self.job_time.mul_f64(MAX_SLOWDOWN * (1.0 + load));
         let link_wait = job.link_wait.min(TIME_PER_FAULTY_NODE);
-        TIME_PER_FAULTY_NODE * tried_nodes + own_time + link_wait
+        TIME_PER_FAULTY_NODE * tried_nodes + time_on_usable_node + link_wait
     }
 
     /// The time within which a healed node must get its share of the jobs again.
@@ -151,10 +159,11 @@ impl FaultyJobs {
         (20 * self.job_time).max(Duration::from_secs(10))
     }
 
-    /// The time for twelve jobs per node.
+    /// The time that the clients need for [`SAMPLED_JOBS_PER_NODE`] jobs on each node.
     pub fn sampling_time(&self, nodes: usize) -> Duration {
         let Workload { clients, pause, .. } = self.world.workload;
-        (self.job_time + Duration::from_secs_f64(pause)) * 12 * nodes as u32 / clients as u32
+        let time_per_job = self.job_time + Duration::from_secs_f64(pause);
+        time_per_job * SAMPLED_JOBS_PER_NODE * nodes as u32 / clients as u32
     }
 
     /// Checks that each of these nodes has completed at least a third of an equal share. A job counts only if it
@@ -163,10 +172,11 @@ impl FaultyJobs {
         let jobs = self.world.jobs.iter().filter(|job| job.started_at >= self.changed_at + self.recovery_time());
         let shares: Vec<usize> =
             nodes.iter().map(|node| jobs.clone().filter(|job| job.node == Some(*node)).count()).collect();
+        // The minimum of 1 makes the result unfair if no job has completed at all.
         let total = shares.iter().sum::<usize>().max(1);
-        let is_fair = shares.iter().all(|share| 3 * share * nodes.len() >= total);
-        // A client measures a slow node again with a trial, which is an extra copy of a job. Several slow nodes can
-        // need more trials than its budget allows.
+        let is_fair = shares.iter().all(|share| *share >= total.div_ceil(3 * nodes.len()));
+        // Unfair shares are excused if a client could not afford the trials that would show that the nodes have
+        // recovered.
         let ran_out_of_trials = self.world.out_of_trials_at.is_some_and(|time| time >= self.changed_at);
         if is_fair || ran_out_of_trials {
             return Ok(());

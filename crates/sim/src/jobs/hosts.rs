@@ -1,4 +1,7 @@
 //! What jobs need from the rest of a node, and a stand-in for runs without Raft.
+//!
+//! Before a client uploads a job, it *announces* the job to the nodes. The coordinator responds with a *placement*: the
+//! node that should run the job. The client's hints can name a node that it has already chosen.
 
 use std::time::Duration;
 
@@ -15,7 +18,7 @@ use super::node::JobNode;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The nodes around the job queues, identified by index.
+/// The nodes that host the job queues, identified by index. The node at index 0 has the ID 1.
 pub trait Hosts {
     fn is_active(&self, node: usize) -> bool;
 
@@ -95,6 +98,7 @@ impl Hosts for FixedCoordinator {
             let heartbeat = JobPlacementInput::Report {
                 node,
                 state: NodeState::Active,
+                // The pressure is the instantaneous load, as opposed to the average.
                 load: pressure,
                 workers: job_node.workers,
                 jobs_accepted: counters.accepted,

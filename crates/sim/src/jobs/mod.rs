@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
+use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_client::api::client_core::{
     AnnouncedJob, Announcement, Attempt, CallId, CallKind, CallOutcome, CallSpec, ClientCore, ClientEffect,
@@ -60,14 +61,17 @@ pub struct Workload {
     pub processes: usize,
     /// The mean time between a client's result and its next job.
     pub pause: f64,
+    /// The base size of an upload.
     pub bytes: f64,
     /// Returns a job's size as a multiple of `bytes`, and its cost on a worker.
     pub job: fn(&mut SmallRng) -> (f64, f64),
     /// The size of a response relative to its upload.
     pub response_ratio: f64,
+    /// The time after which a client gives up on a job.
     pub deadline: f64,
     pub has_stall_timeout: bool,
-    /// The nodes' `http.upload_s`. With `None`, they do not report on uploads, as before 0.5.0.
+    /// The nodes' time limit for an upload (`http.upload_s`). `None` models nodes before 0.5.0, which do not report the
+    /// progress of uploads.
     pub upload_limit: Option<f64>,
 }
 
@@ -149,7 +153,7 @@ pub struct JobWorld {
     /// The number of uploads of each process, including trials.
     pub uploads: Vec<usize>,
     pub longest_upload: Duration,
-    /// When a process last had no retry budget.
+    /// When a process last had no retry budget, which limits the extra copies of jobs that it may send.
     out_of_budget_at: Option<MonotonicTime>,
     /// When a process last had too little retry budget for a trial.
     out_of_trials_at: Option<MonotonicTime>,
@@ -169,7 +173,8 @@ impl JobWorld {
     pub fn new(now: MonotonicTime, seed: u64, workload: Workload, nodes: Vec<JobNode>) -> JobWorld {
         let addresses = (0..nodes.len()).map(|node| NodeAddress { node: None, url: node.to_string() }).collect();
         let request_deadline = Duration::from_secs_f64(workload.deadline);
-        let settings = ClientSettings { request_deadline, ..ClientSettings::new(addresses, 0) };
+        let placeholder_seed = 0;
+        let settings = ClientSettings { request_deadline, ..ClientSettings::new(addresses, placeholder_seed) };
         let mut cores = Vec::new();
         for process in 0..workload.processes as u64 {
             let process_settings = ClientSettings { seed: seed ^ process, ..settings.clone() };
@@ -191,6 +196,7 @@ impl JobWorld {
             exchanges: BTreeMap::new(),
             arrivals: (0..workload.clients).map(|client| (now, client)).collect(),
             timeouts: BTreeSet::new(),
+            // Inverting the seed gives the two generators different sequences.
             rng: SmallRng::seed_from_u64(!seed),
             job_rng: SmallRng::seed_from_u64(seed),
         }
@@ -241,10 +247,12 @@ impl JobWorld {
     /// Fails the exchanges that have timed out, and discards the timeouts of closed ones along the way.
     fn expire_timeouts(&mut self) {
         while let Some(&(deadline, id)) = self.timeouts.first() {
-            if deadline > self.now && self.exchanges.contains_key(&id) {
+            let is_still_waiting = deadline > self.now && self.exchanges.contains_key(&id);
+            if is_still_waiting {
                 break;
             }
             self.timeouts.pop_first();
+            // This does nothing if the exchange is closed.
             self.fail(id, NodeRequestError::Timeout(Duration::ZERO));
         }
     }
@@ -274,21 +282,22 @@ impl JobWorld {
         if has_ended {
             self.nodes[node] = JobNode::new(self.nodes[node].workers, self.nodes[node].job_time);
             self.break_connections(node);
-            let mut lost = Vec::new();
+            let mut reset = Vec::new();
             for (id, exchange) in self.exchanges.iter_mut().filter(|(_, exchange)| exchange.node == node) {
                 exchange.ticket = None;
                 exchange.received = None;
+                // A refusing host resets the connection. Otherwise, the client is left waiting.
                 if self.network.reach(node) == Reach::Refusing {
-                    lost.push(*id);
+                    reset.push(*id);
                 }
             }
-            for id in lost {
+            for id in reset {
                 self.fail(id, NodeRequestError::Broken("reset".into()));
             }
         }
     }
 
-    fn request(&self, job: usize) -> EncryptionRequest {
+    fn encryption_request(&self, job: usize) -> EncryptionRequest {
         let request_id = RequestId((job as u128).to_be_bytes());
         EncryptionRequest { request_id, operation: ImageJobKind::Seal, size_bytes: self.jobs[job].bytes }
     }
@@ -297,14 +306,17 @@ impl JobWorld {
         let job = self.jobs.len();
         let (size, base_cost) = (self.workload.job)(&mut self.job_rng);
         let bytes = (size * self.workload.bytes) as u64;
-        let cost = base_cost * self.job_rng.random_range(1.0..1.04);
+        let cost_noise: f64 = self.job_rng.random_range(1.0..1.04);
+        let cost = base_cost * cost_noise;
         let process = client % self.cores.len();
         self.jobs.push(JobRecord { process, started_at: self.now, bytes, cost, ..JobRecord::default() });
         let node = match self.workload.balancer {
             Balancer::Ours => None,
             Balancer::CoordinatorOnly => {
                 let coordinator = 0;
-                let responses = hosts.announce(self.now, coordinator, &[self.request(job)], Default::default());
+                let responses =
+                    hosts.announce(self.now, coordinator, &[self.encryption_request(job)], PlacementHints::default());
+                // Node IDs start at 1, and indexes at 0.
                 responses[0].placement.map(|id| usize::from(id.0) - 1)
             }
             Balancer::LeastConnections => {
@@ -313,7 +325,7 @@ impl JobWorld {
                 candidates.min_by_key(|node| self.count_open_jobs(*node))
             }
         };
-        self.call(process, job, Some(client), node.map(|node| node.to_string().into()));
+        self.start_call(process, OpenCall { job, client: Some(client) }, node.map(|node| node.to_string().into()));
     }
 
     fn count_open_jobs(&self, node: usize) -> usize {
@@ -321,15 +333,16 @@ impl JobWorld {
     }
 
     /// Starts a call. A job for a `preferred` node is sent there once, and not announced.
-    fn call(&mut self, process: usize, job: usize, client: Option<usize>, preferred: Option<NodeUrl>) {
+    fn start_call(&mut self, process: usize, call: OpenCall, preferred: Option<NodeUrl>) {
         let id = self.cores[process].next_id();
-        let announced = AnnouncedJob { request: self.request(job), signer: None };
+        let announced = AnnouncedJob { request: self.encryption_request(call.job), signer: None };
+        // Balancers other than ours also send their jobs as `CallKind::Trial`, to bypass the core's choice of a node.
         let kind = if preferred.is_some() {
             CallKind::Trial(announced)
         } else {
             CallKind::Job(announced, PlacementPolicy::Load)
         };
-        self.calls.insert(id, OpenCall { job, client });
+        self.calls.insert(id, call);
         let spec = CallSpec { kind, rules: self.rules, started_at: self.now, preferred };
         self.step(process, ClientInput::Call(id, Box::new(spec)));
     }
@@ -370,6 +383,7 @@ impl JobWorld {
                 (*id, url)
             }
             Request::Probe(Probe { url, timeout, .. }) => {
+                // Unlike the other requests, a probe comes without an ID.
                 let id = self.cores[process].next_id();
                 self.timeouts.insert((self.now + *timeout, id));
                 (id, url)
@@ -460,7 +474,7 @@ impl JobWorld {
         }
         self.arrivals.insert((self.now + pause, client));
         if outcome.trial.is_some() {
-            self.call(process, job, None, outcome.trial);
+            self.start_call(process, OpenCall { job, client: None }, outcome.trial);
         }
     }
 }

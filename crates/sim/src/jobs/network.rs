@@ -24,7 +24,8 @@ pub(super) const DOWN: usize = 1;
 /// Linux's minimum retransmission timeout.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
-/// The segment size times the constant of Mathis's formula, for delayed acknowledgments.
+/// Mathis's formula gives the rate of a lossy TCP connection as `segment size * C / (round trip * sqrt(loss))`. This is
+/// its numerator, with the value of `C` for delayed acknowledgments.
 const MATHIS_BYTES: f64 = 1448.0 * 0.87;
 
 /// How a link or a host treats connections, from best to worst.
@@ -84,7 +85,7 @@ pub(super) enum Delivery {
 }
 
 pub struct Network {
-    /// The upload and download rates of the link that all clients share.
+    /// The rates of the link that all clients share, indexed by direction: upload, then download.
     pub client_link: [f64; 2],
     pub links: Vec<NodeLink>,
     /// What a full link adds to the round trip of a small message.
@@ -117,6 +118,7 @@ impl Network {
     pub(super) fn send(&mut self, at: MonotonicTime, id: ExchangeId, node: usize, direction: usize, bytes: u64) {
         self.close(id);
         let link = self.links[node];
+        // A full link delays a message without a body. A message with a body gets a lower rate instead.
         let queue_wait = if bytes == 0 { self.queue_wait(link, direction) } else { 0.0 };
         // Seeding with the ID gives a request and its response the same jitter.
         let jitter = self.jitter * SmallRng::seed_from_u64(id).random::<f64>();
@@ -141,13 +143,15 @@ impl Network {
     fn queue_wait(&self, link: NodeLink, direction: usize) -> f64 {
         let mut wait: f64 = 0.0;
         for other in self.messages.iter().filter(|other| other.direction == direction) {
-            // A transfer fills the queue unless packet loss limits its rate. It queues at most its remaining bytes.
+            // A transfer that runs below the rate that packet loss allows is limited by the link, so it fills the
+            // link's queue. The wait behind that transfer is at most the time for its remaining bytes.
             let fills_queue = other.rate > 0.0 && other.rate < link.connection_rate() * other.weight;
             if fills_queue {
                 wait = wait.max(other.remaining_bytes() / other.rate);
             }
         }
-        wait.min(self.queue_delay / 2.0)
+        let max_one_way_wait = self.queue_delay / 2.0;
+        wait.min(max_one_way_wait)
     }
 
     pub(super) fn close(&mut self, id: ExchangeId) {
@@ -231,7 +235,8 @@ impl Message {
 
     /// Returns the time of the next check, or of the completion at the current rate if that is earlier.
     fn next_change(&self, now: MonotonicTime) -> MonotonicTime {
-        // The lower bound avoids 0 / 0: at a rate of zero, even an empty message takes forever.
+        // At a rate of zero, the division yields infinity and the cast saturates, so the next check comes first. The
+        // lower bound on the bytes keeps that true for an empty message, where 0 / 0 would yield NaN.
         let seconds_left = self.remaining_bytes().max(1e-3) / self.rate;
         let micros_rounded_up = (seconds_left * 1e6 + 1.0) as u64;
         self.check_at.min(MonotonicTime(now.0.saturating_add(micros_rounded_up)))
@@ -256,7 +261,7 @@ impl Message {
         }
     }
 
-    /// Appends the parts that the receiver has not seen yet. It only sees whole TLS records.
+    /// Appends the parts that the receiver has not seen yet. The receiver only sees whole TLS records.
     fn deliver_arrived(&mut self, deliveries: &mut Vec<(ExchangeId, usize, Delivery)>) {
         if self.delivered.is_none() {
             deliveries.push((self.id, self.direction, Delivery::Head));

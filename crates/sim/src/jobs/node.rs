@@ -1,7 +1,7 @@
 //! A node's real job queue, with simulated workers.
 //!
-//! A job is admitted when its upload starts, and queued when the upload ends. Once the queue gives it its turn, it
-//! waits in a mailbox until a worker starts it.
+//! A job is admitted when its upload starts, and queued when the upload ends. The queue then either rejects the job or
+//! gives it its *turn*: the permission to run. After that, the job waits in a mailbox until a worker starts it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -36,6 +36,7 @@ pub struct JobNode {
     pub is_stalled: bool,
     /// The time from a job's turn until a worker can start it, as on a busy computer.
     pub handoff: Duration,
+    /// The queue caches responses for repeated requests. Simulated responses have no content, hence the `()`.
     pub queue: JobQueueState<()>,
     pub workers: u32,
     pub(super) jobs: BTreeMap<Ticket, AdmittedJob>,
@@ -92,7 +93,8 @@ impl JobNode {
             return;
         }
         if self.jobs.remove(&ticket).is_some() {
-            self.queue.end(now, ticket, None);
+            let response_to_cache = None;
+            self.queue.end(now, ticket, response_to_cache);
         }
     }
 
@@ -104,7 +106,8 @@ impl JobNode {
         {
             self.running.remove(&ticket);
             let job = self.jobs.remove(&ticket).unwrap();
-            self.queue.end(now, ticket, Some(((), CACHED_RESPONSE_BYTES)));
+            let response_to_cache = Some(((), CACHED_RESPONSE_BYTES));
+            self.queue.end(now, ticket, response_to_cache);
             let queue_time = running.started_at.since(job.queued_at.unwrap());
             let work_time = now.since(running.started_at);
             ended.push((job.exchange, Ok((queue_time, work_time))));

@@ -1,4 +1,7 @@
 //! What a node's HTTP handlers do with announcements, probes and uploads.
+//!
+//! A client first *announces* a job to learn where to send it. It then uploads the job, and may *probe* the node to
+//! learn how much of the upload has arrived. Each of these requests, with its response, is an *exchange*.
 
 use std::time::Duration;
 
@@ -34,14 +37,15 @@ impl JobWorld {
             (Request::Announcement(announcement), Delivery::End) => {
                 let responses = hosts.announce(now, node, &announcement.requests, announcement.hints.clone());
                 let report = self.nodes[node].queue.report_to(now, process as u64, hosts.is_active(node));
-                self.respond(id, None, ClientInput::Announced(id, Ok((responses, Some(report)))));
+                self.respond_briefly(id, ClientInput::Announced(id, Ok((responses, Some(report)))));
             }
             (Request::Probe(probe), Delivery::End) => {
                 let report = self.report_uploads(&probe.uploads);
-                self.respond(id, None, ClientInput::Probed(probe.url.clone(), Ok(report)));
+                self.respond_briefly(id, ClientInput::Probed(probe.url.clone(), Ok(report)));
             }
             (Request::Job(..), Delivery::Head) if !hosts.is_active(node) => {
-                self.end_job(id, Err(ProblemDetails::new(ProblemCode::NotActive, "")), hosts);
+                let no_detail = "";
+                self.end_job(id, Err(ProblemDetails::new(ProblemCode::NotActive, no_detail)), hosts);
             }
             (Request::Job(call, attempt), Delivery::Head) => {
                 let job = self.calls[call].job;
@@ -65,11 +69,12 @@ impl JobWorld {
     /// Asks the node's queue to admit a job whose upload is starting.
     fn admit(&mut self, id: ExchangeId, job: usize, terms: JobTerms, hosts: &dyn Hosts) {
         let now = self.now;
-        let request = self.request(job);
+        let request = self.encryption_request(job);
         let bytes = request.size_bytes;
         let cost = self.jobs[job].cost;
         let exchange = self.exchanges.get_mut(&id).unwrap();
         let node = &mut self.nodes[exchange.node];
+        // A retry replaces an earlier upload of the same request if that upload is stuck.
         node.queue.supersede(now, request.request_id);
         match node.queue.admit(now, request.request_id, (bytes, JobWork::new(request.operation, bytes)), terms) {
             AdmissionOutcome::Admitted(ticket) => {
@@ -77,8 +82,10 @@ impl JobWorld {
                 exchange.ticket = Some(ticket);
                 exchange.received = Some(0);
             }
+            // The response is cached, so the node reads the body but needs no ticket for its queue.
             AdmissionOutcome::Repeated(()) => exchange.received = Some(0),
-            // The body is not read until the other request has ended.
+            // A real node leaves a duplicate unread until the original request has ended. Model that wait by sending
+            // the duplicate again later.
             AdmissionOutcome::InProgress => {
                 self.network.send(now + DUPLICATE_POLL_INTERVAL, id, exchange.node, UP, bytes);
             }
@@ -86,6 +93,7 @@ impl JobWorld {
         }
     }
 
+    /// Counts the next `bytes` of an upload, if the node is reading that upload.
     fn receive_body(&mut self, id: ExchangeId, job: usize, bytes: u64) {
         let Exchange { process, received: Some(received), .. } = self.exchanges[&id] else { return };
         self.exchanges.get_mut(&id).unwrap().received = Some(received + bytes);
@@ -141,11 +149,19 @@ impl JobWorld {
             }
             Err(problem) => {
                 let error = NodeRequestError::Refused(Box::new(problem));
-                self.respond(id, None, ClientInput::Ended(call, id, Err(error)));
+                self.respond_briefly(id, ClientInput::Ended(call, id, Err(error)));
             }
         }
     }
 
+    /// Sends a response whose size is negligible.
+    fn respond_briefly(&mut self, id: ExchangeId, response: ClientInput) {
+        let head = None;
+        self.respond(id, head, response);
+    }
+
+    /// Ends the handler and sends its response. The client's core gets `response` once all bytes have arrived. Only a
+    /// job's result has a `head`, which gives its size.
     fn respond(&mut self, id: ExchangeId, head: Option<ResponseHead>, response: ClientInput) {
         let exchange = self.exchanges.get_mut(&id).unwrap();
         exchange.head = head;

@@ -1,7 +1,10 @@
 //! Writes that are under way when a node or a client pauses for minutes or days.
 //!
+//! The ledger recognizes a retry by its request ID, but may forget old IDs. A *late write* is a copy of a request that
+//! waited through a pause, and so could be applied a second time.
+//!
 //! The property: each write is applied at most once, and exactly once if it was acknowledged. Every write increments a
-//! key of its own to show that. `random_faults/long_pause.rs` runs the pause.
+//! key of its own, whose version thus counts the applications. `random_faults/long_pause.rs` runs the pause.
 //!
 //! Only the code that sends and forwards a write uses a paused process's own clocks. Raft and the election keep using
 //! the simulator's clock.
@@ -33,7 +36,7 @@ const WRITE_COUNT: u64 = 12;
 /// The first request ID, chosen so that no ID collides with those of the other simulated clients.
 const FIRST_ID: u64 = 1 << 20;
 
-/// The writes start within this time, and the pause in its middle.
+/// The writes start at random times within this window. The pause starts halfway through the window.
 pub(crate) const START_WINDOW: Duration = Duration::from_millis(400);
 
 /// The time after which a call also tries the next node, as in the real client.
@@ -89,6 +92,7 @@ impl LateWrites {
         self.process(node).pause();
     }
 
+    /// Ends the pause of a node or of the client. `skipped` is the part of the pause that was not simulated.
     pub fn resume(&self, node: Option<usize>, kind: PauseKind, skipped: Duration) {
         self.process(node).resume(kind, skipped);
     }
@@ -119,12 +123,14 @@ impl LateWrites {
         let mut response = self.call(&write, targets, &mut window).await;
         let is_retry_advised = !self.limits_retries || window.is_open(self.client.now_with_sleep());
         if response.is_none() && is_retry_advised {
+            // The repeated command knows nothing of the earlier attempts, so it gets a new window.
             response = self.call(&write, targets, &mut RetryWindow::default()).await;
         }
         self.finished.lock().unwrap().push((id, response.is_some()));
     }
 
-    /// Hedges with the same ID until a response arrives, the call times out, or the window closes.
+    /// Sends the write to one more target every [`HEDGE_DELAY`], until a response arrives, the call times out, or the
+    /// `window` for safe retries closes.
     async fn call(&self, write: &Write, targets: &[usize], window: &mut RetryWindow) -> Option<KvResponse> {
         let hedging = async {
             let mut attempts = FuturesUnordered::new();

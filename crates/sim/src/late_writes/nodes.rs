@@ -2,8 +2,10 @@
 //! retry loop and its connection to the leader. The production forwarding, backoff and `PauseDetector` make the
 //! decisions.
 //!
-//! An [`Arrival`] records when a connection or a request arrived, relative to the pauses. It is stale if the request
-//! may have waited through one.
+//! A [`PauseDetector`] counts the pauses of one process, seen as long gaps between observations. An [`Arrival`]
+//! stamps a connection or a request with that count. The stamp is *stale* if the request may have waited through a
+//! pause. A node checks a client's request against its own pauses, and the leader checks a forwarded write against the
+//! pauses of the follower.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -41,6 +43,14 @@ pub(super) struct Write {
     pub operations: Vec<KvOperation>,
 }
 
+/// The connection on which a client sends its request.
+enum ClientConnection {
+    /// The node accepted the connection earlier, with this arrival.
+    KeptAlive(Arrival),
+    /// The connection waits in the accept queue until the node runs.
+    New,
+}
+
 pub(super) struct SimNodes {
     world: SimWorld,
     checks_pauses: bool,
@@ -52,6 +62,7 @@ pub(super) struct SimNodes {
 impl SimNodes {
     pub fn start(world: SimWorld, checks_pauses: bool) -> Arc<SimNodes> {
         let processes: Vec<SimProcess> = world.slots().map(|_| SimProcess::default()).collect();
+        // Nothing has been paused yet, so the clocks of all processes agree and any of them gives the start time.
         let new_detector = |process: &SimProcess| Mutex::new(PauseDetector::new(process.now_with_sleep()));
         let detectors = world.slots().map(|_| processes.iter().map(new_detector).collect()).collect();
         let nodes = Arc::new(SimNodes { world, checks_pauses, processes, detectors });
@@ -72,42 +83,57 @@ impl SimNodes {
         }
     }
 
-    /// Records that `observer` sees `observed` running now, and returns a copy of the updated detector.
+    /// Records that `observer` sees `observed` running now, by the observer's clock. Returns a copy of the updated
+    /// detector.
     fn observe(&self, observer: usize, observed: usize) -> PauseDetector {
         let mut detector = self.detectors[observer][observed].lock().unwrap();
         detector.observe(self.processes[observer].now_with_sleep());
         *detector
     }
 
-    /// Returns the arrival of a connection that `observer` accepted when it last ran.
-    fn open_connection(&self, observer: usize, observed: usize) -> Arrival {
+    /// Lets a node check whether it has been paused itself. Returns a copy of the updated detector.
+    fn observe_self(&self, node: usize) -> PauseDetector {
+        self.observe(node, node)
+    }
+
+    /// Returns the arrival of a connection that was already open when `observer` last saw `observed` running. This
+    /// makes no new observation, so a pause that is in progress will make the arrival stale.
+    fn existing_connection_arrival(&self, observer: usize, observed: usize) -> Arrival {
         self.detectors[observer][observed].lock().unwrap().fresh_arrival()
     }
 
-    fn is_lost(&self) -> bool {
+    /// Decides at random whether a message is lost.
+    fn draw_loss(&self) -> bool {
         self.world.random(|rng| rng.random_bool(LOSS_RATE))
     }
 
     /// Sends a client's request. It stays in the node's socket even if the client leaves, and the response may be lost.
     pub async fn send(self: Arc<Self>, node: usize, write: Write) -> Option<KvResponse> {
         let is_kept_alive: bool = self.world.random(|rng| rng.random());
-        let connection = is_kept_alive.then(|| self.open_connection(node, node));
+        let connection = if is_kept_alive {
+            ClientConnection::KeptAlive(self.existing_connection_arrival(node, node))
+        } else {
+            ClientConnection::New
+        };
         let exchange = async move {
             let response = self.processes[node].run(self.serve(node, connection, write)).await;
-            if self.is_lost() { std::future::pending().await } else { response }
+            if self.draw_loss() { std::future::pending().await } else { response }
         };
         SimRuntime::spawn(exchange).await.unwrap()
     }
 
-    /// Retries a client's write until it succeeds, becomes stale or times out. `connection` is `None` if it is new.
-    async fn serve(self: &Arc<Self>, node: usize, connection: Option<Arrival>, write: Write) -> Option<KvResponse> {
+    /// Retries a client's write until it succeeds, becomes stale or times out.
+    async fn serve(self: &Arc<Self>, node: usize, connection: ClientConnection, write: Write) -> Option<KvResponse> {
         let process = &self.processes[node];
-        let connection = connection.unwrap_or_else(|| self.observe(node, node).connection_arrival());
-        let arrival = self.observe(node, node).request_arrival(connection);
+        let connection_arrival = match connection {
+            ClientConnection::KeptAlive(arrival) => arrival,
+            ClientConnection::New => self.observe_self(node).connection_arrival(),
+        };
+        let request_arrival = self.observe_self(node).request_arrival(connection_arrival);
         let attempts = async {
             let mut backoff = None;
             loop {
-                if self.checks_pauses && self.observe(node, node).is_stale(arrival) {
+                if self.checks_pauses && self.observe_self(node).is_stale(request_arrival) {
                     return None;
                 }
                 if let Some(response) = self.write_or_forward(node, write.clone()).await {
@@ -131,29 +157,31 @@ impl SimNodes {
     /// Carries a write that the follower has handed to its kernel, and can no longer take back.
     async fn forward(
         self: Arc<Self>,
-        node: usize,
+        follower: usize,
         leader: usize,
-        connection: Arrival,
+        connection_arrival: Arrival,
         request: Vec<u8>,
     ) -> Option<Vec<u8>> {
-        if self.is_lost() {
-            let sender = &self.processes[node];
+        if self.draw_loss() {
+            // TCP retransmits the lost request. `run` suspends the timer while the follower is paused, so the
+            // retransmission can happen long after the write was sent.
+            let sender = &self.processes[follower];
             sender.run(sender.sleep(RETRANSMISSION_DELAY)).await;
         }
-        let has_arrived = self.world.transmit(node, leader, SimMessageBody::Forwarded).await;
+        let has_arrived = self.world.transmit(follower, leader, SimMessageBody::Forwarded).await;
         if !has_arrived {
             return None;
         }
-        if self.checks_pauses && self.observe(leader, node).is_stale(connection) {
+        if self.checks_pauses && self.observe(leader, follower).is_stale(connection_arrival) {
             return None;
         }
         let handling = async {
             let ledger = self.world.ledger(leader)?;
             let handle_write = |write| handle_forwarded_write(&ledger, write);
-            Some(ledger.raft().receive(self.world.member(node), request, handle_write).await)
+            Some(ledger.raft().receive(self.world.member(follower), request, handle_write).await)
         };
         let response = self.processes[leader].run(handling).await;
-        if self.is_lost() { std::future::pending().await } else { response }
+        if self.draw_loss() { std::future::pending().await } else { response }
     }
 }
 
@@ -194,8 +222,8 @@ impl RaftTransport for PausableHost {
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let leader = index_of(to.node);
-        let connection = self.nodes.open_connection(leader, self.node);
-        let exchange = SimRuntime::spawn(self.nodes.clone().forward(self.node, leader, connection, request));
+        let connection_arrival = self.nodes.existing_connection_arrival(leader, self.node);
+        let exchange = SimRuntime::spawn(self.nodes.clone().forward(self.node, leader, connection_arrival, request));
         let process = self.nodes.processes[self.node].clone();
         Box::pin(async move {
             let outcome = process.timeout(FORWARD_TIMEOUT, exchange).await.ok_or(TransportError::Timeout)?;

@@ -31,8 +31,8 @@ struct State {
     waiting: Vec<Waker>,
     /// Time that has passed for this process, but was not simulated.
     skipped: Duration,
-    /// Time that the monotonic clock has missed.
-    slept: Duration,
+    /// Time spent in [`PauseKind::Lid`] pauses, which the monotonic clock does not count.
+    suspended: Duration,
 }
 
 impl SimProcess {
@@ -46,9 +46,9 @@ impl SimProcess {
         let paused_at = state.paused_at.take().expect("the process is paused");
         state.skipped += skipped;
         if kind == PauseKind::Lid {
-            state.slept += now().since(paused_at) + skipped;
+            state.suspended += now().since(paused_at) + skipped;
         }
-        // Newest first, so that requests are often read before any timer fires.
+        // Wake the newest task first. A request is then often read before a timer fires and reveals the pause.
         while let Some(waker) = state.waiting.pop() {
             waker.wake();
         }
@@ -61,12 +61,13 @@ impl SimProcess {
     /// Reads the uptime, including time spent suspended. The wall clock is always zero, so nothing can depend on it.
     pub fn now_with_sleep(&self) -> ClockReading {
         let uptime = Duration::from_micros(now().0) + self.0.lock().unwrap().skipped;
-        ClockReading::new(uptime, 0)
+        let unix_ms = 0;
+        ClockReading::new(uptime, unix_ms)
     }
 
     pub fn monotonic_now(&self) -> MonotonicTime {
         let state = self.0.lock().unwrap();
-        now() + state.skipped - state.slept
+        now() + state.skipped - state.suspended
     }
 
     /// Runs a task of this process, which makes no progress during a pause.
@@ -82,9 +83,10 @@ impl SimProcess {
         unless_paused.await
     }
 
-    /// Sleeps on the process's monotonic clock, within [`Self::run`].
+    /// Sleeps on the process's monotonic clock. Call it within [`Self::run`], or the sleep can end during a pause.
     pub async fn sleep(&self, duration: Duration) {
         let deadline = self.monotonic_now() + duration;
+        // If the monotonic clock stopped during a pause, the simulator's timer fires too early, so sleep again.
         while self.monotonic_now() < deadline {
             SimRuntime::sleep(deadline.since(self.monotonic_now())).await;
         }

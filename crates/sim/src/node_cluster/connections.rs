@@ -1,4 +1,8 @@
 //! Decides which heartbeats and election messages have a connection, by the rules of the real transport.
+//!
+//! The simulator keeps no connections, so it checks a handshake for every message. `from` and `to` are the indexes of
+//! slots, which stand for computers. A node gets a new incarnation, and so becomes a different member, whenever its
+//! disk is replaced.
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
@@ -31,6 +35,7 @@ impl SimCluster {
                 me,
                 nodes: &nodes[to].configured,
                 membership: core.peers.membership(),
+                // These two fields serve to detect stale copies of disks, which the simulator does not have.
                 confirmed: &AckedLogPositions::default(),
                 old_copy: None,
             };
@@ -38,9 +43,11 @@ impl SimCluster {
         };
         let Some(rejection) = rejection else { return true };
 
-        let rejection_reaches_sender = self.world.member(from) == sender && !self.world.is_cut(to, from);
+        let sender_still_exists = self.world.member(from) == sender;
+        let rejection_reaches_sender = sender_still_exists && !self.world.is_cut(to, from);
         if rejection_reaches_sender {
             match rejection {
+                // A node exits when it learns that it was removed.
                 HandshakeRejection::Removed { .. } => self.kill(from),
                 HandshakeRejection::NotAMember { .. } => self.send_input(from, ElectionInput::NotAMember),
                 _ => {}
@@ -56,14 +63,16 @@ impl SimCluster {
         let node = &nodes[index_of(sender.node)];
         // Heartbeats go to every known incarnation of a node, so they use the route to the listening one if it exists.
         // Other messages go to the incarnation that the sender considers current.
-        let mut key = node.routes.to_member(listener);
-        if purpose != PeerTrafficClass::Heartbeat || !node.routes.contains(key) {
-            key = node.routes.to_node(listener.node);
-        }
-        if node.core.is_none() || !node.routes.contains(key) {
+        let listener_route = node.routes.to_member(listener);
+        let route = if purpose == PeerTrafficClass::Heartbeat && node.routes.contains(listener_route) {
+            listener_route
+        } else {
+            node.routes.to_node(listener.node)
+        };
+        if node.core.is_none() || !node.routes.contains(route) {
             return None;
         }
-        let (receiver, incarnation) = key;
+        let (receiver, incarnation) = route;
         // The term and the log position only serve to detect stale copies of disks, which the simulator does not have.
         Some(PeerHandshakeRequest {
             member: sender,

@@ -1,4 +1,8 @@
 //! Connects the node's executor to the simulated runtime and network.
+//!
+//! The executor carries out the effects that a node's core requests, through a [`NodeHost`]. A node is identified by
+//! the `index` of its slot, which stands for one computer. The slot's `epoch` changes whenever its process exits, so an
+//! epoch identifies one process.
 
 use std::time::Duration;
 
@@ -50,6 +54,7 @@ impl NodeHost for SimHost<'_> {
         let cluster = self.cluster.clone();
         let from = self.index;
         let to = index_of(to);
+        // Record each announced election win for the later checks.
         if let ElectionMessage::Coordinator { leadership, .. } = &message {
             cluster.nodes.lock().unwrap()[from].announced = Some(*leadership);
             cluster.winners.lock().unwrap().insert(*leadership);

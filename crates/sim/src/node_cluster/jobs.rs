@@ -1,4 +1,8 @@
 //! Connects the simulated jobs to the nodes' cores and processes, and checks each placement.
+//!
+//! A client *announces* a job to the nodes, and the coordinator responds with a *placement*: the node that should run
+//! the job. A node is identified by the `index` of its slot, which stands for one computer. The slot's `epoch` changes
+//! whenever its process exits, so an epoch identifies one process.
 
 use std::time::Duration;
 
@@ -14,6 +18,9 @@ use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::jobs::hosts::Hosts;
 use crate::jobs::network::Reach;
 use crate::raft_cluster::index_of;
+
+/// How long the load that is added to a job queue lasts, unless the next sample replaces it.
+const OTHER_LOAD_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Answers job announcements with the real cores, and records any placement on a suspected or inactive node.
 struct ClusterHosts<'a> {
@@ -33,7 +40,7 @@ impl Hosts for ClusterHosts<'_> {
         requests: &[EncryptionRequest],
         hints: PlacementHints,
     ) -> Vec<EncryptionResponse> {
-        let SimNode { core: Some(core), heard, .. } = &mut self.cluster.nodes.lock().unwrap()[node] else {
+        let SimNode { core: Some(core), peer_states, .. } = &mut self.cluster.nodes.lock().unwrap()[node] else {
             return Vec::new();
         };
         let responses = core.on_announcement(now(), requests, hints.clone(), NodeLoad::default());
@@ -47,7 +54,7 @@ impl Hosts for ClusterHosts<'_> {
             let is_active = if is_local {
                 core.recovery.state() == NodeState::Active
             } else {
-                heard.iter().any(|(member, state)| member.node == target && *state == NodeState::Active)
+                peer_states.iter().any(|(member, state)| member.node == target && *state == NodeState::Active)
             };
             let is_suspected = !is_local && core.election.suspects(target);
             if !is_active || is_suspected {
@@ -64,7 +71,7 @@ impl Hosts for ClusterHosts<'_> {
 }
 
 impl SimCluster {
-    /// Runs the jobs up to the present.
+    /// Passes the state of each node's process to the job simulation, and then runs the jobs up to the present.
     pub(crate) fn run_jobs(&self) -> Result<(), InvariantViolation> {
         let Some(jobs) = &mut *self.jobs.lock().unwrap() else { return Ok(()) };
         let mut hosts = ClusterHosts { cluster: self, violation: None };
@@ -93,7 +100,8 @@ impl SimCluster {
         }
     }
 
-    /// Asks a node to place a job without a client's hints, which could hide a mistake. Returns the chosen node.
+    /// Asks a node to place a job, and returns the chosen node. The request has no client hints, because hints could
+    /// hide a wrong choice by the node.
     pub(crate) fn place_job(&self, index: usize) -> Result<Option<usize>, InvariantViolation> {
         let request =
             EncryptionRequest { request_id: RequestId([0; 16]), operation: ImageJobKind::Seal, size_bytes: 1000 };
@@ -113,12 +121,13 @@ impl SimCluster {
         self.nodes.lock().unwrap()[index].burst = load;
     }
 
-    /// Returns the workers and the load of the node's job queue, with `other_load` added.
+    /// Sets the load that the node has apart from its jobs. Returns the number of workers and the total load, or `None`
+    /// if the node has no job queue.
     pub(super) fn sample_job_queue(&self, index: usize, other_load: NodeLoad) -> Option<(u32, LoadSample)> {
         let mut jobs = self.jobs.lock().unwrap();
         let world = &mut jobs.as_mut()?.world;
         let node = world.nodes.get_mut(index)?;
-        node.queue.external_load.set_added(world.now, other_load, Duration::from_secs(3600));
+        node.queue.external_load.set_added(world.now, other_load, OTHER_LOAD_LIFETIME);
         Some((node.workers, node.queue.sample_load(world.now)))
     }
 }

@@ -1,4 +1,7 @@
 //! Adds, replaces and removes simulated members, with the planner and the steps of a real leader.
+//!
+//! A node is identified by the `index` of its slot, which stands for one computer. Spare slots hold the nodes that are
+//! added later. A node gets a new incarnation, and so becomes a different member, whenever its disk is replaced.
 
 use std::time::Duration;
 
@@ -48,15 +51,20 @@ impl SimCluster {
         self.world.replace_disk(index);
         // In a cluster of one or two, nodes with empty disks could bootstrap a second cluster, so they use `--join`.
         if self.world.size < NODES {
-            self.nodes.lock().unwrap()[index].configured.clear();
+            self.use_join_flag(index);
         }
+    }
+
+    /// Makes the node start as with `--join`: it has no configured peers, and waits to be added to the cluster.
+    fn use_join_flag(&self, index: usize) {
+        self.nodes.lock().unwrap()[index].configured.clear();
     }
 
     /// Makes the slot's node a voter, in the background. In a free slot, it first starts a new node with `--join`.
     pub(crate) async fn add(&self, index: usize) {
         if !self.should_run(index) {
             self.wipe(index);
-            self.nodes.lock().unwrap()[index].configured.clear();
+            self.use_join_flag(index);
         }
         self.start(index).await;
         SimRuntime::spawn(self.clone().change_members(index, SlotChange::Add));
@@ -67,12 +75,13 @@ impl SimCluster {
         SimRuntime::spawn(self.clone().change_members(index, SlotChange::Remove));
     }
 
-    /// Makes the leader remove several voters at once, in the background. This takes a joint configuration, as any
-    /// change by a leader before release 0.6.0 does.
+    /// Makes the leader remove several voters at once, in the background. This exercises Raft's joint
+    /// configuration, which leaders before release 0.6.0 use for every change.
     pub(crate) fn remove_jointly(&self, indexes: &[usize]) {
         let leaving = indexes.iter().map(|index| self.world.member(*index)).collect();
         if let Some((group, _)) = self.world.leader().and_then(|(leader, _)| self.world.running_group(leader)) {
-            SimRuntime::spawn(async move { group.change_voters(&group.membership(), None, &leaving).await });
+            let promoted = None;
+            SimRuntime::spawn(async move { group.change_voters(&group.membership(), promoted, &leaving).await });
         }
     }
 
@@ -98,6 +107,7 @@ impl SimCluster {
                 }
                 SlotChange::Remove => ValidatedMembershipChange::Remove { node },
             };
+            // A real leader connects to the new node's addresses (its `place`) to ask for its identity and log.
             let identify =
                 |_, place| async move { Ok(HandshakeNodeStatus { member, place, last_log: world.last_log(index) }) };
             match member_changes::execute(&group, &membership, request, identify, || world.wall_time()).await {

@@ -3,6 +3,9 @@
 //!
 //! A node is identified by the `index` of its slot in the [`SimWorld`]. The slot's `epoch` changes whenever its process
 //! exits, which stops the tasks of that process.
+//!
+//! A *core* is a node's logic without I/O: it takes inputs and returns effects, which the executor carries out. The
+//! *coordinator* is the elected leader, and a *leadership* is a coordinator together with its term.
 
 mod connections;
 mod host;
@@ -63,7 +66,7 @@ struct SimNode {
     core: Option<NodeCore>,
     /// The nodes in its configuration file. Empty if it starts with `--join`.
     configured: Vec<NodeId>,
-    /// Identifies the membership that the core has last received.
+    /// The log positions of Raft's effective, committed and applied memberships when the core was last updated.
     membership_positions: [u64; 3],
     load: f64,
     /// Maximum random deviation from the base load on each tick.
@@ -71,9 +74,10 @@ struct SimNode {
     /// Load that is too recent to show in the average.
     burst: f64,
     /// The state in the last heartbeat from each peer.
-    heard: BTreeMap<MemberId, NodeState>,
+    peer_states: BTreeMap<MemberId, NodeState>,
     /// The epoch of the process that owns the job queue.
     job_epoch: Option<u64>,
+    /// Holds back heartbeats while the election has muted the node.
     throttle: HeartbeatThrottle,
     routes: PeerRoutes,
     /// The leadership that the node last announced for itself.
@@ -89,6 +93,7 @@ impl SimCluster {
         let configured: Vec<NodeId> = (0..world.size).map(|index| member(index).node).collect();
         let nodes = world.slots().map(|_| SimNode { configured: configured.clone(), ..SimNode::default() }).collect();
 
+        // `core_settings` replaces the first member's identity with that of each node.
         let settings =
             Arc::new(ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(member(0), configured) });
         SimCluster {
@@ -122,24 +127,25 @@ impl SimCluster {
         self.world.set_stalled(index, false);
         self.world.start(index).await;
         let Some((group, epoch)) = self.world.running_group(index) else { return };
-        if self.world.vote(index).is_some() {
-            // Once Raft responds, it has published the state from its disk.
+        let has_stored_state = self.world.vote(index).is_some();
+        if has_stored_state {
+            // Wait until Raft has published the state from its disk. Any query does that, so the result is not needed.
             let _ = group.log_end().await;
         }
 
         let local_id = group.me();
-        let nodes = self.nodes.lock().unwrap()[index].configured.clone();
-        let routes = PeerRoutes::configured(nodes.iter().copied().filter(|node| *node != local_id.node));
+        let configured = self.nodes.lock().unwrap()[index].configured.clone();
+        let routes = PeerRoutes::configured(configured.iter().copied().filter(|node| *node != local_id.node));
         let seed = self.world.random(|rng| rng.random());
         // Stagger the nodes' timers, as with real processes.
         let phase =
             self.world.random(|rng| Duration::from_micros(rng.random_range(0..HEARTBEAT_INTERVAL.as_micros() as u64)));
-        let settings = self.core_settings(local_id, nodes);
+        let settings = self.core_settings(local_id, configured);
         {
             let node = &mut self.nodes.lock().unwrap()[index];
             node.routes = routes;
             node.core = Some(NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, phase));
-            node.membership_positions = [0; 3];
+            node.membership_positions = Default::default();
         }
 
         // A real node knows its log and its load before it handles the first message.
@@ -178,7 +184,8 @@ impl SimCluster {
 
     /// Kills the process. Connected peers see the connection close after a short delay.
     pub fn kill(&self, index: usize) {
-        if !self.end_process(index) {
+        let was_running = self.end_process(index);
+        if !was_running {
             return;
         }
         self.world.crash(index);
@@ -286,8 +293,8 @@ impl SimCluster {
         None
     }
 
-    /// Checks election rule E7 on a settled cluster: the coordinator's history lists every announced election once, in
-    /// order. Returns that history.
+    /// Checks that the history in a settled cluster lists every announced election once, in order (rule E7 in
+    /// `image_cloud_core::election`). Returns that history.
     pub fn check_election_history(&self) -> Result<Vec<ElectionResult>, String> {
         let coordinator = self.coordinator().and_then(|leader| self.world.running_group(index_of(leader.node)));
         let (group, _) = coordinator.ok_or("there is no coordinator")?;
@@ -352,11 +359,12 @@ impl SimCluster {
         let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
             return false;
         };
-        *campaign != CampaignKind::Initialise
-            && self.settings.broken.contains(&election::ElectionRule::AnnounceConfirmed)
+        let is_voting_disabled = self.settings.broken.contains(&election::ElectionRule::AnnounceConfirmed);
+        // The campaign that bootstraps the cluster always runs.
+        is_voting_disabled && *campaign != CampaignKind::Initialise
     }
 
-    /// Sends heartbeats until the process exits.
+    /// Sends heartbeats until the process exits, `phase` after each multiple of the interval.
     async fn send_heartbeats(self, index: usize, epoch: u64, phase: Duration) {
         let mut filter = HeartbeatFilter::new(HEARTBEAT_INTERVAL, self.settings.suspicion);
         for sequence in 0.. {
@@ -418,6 +426,8 @@ impl SimCluster {
             return;
         }
         for to in self.world.slots().filter(|to| *to != index) {
+            // The plan says which peers get this heartbeat. Peers at the sparse rate get only some heartbeats, so the
+            // message tells them which interval to expect.
             let Some(rate) = plan.rate(self.world.member(to).node) else { continue };
             let cluster = self.clone();
             let heartbeat = heartbeat.clone();
@@ -426,7 +436,7 @@ impl SimCluster {
             SimRuntime::spawn(async move {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
-                    cluster.nodes.lock().unwrap()[to].heard.insert(member, heartbeat.state);
+                    cluster.nodes.lock().unwrap()[to].peer_states.insert(member, heartbeat.state);
                     let details = HeartbeatDetails { report, acks, sparse_interval };
                     cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
                 }

@@ -1,4 +1,8 @@
 //! Observes the simulated nodes and checks Raft's invariants.
+//!
+//! A node is identified by the `index` of its slot, which stands for one computer. The slot's `epoch` changes whenever
+//! its process exits, so an epoch identifies one process. In openraft, a vote is *committed* once a majority has
+//! granted it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -60,7 +64,7 @@ impl SimWorld {
         if let Some(violation) = self.state().violation.clone() {
             return Err(violation);
         }
-        // Observations are expensive, and an idle cluster yields the same one again.
+        // Observations are expensive, so skip the check if no node has changed since the last one.
         let progress: Vec<NodeProgress> = self.slots().map(|index| self.progress(index)).collect();
         if self.state().checked == progress {
             return Ok(());
@@ -98,6 +102,7 @@ impl SimWorld {
         sets
     }
 
+    /// Captures the node's disk and Raft state. Each purged entry is reported only once.
     fn observe(&self, index: usize) -> RaftNodeObservation {
         let running_group = self.running_group(index);
         let epoch = self.epoch(index);
@@ -133,6 +138,8 @@ impl SimWorld {
         self.check_replicas_agree()
     }
 
+    /// Checks that every acknowledged test command and ledger write is in the committed log. Acknowledgments count
+    /// entries from 1, but log indexes start at 0.
     fn check_durability(&self) -> Result<(), InvariantViolation> {
         let invariants = self.invariants.lock().unwrap();
         for (number, acked_position) in self.acknowledged.lock().unwrap().iter() {
@@ -165,7 +172,8 @@ impl SimWorld {
             return Err(no_progress("a membership change is incomplete"));
         }
         // Skip members whose disks were lost and not replaced, which Raft cannot repair.
-        let members = membership.places.keys().filter(|member| self.member(index_of(member.node)) == **member);
+        let all_members = membership.places.keys();
+        let members = all_members.filter(|member| self.member(index_of(member.node)) == **member);
         let states: Vec<_> = members.map(|member| self.state_of(*member)).collect();
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
             return Err(no_progress("the replicas differ"));

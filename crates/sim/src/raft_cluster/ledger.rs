@@ -1,4 +1,5 @@
-//! Runs the product's forwarding and its write queue on a simulated node.
+//! Reads and writes the ledger (the replicated state) on a simulated node, with the production code that forwards
+//! requests to the leader and queues writes there.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -34,7 +35,8 @@ impl SimLedger {
         Box::pin(async move { Ok(forward_to_leader::write(self, write).await?.answer) })
     }
 
-    /// Waits for the read barrier, and returns the number of entries that a read then sees.
+    /// Waits until this node has applied everything that was committed before the call. Returns the number of entries
+    /// that a read then sees.
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<u64, ProposeError>> {
         Box::pin(async move {
             forward_to_leader::read_barrier(self).await?;
@@ -44,7 +46,9 @@ impl SimLedger {
 
     fn queue(&self) -> &ProposalQueue {
         self.queue.get_or_init(|| {
-            let config = RaftConfig::new(self.group.me(), "");
+            // Only the default limits of the queue are needed from the configuration.
+            let unused_directory = "";
+            let config = RaftConfig::new(self.group.me(), unused_directory);
             ProposalQueue::start(self.group.clone(), self.world.clone(), config.waiting_writes, config.answers_bytes)
         })
     }
@@ -60,6 +64,7 @@ impl ForwardingHost for SimLedger {
     fn commit(&self, write: LedgerWriteCommand) -> BoxFuture<'_, Result<LedgerCommandResult, ProposeError>> {
         // A client that retries early can send a duplicate, so one entry may contain the same request twice.
         let copies = if self.world.random(|rng| rng.random_bool(0.1)) { 2 } else { 1 };
+        // The queue rejects writes that may have waited through a process pause. Mark this write as new.
         let arrival = self.world.observe_pauses().fresh_arrival();
         Box::pin(async move {
             self.group.ensure_leader()?;
@@ -97,7 +102,8 @@ impl ProposalClocks for SimWorld {
 
     /// Never reports a pause. Like Raft's timers, the write queue keeps running while its process is paused.
     fn observe_pauses(&self) -> PauseDetector {
-        PauseDetector::new(ClockReading::new(Duration::ZERO, 0))
+        let time_zero = ClockReading::new(Duration::ZERO, 0);
+        PauseDetector::new(time_zero)
     }
 }
 

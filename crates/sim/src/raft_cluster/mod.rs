@@ -49,6 +49,10 @@ const SPARE_SLOTS: usize = 2;
 
 const FIRST_INCARNATION: u64 = 100;
 
+// These are small, so that even short runs take snapshots and purge their logs.
+const ENTRIES_PER_SNAPSHOT: u64 = 25;
+const ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 5;
+
 type SimRaftGroup = RaftGroup<SimRuntime>;
 
 /// One computer.
@@ -65,9 +69,10 @@ struct SimSlot {
     is_powered_off: bool,
     /// `Some` while the process is paused, with a sender for each waiting task. Dropping them wakes the tasks in order.
     waiting: Option<Vec<oneshot::Sender<()>>>,
+    /// Tells Raft how long the current disk sync has been running.
     sync_timer: Arc<StallTimer>,
     write_queue: Arc<OnceLock<ProposalQueue>>,
-    /// Held while a [`test_command`] is in flight, because Raft times only one entry.
+    /// Held while a [`test_command`] is in flight, because `propose_timed` allows only one entry at a time.
     commit_lock: Arc<futures::lock::Mutex<()>>,
 }
 
@@ -94,7 +99,8 @@ struct SimWorldState {
     /// Indexed by sender, then receiver.
     links: [[SimLink; MAX_NODES]; MAX_NODES],
     violation: Option<InvariantViolation>,
-    /// Number of disks created. Each new disk gets a new incarnation.
+    /// Numbers the disks, so that each gets a new incarnation. The first [`MAX_NODES`] numbers are for the initial
+    /// disks.
     disks_created: u64,
     /// Total messages sent, of any kind.
     messages_sent: u64,
@@ -123,7 +129,7 @@ pub struct SimWorld {
     fsync_mode: FsyncMode,
     network: Option<Arc<dyn NetworkModel>>,
     invariants: Arc<Mutex<InvariantChecker>>,
-    /// Log position of each acknowledged command.
+    /// The log position of each acknowledged [`test_command`], by its number.
     acknowledged: Arc<Mutex<BTreeMap<u64, LogPosition>>>,
 }
 
@@ -216,12 +222,13 @@ impl SimWorld {
 
     pub async fn start(&self, index: usize) {
         let epoch = self.epoch(index);
-        let mut settings = RaftConfig::new(self.member(index), PathBuf::new());
-        settings.keep_after_snapshot = 5;
+        let unused_directory = PathBuf::new();
+        let mut settings = RaftConfig::new(self.member(index), unused_directory);
+        settings.keep_after_snapshot = ENTRIES_KEPT_AFTER_SNAPSHOT;
         let transport = Arc::new(SimTransport { world: self.clone(), from: index, epoch });
         let disk = self.disk(index);
         let machine = StateMachine::load(Arc::new(disk.clone())).expect("simulated snapshots are always readable");
-        let snapshot_policy = SnapshotPolicy::LogsSinceLast(25);
+        let snapshot_policy = SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT);
         let group = match SimRaftGroup::start(&settings, snapshot_policy, transport, disk.open(), machine).await {
             Ok(group) => group,
             Err(error) => {
@@ -259,7 +266,7 @@ impl SimWorld {
         }
     }
 
-    /// Drops the nodes after a run, because their transports refer to this world.
+    /// Drops the nodes after a run. Their transports refer to this world, and that cycle would leak both.
     pub fn release(&self) {
         // Take the slots out first, so that they are dropped without holding the lock.
         let slots = std::mem::take(&mut self.state().slots);
@@ -329,7 +336,7 @@ impl SimWorld {
         log_position(group.raft().data_metrics().borrow_watched().last_log)
     }
 
-    /// Returns the latest leadership known to a node.
+    /// Returns the candidate and term of a running node's current vote, which is the latest leadership that it knows.
     pub fn known_leadership(&self, index: usize) -> Option<ElectedCoordinator> {
         let (group, _) = self.running_group(index)?;
         let vote = group.raft().server_metrics().borrow_watched().vote;
@@ -356,7 +363,8 @@ impl SimWorld {
         self.running_group(index).is_some_and(|(group, _)| group.membership().voters.contains(&group.me()))
     }
 
-    /// Starts a campaign in the background, as the election core does.
+    /// Starts a campaign in the background, as the election core does. `vacancy` is the leader that is believed to have
+    /// failed, with its term.
     pub fn campaign(&self, index: usize, campaign: CampaignKind, vacancy: Option<ElectedCoordinator>) {
         // The core never campaigns unless the node is a voter according to its own log.
         if let Some((group, _)) = self.running_group(index)
@@ -364,6 +372,7 @@ impl SimWorld {
         {
             let world = self.clone();
             SimRuntime::spawn(async move {
+                // A campaign makes up to two calls to the local Raft instance.
                 world.await_bounded(2 * LOCAL_RAFT_TIMEOUT, group.campaign(campaign, vacancy)).await
             });
         }
@@ -374,6 +383,7 @@ impl SimWorld {
         if let Some((group, _)) = self.running_group(index) {
             let world = self.clone();
             SimRuntime::spawn(async move {
+                // A transfer makes two calls to the local Raft instance, and one to the target.
                 world.await_bounded(2 * LOCAL_RAFT_TIMEOUT + PEER_RPC_TIMEOUT, group.transfer_leadership(to)).await
             });
         }
@@ -381,15 +391,16 @@ impl SimWorld {
 
     /// Proposes a command on a node in the background.
     pub fn propose(&self, index: usize, number: u64) {
-        SimRuntime::spawn(self.clone().write(index, number));
+        SimRuntime::spawn(self.clone().commit_test_command(index, number));
     }
 
     /// Commits a command on a node after the previous one, and records it if it is acknowledged.
-    async fn write(self, index: usize, number: u64) {
+    async fn commit_test_command(self, index: usize, number: u64) {
         let Some((group, _)) = self.running_group(index) else { return };
         let lock = self.state().slots[index].commit_lock.clone();
-        let _turn = lock.lock_owned().await;
-        if let Ok(applied) = group.propose_timed(test_command(number), 0).await {
+        let _guard = lock.lock_owned().await;
+        let entry_bytes = 0;
+        if let Ok(applied) = group.propose_timed(test_command(number), entry_bytes).await {
             self.acknowledged.lock().unwrap().insert(number, applied.position);
         }
     }
@@ -442,5 +453,6 @@ pub fn members() -> BTreeMap<MemberId, MemberAddresses> {
 
 pub(crate) fn addresses_of(index: usize) -> MemberAddresses {
     let address = |port: usize| SocketAddr::from(([127, 0, 0, 1], port as u16));
+    // The ports are arbitrary, but distinct.
     MemberAddresses::new(address(1 + index), address(1001 + index))
 }

@@ -1,4 +1,8 @@
 //! The simulated network: latency, loss and partitions.
+//!
+//! A node is identified by the `index` of its slot, which stands for one computer. The slot's `epoch` changes whenever
+//! its process exits, so an epoch identifies one process. A node gets a new incarnation, and so becomes a different
+//! member, whenever its disk is replaced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +57,7 @@ pub struct SimMessage {
     pub from: usize,
     pub to: usize,
     pub body: SimMessageBody,
-    /// Whether the link is cut.
+    /// Whether the link is cut, or the sender is in a simulated failure.
     pub is_cut: bool,
     /// The random latency that applies without a model, or `None` if the message is lost at random.
     pub latency: Option<Duration>,
@@ -112,7 +116,8 @@ impl RaftTransport for SimTransport {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
                 return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
             }
-            if !world.wait_until_scheduled(from, epoch).await {
+            let is_sender_alive = world.wait_until_scheduled(from, epoch).await;
+            if !is_sender_alive {
                 return None;
             }
             let is_delivered = world.transmit(from, to, SimMessageBody::Request(request.clone())).await;
@@ -128,7 +133,8 @@ impl RaftTransport for SimTransport {
             let handle_write = |write| handle_forwarded_write(&target, write);
             let response = target.raft().receive(sender, request.to_vec(), handle_write).await;
             let body = SimMessageBody::Response(request, response.as_slice().into());
-            if !world.wait_until_scheduled(to, target_epoch).await {
+            let is_target_alive = world.wait_until_scheduled(to, target_epoch).await;
+            if !is_target_alive {
                 return None;
             }
             let is_response_delivered = world.transmit(to, from, body).await;
@@ -159,6 +165,7 @@ impl SimWorld {
         let message = self.new_message(from, to, body);
         let delay = self.state().links[from][to].delay_next_message(now());
         let epoch = self.epoch(to);
+        // The model also sees the messages on a cut link, so that it can trace them.
         let latency = match &self.network {
             Some(network) => network.on_send(&message),
             None => message.latency,

@@ -16,8 +16,10 @@ use crate::raft_cluster::{SimWorld, index_of};
 pub(super) enum FaultKind {
     Crash,
     PowerLoss,
+    /// Begins a graceful shutdown.
     Stop,
     Pause,
+    /// The process keeps running, but neither sends nor receives for a while.
     SimulatedFailure,
     OneWayCut,
     TwoWayCut,
@@ -26,6 +28,7 @@ pub(super) enum FaultKind {
     SlowDisk,
     Load,
     Membership,
+    /// Kills a node and empties its disk.
     Wipe,
     /// Forces a campaign or a leadership transfer. Raft must stay safe even if the nodes wrongly agree that the leader
     /// has failed.
@@ -63,8 +66,9 @@ pub(super) struct Scenario {
     pub faults: Vec<FaultKind>,
     pub has_busy_clients: bool,
     pub has_jobs: bool,
+    /// Whether Raft's own elections replace the nomination by load.
     pub uses_raft_strategy: bool,
-    /// Whether the hold time and the cooldown are short enough for transfers to happen within the run.
+    /// Whether the waits before and between leadership transfers are short enough for transfers to happen in the run.
     pub transfers_quickly: bool,
     /// Whether the cluster starts at version 10, and finishes its upgrade amid the faults.
     pub is_upgrading: bool,
@@ -156,11 +160,12 @@ impl Scenario {
         commands
     }
 
-    /// Returns a command that starts or ends one fault.
+    /// Returns a command that starts or ends one fault, or `None` if the drawn fault is not possible now.
     pub fn next_command(&self, rng: &mut SmallRng, cluster: &SimCluster) -> Option<String> {
         let world = &cluster.world;
         let nodes: Vec<usize> = world.slots().filter(|index| cluster.should_run(*index)).collect();
         let leader = world.leader().map(|(leader, _)| leader);
+        // Draw the arguments for all kinds of fault first. Each command uses only some of them.
         let index = choose_target(rng, &nodes, leader)?;
         let node = names(&[index]);
         let other = names(&[*nodes.choose(rng)?]);
@@ -175,6 +180,7 @@ impl Scenario {
 
         use FaultKind::*;
         Some(match pick(rng, &self.faults) {
+            // These faults take nodes down, so they end by starting some nodes again.
             Crash | PowerLoss | Stop | Wipe if !down.is_empty() && rng.random_bool(0.6) => {
                 let count = rng.random_range(1..=down.len());
                 format!("start {}", names(&down.sample(rng, count).copied().collect::<Vec<_>>()))
@@ -182,6 +188,7 @@ impl Scenario {
             Crash => format!("kill {node}"),
             PowerLoss if rng.random_bool(0.2) => format!("power-off {}", names(&nodes)),
             PowerLoss => format!("power-off {node}"),
+            // A stopping node does not exit by itself in the simulator, so `kill` completes the shutdown.
             Stop if ends_fault => format!("kill {node}"),
             Stop => format!("stop {node}"),
             Pause if world.is_paused(index) => format!("resume {node}"),
@@ -215,6 +222,7 @@ impl Scenario {
 /// Chooses the node that a fault affects, with a bias towards the leader.
 fn choose_target(rng: &mut SmallRng, nodes: &[usize], leader: Option<usize>) -> Option<usize> {
     let targets_leader = leader.is_some() && rng.random_bool(0.25);
+    // This is drawn even if the leader is chosen. Skipping the draw would change what each seed does.
     let random_node = nodes.choose(rng).copied();
     if targets_leader { leader } else { random_node }
 }
@@ -223,6 +231,7 @@ fn choose_target(rng: &mut SmallRng, nodes: &[usize], leader: Option<usize>) -> 
 fn choose_peers(rng: &mut SmallRng, nodes: &[usize], target: usize) -> Vec<usize> {
     let peers: Vec<usize> = nodes.iter().copied().filter(|peer| *peer != target).collect();
     let count = if rng.random() { 1 } else { rng.random_range(1..=nodes.len()) };
+    // If `count` exceeds the number of peers, `sample` returns them all.
     peers.sample(rng, count).copied().collect()
 }
 

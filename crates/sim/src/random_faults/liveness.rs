@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::runtime::SimRuntime;
 use futures::FutureExt;
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::membership::majority;
+use image_cloud_base::protocol::membership::majority as quorum_size;
 use image_cloud_base::protocol::status::NodeState;
 use openraft::AsyncRuntime;
 use rand::RngExt;
@@ -21,8 +21,9 @@ use crate::runtime::now;
 /// Time within which a client of the majority must complete a write and a read.
 pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The term has settled after this long without a change. This exceeds the time until Raft's own elections take over
-/// (the dead-man switch) plus their timeout. It also exceeds the longest cooldown in a run with quick transfers.
+/// The term has settled after this long without a change. The window outlasts the timers that can still start a term:
+/// the fallback to Raft's own elections when no leader emerges, plus their timeout, and the longest cooldown between
+/// leadership transfers in a scenario with `transfers_quickly`.
 const QUIET_WINDOW: Duration = Duration::from_secs(6);
 
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,17 +41,19 @@ impl Run {
     /// Heals one majority, and checks that it makes progress. Returns `false` if there is none.
     pub(super) async fn check_one_majority(&mut self) -> Checked<bool> {
         while let Some(majority) = self.choose_majority() {
-            self.note(&format!("# Only {} are healed.", names(&majority)));
+            self.add_to_transcript(&format!("# Only {} are healed.", names(&majority)));
             self.heal(&majority).await?;
             // Jobs need only one usable node.
-            self.heal_jobs(&majority[..1]);
+            let job_node = majority[0];
+            self.heal_jobs(&[job_node]);
             match self.check_progress_and_stability(&majority).await {
-                // A membership change that was under way has ended the majority, so another is needed.
+                // A membership change has completed, and the healed nodes are no longer a majority. The failure is
+                // therefore expected, so try again with another majority.
                 Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
                     if !self.is_majority(&majority) => {}
                 Err(violation) => return Err(violation),
                 Ok(()) => {
-                    self.check_job_completion(majority[0])?;
+                    self.check_job_completion(job_node)?;
                     return Ok(true);
                 }
             }
@@ -62,7 +65,7 @@ impl Run {
     fn is_majority(&self, nodes: &[usize]) -> bool {
         self.world.voter_sets().iter().all(|voters| {
             let included = nodes.iter().filter(|index| voters.contains(&self.world.member(**index))).count();
-            included >= majority(voters.len())
+            included >= quorum_size(voters.len())
         })
     }
 
@@ -112,12 +115,14 @@ impl Run {
 
     async fn check_progress_and_stability(&mut self, majority: &[usize]) -> Checked {
         let healed_at = now();
-        // A write can reveal a fault, so an idle cluster is sometimes left alone at first.
+        // A write can help the nodes notice a fault. Half of the runs delay the write, to test detection without that
+        // help.
         let idle_time = if self.rng.random() { Duration::ZERO } else { DETECTION_DELAY };
         self.wait(idle_time).await?;
         self.write_and_read(majority, PROGRESS_TIMEOUT - idle_time).await?;
         self.stats.recovery_time = now().since(healed_at);
 
+        // Judge only the leadership transfers that start after the nodes have had time to notice the faults.
         self.wait(DETECTION_DELAY.saturating_sub(now().since(healed_at))).await?;
         self.transfers.lock().unwrap().clear();
         let settled = self.wait_for_stable_term(majority).await;
@@ -152,7 +157,7 @@ impl Run {
     }
 
     pub(super) async fn write_and_read(&mut self, nodes: &[usize], timeout: Duration) -> Checked {
-        self.note(&format!("# A client of {} writes and reads.", names(nodes)));
+        self.add_to_transcript(&format!("# A client of {} writes and reads.", names(nodes)));
         let mut client = SimRuntime::spawn(self.clients.clone().write_and_read(nodes.to_vec()));
         let is_done = |_: &Run| (&mut client).now_or_never().is_some();
         self.expect_within(timeout, RaftInvariant::Progress, "the client did not finish", is_done).await
@@ -162,7 +167,7 @@ impl Run {
     fn can_lead(&self, index: usize) -> bool {
         self.world.voter_sets().iter().any(|voters| {
             let reachable = voters.iter().filter(|voter| self.can_reach(index, **voter));
-            reachable.count() >= majority(voters.len())
+            reachable.count() >= quorum_size(voters.len())
         })
     }
 
@@ -171,7 +176,7 @@ impl Run {
         let world = &self.world;
         let peer = index_of(voter.node);
         let has_its_disk = world.member(peer) == voter;
-        let is_responsive = self.all(&[peer], |core| !core.has_failed()) && !world.is_paused(peer);
+        let is_responsive = self.node_satisfies(peer, |core| !core.has_failed()) && !world.is_paused(peer);
         let has_fast_link =
             world.is_host_reachable(index, peer) && world.round_trip_delay(index, peer) < MAX_ROUND_TRIP;
         has_its_disk && is_responsive && has_fast_link
@@ -179,20 +184,22 @@ impl Run {
 
     /// Heals everything, and checks that the nodes come to agree.
     pub(super) async fn check_convergence(&mut self) -> Checked {
-        self.note("# Everything is healed.");
+        self.add_to_transcript("# Everything is healed.");
         let nodes: Vec<usize> = self.world.slots().filter(|index| self.nodes.cluster.should_run(*index)).collect();
+        // The command heals the links of all slots, and the method also the processes and disks of `nodes`.
         self.execute("heal").await;
         self.heal(&nodes).await?;
         *self.is_writing.lock().unwrap() = false;
         self.wait_until(CONVERGENCE_TIMEOUT, |run| run.clients.is_finished()).await?;
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
+        // If the wait times out, the repeated check reports what is still wrong.
         self.wait_until(CONVERGENCE_TIMEOUT, |run| run.check_healed_cluster().is_ok()).await?;
         self.check_healed_cluster()
     }
 
     /// Whether the node is running and does not suspect the peer.
     fn trusts(&self, index: usize, peer: usize) -> bool {
-        self.all(&[index], |core| !core.election.suspects(self.world.member(peer).node))
+        self.node_satisfies(index, |core| !core.election.suspects(self.world.member(peer).node))
     }
 
     /// Checks that the replicas are equal, and that all voters trust each other and follow the leader.
@@ -212,7 +219,7 @@ impl Run {
                     format!("{node} still suspects n{}", peer + 1),
                 ));
             }
-            let is_in_sync = self.all(&[index], |core| {
+            let is_in_sync = self.node_satisfies(index, |core| {
                 core.election.coordinator() == leadership && core.recovery.state_for_elections() == NodeState::Active
             });
             if !is_in_sync {

@@ -18,8 +18,12 @@ use crate::jobs::faults::{FaultyJobs, JobFault};
 /// The shares are not checked if that takes longer than this. The job simulation without Raft covers such workloads.
 const MAX_SHARE_CHECK_TIME: Duration = Duration::from_secs(18);
 
-/// The time until new loads take full effect: recent placements and the loads frozen for an election expire within it.
+/// The time until new loads take full effect. Until then, recent placements still count as load, and a node may repeat
+/// the load that it reported in the last election.
 const LOAD_DELAY: Duration = Duration::from_millis(1200);
+
+const NO_LOAD: f64 = 0.0;
+const NO_JITTER: f64 = 0.0;
 
 impl Run {
     /// Calls `action` on the jobs, or returns `None` if the run has none.
@@ -53,7 +57,7 @@ impl Run {
             }
             jobs.inject_random(&mut self.rng)
         };
-        self.note(&format!("# {fault}."));
+        self.add_to_transcript(&format!("# {fault}."));
     }
 
     pub(super) fn heal_jobs(&self, nodes: &[usize]) {
@@ -83,9 +87,9 @@ impl Run {
         if time <= MAX_SHARE_CHECK_TIME {
             self.heal_jobs(&slots);
             for node in &slots {
-                self.nodes.cluster.set_load(*node, 0.0, 0.0);
+                self.nodes.cluster.set_load(*node, NO_LOAD, NO_JITTER);
             }
-            self.note("# All job faults and loads end.");
+            self.add_to_transcript("# All job faults and loads end.");
             self.wait(time).await?;
             self.check_jobs(|jobs| jobs.check_shares(&voters))?;
         }
@@ -98,17 +102,23 @@ impl Run {
     /// instantaneous loads, and the next election the averaged ones.
     pub(super) async fn check_choices_by_load(&mut self) -> Checked {
         let mut nodes = self.active_voters();
-        // An idle leader eventually appends an entry of its own. If it did so just before it is killed, the
-        // least-loaded node could lose its rank because of a shorter log. A write postpones that entry.
+        // This check ends by killing the leader. The survivors' logs must then be equal, because a node with a shorter
+        // log can lose its rank. An idle leader eventually appends an entry of its own, which might reach only some of
+        // them. Writing now postpones that entry.
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
         nodes.shuffle(&mut self.rng);
-        self.note(&format!("# Averaged loads rise, and instantaneous ones fall, in the order {}.", names(&nodes)));
+        self.add_to_transcript(&format!(
+            "# Averaged loads rise, and instantaneous ones fall, in the order {}.",
+            names(&nodes)
+        ));
         for index in self.world.slots() {
             let rank = nodes.iter().position(|node| *node == index).unwrap_or(0) as f64;
-            // The averages differ too little to cause a leadership transfer. The bursts differ so much that recent
-            // placements cannot change their order.
-            self.nodes.cluster.set_load(index, rank / 10.0, 0.0);
-            self.nodes.cluster.set_burst(index, 700.0 - 100.0 * rank);
+            // The averages differ too little to cause a leadership transfer.
+            let averaged_load = rank / 10.0;
+            // A burst adds only to the instantaneous load. The steps are too large for recent placements to outweigh.
+            let burst = 700.0 - 100.0 * rank;
+            self.nodes.cluster.set_load(index, averaged_load, NO_JITTER);
+            self.nodes.cluster.set_burst(index, burst);
         }
         self.wait(LOAD_DELAY).await?;
 
@@ -118,7 +128,8 @@ impl Run {
         }
         let Some((leader, _)) = self.world.leader() else { return Ok(()) };
         let placed = self.nodes.cluster.place_job(leader)?;
-        if placed != nodes.last().copied() {
+        let node_with_lowest_burst = nodes.last().copied();
+        if placed != node_with_lowest_burst {
             return Err(InvariantViolation::new(
                 RaftInvariant::Placement,
                 format!("a job went to {}", names(placed.as_slice())),
@@ -131,8 +142,8 @@ impl Run {
         }
         self.campaigns.lock().unwrap().clear();
         self.execute(&format!("kill {}", names(&[leader]))).await;
-        let top = nodes.into_iter().find(|node| *node != leader);
-        let is_first = |run: &Run| run.campaigns.lock().unwrap().first().copied() == top;
+        let survivor_with_lowest_average = nodes.into_iter().find(|node| *node != leader);
+        let is_first = |run: &Run| run.campaigns.lock().unwrap().first().copied() == survivor_with_lowest_average;
         self.stats.has_checked_nomination = true;
         self.expect_within(4 * LOAD_DELAY, RaftInvariant::Nomination, "the top node was not nominated first", is_first)
             .await
@@ -147,7 +158,7 @@ impl Run {
         self.world
             .slots()
             .filter(|index| self.world.is_voter(*index) && self.nodes.cluster.should_run(*index))
-            .filter(|index| self.all(&[*index], |core| core.recovery.state() == NodeState::Active))
+            .filter(|index| self.node_satisfies(*index, |core| core.recovery.state() == NodeState::Active))
             .collect()
     }
 }

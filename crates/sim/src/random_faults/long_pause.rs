@@ -1,4 +1,7 @@
 //! Pauses one process of a healed cluster for minutes or days, amid the writes of [`LateWrites`].
+//!
+//! A copy of a write that waits through the pause is *late*: it could be applied a second time. [`LateWriteRules`]
+//! selects the defenses against that.
 
 use std::time::Duration;
 
@@ -42,7 +45,7 @@ impl LongPause {
     /// Draws a pause and the rules against late writes: either a single rule that must suffice, or all three.
     pub(super) fn random(rng: &mut SmallRng) -> LongPause {
         let sleeper = pick(rng, &[Sleeper::Coordinator, Sleeper::Follower, Sleeper::Client]);
-        let own_rule = LateWriteRules {
+        let sleeper_rule = LateWriteRules {
             ledger_remembers: false,
             nodes_check_pauses: sleeper != Sleeper::Client,
             clients_limit_retries: sleeper == Sleeper::Client,
@@ -58,7 +61,8 @@ impl LongPause {
             kind: pick(rng, &[PauseKind::Signal, PauseKind::Lid]),
             length: Duration::from_secs(rng.random_range(MIN_PAUSE_SECONDS..max_seconds)),
             skips_idle_time,
-            rules: pick(rng, &[own_rule, own_rule, ledger_rule, all_rules]),
+            // `sleeper_rule` is listed twice, which makes it twice as likely.
+            rules: pick(rng, &[sleeper_rule, sleeper_rule, ledger_rule, all_rules]),
         }
     }
 }
@@ -66,19 +70,23 @@ impl LongPause {
 impl Run {
     /// Runs the pause, and checks that no write is applied twice and no acknowledged write is lost.
     pub(super) async fn check_long_pause(&mut self, pause: LongPause) -> Checked {
-        self.note(&format!("# {pause:?}"));
+        self.add_to_transcript(&format!("# {pause:?}"));
         if pause.rules.ledger_remembers {
             self.finish_upgrade().await?;
         }
         let targets = self.targets_with_sleeper_first(pause.sleeper);
-        let node = (pause.sleeper != Sleeper::Client).then_some(targets[0]);
+        let first_target = targets[0];
+        let paused_node = if pause.sleeper == Sleeper::Client { None } else { Some(first_target) };
         let writes = LateWrites::start(&self.world, pause.rules, &targets);
         self.wait(START_WINDOW / 2).await?;
 
         let paused_at = now();
-        writes.pause(node);
-        if let Some(node) = node {
+        // This pauses only the sleeper's handling of the writes. For a node, the command pauses the rest of its
+        // process.
+        writes.pause(paused_node);
+        if let Some(node) = paused_node {
             self.execute(&format!("pause {}", names(&[node]))).await;
+            // The client is still running, and retries its writes on the other nodes.
             self.wait_for_writes(&writes).await?;
         }
         // Wait until the other nodes' requests have timed out, and they have seen a gap in the heartbeats.
@@ -88,11 +96,12 @@ impl Run {
         self.wait(idle_time - skipped).await?;
         self.world.skip_ledger_time(skipped);
 
-        writes.resume(node, pause.kind, skipped);
-        if let Some(node) = node {
+        writes.resume(paused_node, pause.kind, skipped);
+        if let Some(node) = paused_node {
             self.execute(&format!("resume {}", names(&[node]))).await;
         }
         self.wait_for_writes(&writes).await?;
+        // Give the late copies time to be applied.
         self.wait(REQUEST_TIMEOUT).await?;
         self.check_convergence().await?;
         self.stats.has_long_pause = true;

@@ -37,16 +37,18 @@ use crate::script::trace::Trace;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Time within which a running member must accept jobs.
 const JOBS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest period of a trace in which recurring lines are printed once.
+/// The trace is moved to the transcript at least this often. Identical lines are merged only within one such batch.
 const TRACE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The longest pause of a busy client between two writes, in microseconds.
+/// The longest time that [`write_continuously`] waits for a write, and the longest pause after it.
 const MAX_WRITE_GAP_MICROS: u64 = 100_000;
 
-/// Each write with an unknown outcome multiplies the cost of the search. Above this, only commit indexes are checked.
+/// `check_by_search` is skipped if more writes than this have an unknown outcome, because each multiplies its cost.
 const MAX_UNKNOWN_WRITES: usize = 10;
 
 /// One seed in this many has a long pause, which nearly doubles its cost.
@@ -128,7 +130,8 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
     let transfers = Transfers::default();
     let campaigns = Campaigns::default();
     let observer = observe_effects(level, trace.clone(), transfers.clone(), campaigns.clone());
-    let cluster = SimCluster::new(world, Vec::new(), Some(observer));
+    let disabled_rules = Vec::new();
+    let cluster = SimCluster::new(world, disabled_rules, Some(observer));
     let mut run = Run {
         transcript: vec![format!("# {scenario:?}"), format!("nodes {}", scenario.size)],
         clients: SimClients::new(cluster.clone(), client_bug),
@@ -148,7 +151,7 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
         run.execute("status").await;
         result
     });
-    // The nodes and the world refer to each other.
+    // Break the reference cycle between the nodes and the world.
     run.world.release();
     RunOutcome { result: result.map(|()| run.stats), transcript: run.transcript }
 }
@@ -247,8 +250,10 @@ impl Run {
         self.execute(&format!("load {}", loads.join(" "))).await;
         let initial: Vec<usize> = (0..self.scenario.size).collect();
         self.execute(&format!("start {}", names(&initial))).await;
-        let has_started = |run: &Run| run.all(&initial, |core| core.raft.applied > 0);
-        self.expect_within(JOBS_TIMEOUT, RaftInvariant::Progress, "the cluster did not bootstrap", has_started).await?;
+        let has_started =
+            |run: &Run| initial.iter().all(|index| run.node_satisfies(*index, |core| core.raft.applied > 0));
+        self.expect_within(BOOTSTRAP_TIMEOUT, RaftInvariant::Progress, "the cluster did not bootstrap", has_started)
+            .await?;
         let gap = self.scenario.gap(&mut self.rng);
         self.wait(gap).await
     }
@@ -273,9 +278,11 @@ impl Run {
             if let Some(command) = self.scenario.next_command(&mut self.rng, &self.nodes.cluster) {
                 self.execute(&command).await;
             }
+            // The final steps form the burst, in which no time passes.
             let gap = if step < self.scenario.steps { self.scenario.gap(&mut self.rng) } else { Duration::ZERO };
             self.wait(gap).await?;
         }
+        // Finally, break random links and disks all over the cluster.
         for command in self.scenario.scramble(&mut self.rng, &self.world) {
             self.execute(&command).await;
         }
@@ -294,19 +301,20 @@ impl Run {
         })
     }
 
-    /// Whether all of these nodes are running and satisfy the condition.
-    fn all(&self, nodes: &[usize], condition: impl Fn(&NodeCore) -> bool) -> bool {
-        nodes.iter().all(|index| self.nodes.cluster.inspect(*index, &condition) == Some(true))
+    /// Whether the node is running and satisfies the condition.
+    fn node_satisfies(&self, index: usize, condition: impl FnOnce(&NodeCore) -> bool) -> bool {
+        self.nodes.cluster.inspect(index, condition) == Some(true)
     }
 
+    /// Executes a script command (see `crate::script`), and adds it and its output to the transcript.
     async fn execute(&mut self, command: &str) {
-        self.note(command);
+        self.add_to_transcript(command);
         let output = self.nodes.execute(command).await;
         self.transcript.extend(output);
     }
 
     /// Adds a line to the transcript, after what has happened since the previous one.
-    fn note(&mut self, line: &str) {
+    fn add_to_transcript(&mut self, line: &str) {
         self.flush_trace();
         self.transcript.push(line.to_owned());
     }
@@ -360,7 +368,7 @@ impl Run {
     fn check_job_availability(&mut self) -> Checked {
         for index in self.world.slots() {
             let member = self.world.member(index);
-            let is_recovering_voter = self.all(&[index], |core| {
+            let is_recovering_voter = self.node_satisfies(index, |core| {
                 core.recovery.state() == NodeState::Recovering && core.raft.voters.contains(&member)
             });
             if !is_recovering_voter || self.world.is_paused(index) {

@@ -60,6 +60,7 @@ impl Scheduler {
         Arc::new(TaskWaker { task, is_queued: AtomicBool::new(false), queue: self.queue.clone() }).wake();
     }
 
+    /// Returns the next woken task. While there is none, advances the clock and fires the earliest timer.
     fn next_task(&mut self) -> Arc<TaskWaker> {
         loop {
             if let Some(waker) = self.queue.lock().unwrap().pop_front() {
@@ -82,11 +83,12 @@ struct Shutdown;
 
 impl Drop for Shutdown {
     fn drop(&mut self) {
-        // A destructor may read the clock or spawn another task.
+        // Drop each task while the scheduler still exists and is not borrowed, because a destructor may read the clock
+        // or spawn another task.
         while let Some(task) = with_scheduler(|scheduler| scheduler.tasks.pop_first()) {
             drop(task);
         }
-        // The queue and its wakers refer to each other.
+        // Break the reference cycle between the queue and its wakers.
         with_scheduler(|scheduler| scheduler.queue.lock().unwrap().clear());
         CURRENT.take();
     }
@@ -143,7 +145,8 @@ pub(super) fn elapsed() -> Duration {
     with_scheduler(|scheduler| scheduler.elapsed)
 }
 
-/// Sets a timer for a future deadline. If `key` names one already, only replaces its waker.
+/// Sets a timer for a future deadline, and stores its key in `key`. If `key` is already set, only replaces that timer's
+/// waker.
 pub(super) fn set_timer(key: &mut Option<TimerKey>, deadline: Duration, waker: &Waker) {
     with_scheduler(|scheduler| {
         let key = *key.get_or_insert_with(|| (deadline, scheduler.next_id()));

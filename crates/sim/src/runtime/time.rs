@@ -75,6 +75,7 @@ impl SubAssign<Duration> for SimInstant {
 }
 
 pub struct Sleep {
+    /// Measured from the start of the simulation, like the clock of the scheduler.
     deadline: Duration,
     timer: Option<TimerKey>,
 }

@@ -70,6 +70,7 @@ impl<T: Send + Sync> WatchSender<SimWatch, T> for Sender<T> {
 impl<T: Send + Sync> WatchReceiver<SimWatch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
+            // Check tokio's channel without waiting on it. The wait is on `notified`, which preserves the order.
             let notified = self.waiters.notified();
             if let Some(result) = self.value.changed().now_or_never() {
                 return result.map_err(|_| RecvError(()));

@@ -18,10 +18,13 @@ use openraft::AsyncRuntime;
 
 use self::trace::{Trace, describe_election, describe_leadership, describe_log};
 use crate::disk::FsyncMode;
-use crate::node_cluster::SimCluster;
+use crate::node_cluster::{EffectObserver, SimCluster};
 use crate::raft_cluster::{MAX_NODES, NODES, SimWorld};
 
 pub const SEED: u64 = 1;
+
+/// The time for a new cluster to elect a coordinator and for all nodes to become Active.
+const STARTUP_TIME: Duration = Duration::from_millis(300);
 
 /// A simulated cluster that executes script commands.
 pub struct ScriptedNodes {
@@ -39,26 +42,28 @@ impl ScriptedNodes {
     fn with_size(size: usize) -> ScriptedNodes {
         let trace = Arc::new(Trace::default());
         let world = SimWorld::with_size(size, SEED, FsyncMode::Durable).with_network(trace.clone());
-        let observer = trace.clone();
-        let cluster =
-            SimCluster::new(world, Vec::new(), Some(Arc::new(move |_, index, effect| observer.record(index, effect))));
+        let effect_trace = trace.clone();
+        let observer: EffectObserver = Arc::new(move |_, index, effect| effect_trace.record(index, effect));
+        let disabled_rules = Vec::new();
+        let cluster = SimCluster::new(world, disabled_rules, Some(observer));
         ScriptedNodes { cluster, trace }
     }
 
     /// Executes one line, and returns its output.
     pub async fn execute(&mut self, line: &str) -> Vec<String> {
-        let cluster = self.cluster.clone();
-        let trace = self.trace.clone();
-        let world = &cluster.world;
-        match line.split_whitespace().collect::<Vec<_>>()[..] {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let cluster = &mut self.cluster;
+        let trace = &self.trace;
+        let world = cluster.world.clone();
+        match words[..] {
             // Configuration.
             ["nodes", count] => *self = ScriptedNodes::with_size(count.parse().unwrap()),
             ["disable", ref rules @ ..] => {
-                self.cluster.configure(|settings| settings.broken = rules.iter().copied().map(parse_rule).collect());
+                cluster.configure(|settings| settings.broken = rules.iter().copied().map(parse_rule).collect());
             }
-            ["version", number] => self.cluster.version = ClusterVersion(number.parse().unwrap()),
-            ["strategy", "raft"] => self.cluster.configure(|settings| settings.strategy = ElectionStrategy::Raft),
-            ["hold", hold, "cooldown", cooldown] => self.cluster.configure(|settings| {
+            ["version", number] => cluster.version = ClusterVersion(number.parse().unwrap()),
+            ["strategy", "raft"] => cluster.configure(|settings| settings.strategy = ElectionStrategy::Raft),
+            ["hold", hold, "cooldown", cooldown] => cluster.configure(|settings| {
                 settings.hand_over_hold = parse_duration(hold);
                 settings.hand_over_cool_down = parse_duration(cooldown);
             }),
@@ -101,7 +106,10 @@ impl ScriptedNodes {
                     SimRuntime::spawn(async move { group.propose(RaftCommand::Level(ClusterVersion::NEWEST)).await });
                 }
             }
-            ["write", node] => world.propose(parse_node(node), 0),
+            ["write", node] => {
+                let command_number = 0;
+                world.propose(parse_node(node), command_number);
+            }
             ["disk", node, speed] => {
                 let disk = world.disk(parse_node(node));
                 let latency = match speed {
@@ -111,18 +119,23 @@ impl ScriptedNodes {
                 disk.set_stalled(speed == "stalled");
                 disk.set_sync_latency(latency.map(|latency| latency..=latency));
             }
-            ["campaign", node] => world.campaign(parse_node(node), CampaignKind::PreVote, None),
+            ["campaign", node] => {
+                let failed_leader = None;
+                world.campaign(parse_node(node), CampaignKind::PreVote, failed_leader);
+            }
             ["campaign", node, "against-leader-of", witness] => {
-                world.campaign(
-                    parse_node(node),
-                    CampaignKind::AgreedDeath,
-                    world.known_leadership(parse_node(witness)),
-                );
+                // The node acts as if a quorum had confirmed the failure of the leader that `witness` follows.
+                let candidate = parse_node(node);
+                let failed_leader = world.known_leadership(parse_node(witness));
+                world.campaign(candidate, CampaignKind::AgreedDeath, failed_leader);
             }
             ["transfer", from, "->", to] => world.transfer_leadership(parse_node(from), world.member(parse_node(to))),
 
             // Network faults.
-            ["partition", node] => world.isolate(parse_node(node), true),
+            ["partition", node] => {
+                let block_inbound = true;
+                world.isolate(parse_node(node), block_inbound);
+            }
             ["cut", ref links @ ..] => {
                 for (from, to) in parse_links(links) {
                     world.cut_one_way(from, to);
@@ -139,9 +152,9 @@ impl ScriptedNodes {
                     world.set_loss_rate(from, to, rate);
                 }
             }
-            ["drop", kind, from, "->", to] => trace.add_fault(kind, parse_node(from), parse_node(to), None),
+            ["drop", kind, from, "->", to] => trace.drop_messages(kind, parse_node(from), parse_node(to)),
             ["delay", kind, from, "->", to, time] => {
-                trace.add_fault(kind, parse_node(from), parse_node(to), Some(parse_duration(time)));
+                trace.delay_messages(kind, parse_node(from), parse_node(to), parse_duration(time));
             }
             ["heal"] => {
                 world.heal_network();
@@ -166,18 +179,19 @@ impl ScriptedNodes {
     fn set_loads(&self, loads: &[&str]) {
         for word in loads {
             let (node, load) = word.split_once('=').unwrap_or_else(|| panic!("expected NODE=LOAD, found {word}"));
-            self.cluster.set_load(parse_node(node), load.parse().unwrap(), 0.0);
+            let jitter = 0.0;
+            self.cluster.set_load(parse_node(node), load.parse().unwrap(), jitter);
         }
     }
 
-    /// Starts all nodes, skips the first election, and restarts the script's clock.
+    /// Starts all nodes, and waits for the first election. The trace and its clock then start afresh.
     async fn start_cluster(&self, loads: &[&str]) -> Vec<String> {
         self.set_loads(loads);
         for index in 0..self.cluster.world.size {
             self.trace.set_running(index, true);
             self.cluster.start(index).await;
         }
-        SimRuntime::sleep(Duration::from_millis(300)).await;
+        SimRuntime::sleep(STARTUP_TIME).await;
         let is_active = |index| self.cluster.inspect(index, |core| core.recovery.state()) == Some(NodeState::Active);
         assert!(
             (0..self.cluster.world.size).all(is_active),

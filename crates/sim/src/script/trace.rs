@@ -1,4 +1,6 @@
 //! Turns the nodes' messages and effects into lines of text, and drops or delays the messages that a script names.
+//!
+//! Nodes are passed by index, and printed by ID: index 0 is `n1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -29,8 +31,9 @@ struct TraceState {
     started_at: MonotonicTime,
     lines: Vec<TraceLine>,
     hides_messages: bool,
-    /// Whether messages keep their random latency and loss.
-    is_random: bool,
+    /// Whether messages keep their random latency, instead of getting a fixed one per link.
+    keeps_random_latency: bool,
+    /// The running nodes. Messages to other nodes are not shown.
     running: BTreeSet<usize>,
     /// The faults by message kind, sender and receiver.
     faults: BTreeMap<(String, usize, usize), MessageFault>,
@@ -69,7 +72,7 @@ impl TraceState {
 impl Trace {
     /// Creates a trace that does not change the run.
     pub fn passive() -> Trace {
-        Trace(Mutex::new(TraceState { is_random: true, ..TraceState::default() }))
+        Trace(Mutex::new(TraceState { keeps_random_latency: true, ..TraceState::default() }))
     }
 
     fn state(&self) -> MutexGuard<'_, TraceState> {
@@ -95,10 +98,14 @@ impl Trace {
         }
     }
 
-    /// Delays all messages of this kind on a link, or drops them if `delay` is `None`.
-    pub fn add_fault(&self, kind: &str, from: usize, to: usize, delay: Option<Duration>) {
-        let fault = delay.map_or(MessageFault::Drop, MessageFault::Delay);
-        self.state().faults.insert((kind.to_owned(), from, to), fault);
+    /// Drops all messages of this kind on a link.
+    pub(super) fn drop_messages(&self, kind: &str, from: usize, to: usize) {
+        self.state().faults.insert((kind.to_owned(), from, to), MessageFault::Drop);
+    }
+
+    /// Delays all messages of this kind on a link.
+    pub(super) fn delay_messages(&self, kind: &str, from: usize, to: usize, delay: Duration) {
+        self.state().faults.insert((kind.to_owned(), from, to), MessageFault::Delay(delay));
     }
 
     pub fn clear_faults(&self) {
@@ -117,12 +124,14 @@ impl Trace {
 }
 
 impl NetworkModel for Trace {
+    /// Traces the message. Returns its latency, or `None` to drop it.
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let SimMessage { from, to, body, is_cut, latency, .. } = message;
         let mut state = self.state();
-        // Each link has its own latency, so that no two events are simultaneous.
+        // The numbers are arbitrary. They vary the latency by link and direction, to avoid simultaneous events.
         let fixed_latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
-        let latency = latency.map(|random_latency| if state.is_random { random_latency } else { fixed_latency });
+        let latency =
+            latency.map(|random_latency| if state.keeps_random_latency { random_latency } else { fixed_latency });
         let Some((kind, details)) = describe_message(body) else { return latency };
 
         let is_lost = *is_cut || latency.is_none();
@@ -169,7 +178,8 @@ pub fn describe_election(result: &ElectionResult) -> String {
     format!("{winner}: {}; {ranking}, votes{votes}{successor}", result.cause)
 }
 
-/// Returns a message's kind, and its details unless it is too frequent to show.
+/// Returns a message's kind and details. The details are `None` for kinds that are too frequent to show, which a script
+/// can still drop or delay. The whole result is `None` for messages that scripts cannot name.
 fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<String>)> {
     Some(match body {
         SimMessageBody::Heartbeat(_) => ("Heartbeat", None),
@@ -209,11 +219,11 @@ fn describe_vote_request(request: &RequestVoteRequest) -> String {
 
 fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -> String {
     let term = request.vote.leader_id().term;
-    let own_vote = response.vote.leader_id();
+    let voters_vote = response.vote.leader_id();
     let decision = if response.is_granted {
         "granted".to_owned()
-    } else if own_vote.term >= term && own_vote != request.vote.leader_id() {
-        format!("rejected, already voted for n{} in term {}", own_vote.voted_for.node, own_vote.term)
+    } else if voters_vote.term >= term && voters_vote != request.vote.leader_id() {
+        format!("rejected, already voted for n{} in term {}", voters_vote.voted_for.node, voters_vote.term)
     } else if response.last_log > request.last_log {
         format!("rejected, own {} is newer", describe_log(log_position(response.last_log)))
     } else {
