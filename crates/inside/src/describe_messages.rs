@@ -1,4 +1,8 @@
 //! Human-readable descriptions of node-to-node messages.
+//!
+//! An election has two stages. The Bully protocol nominates the least-loaded node, which must then win Raft's vote. In
+//! the Bully messages, `vacancy` names the leader that is suspected to have failed, and a `standing` is one node's load
+//! and status.
 
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ProbeVerdict};
@@ -95,10 +99,14 @@ pub fn describe_message(
     }
 }
 
-/// Describes where a log ends. Indexes start at 1, as in the Raft paper.
+/// Returns an entry's index counted from 1, as in the Raft paper. openraft counts from 0.
+fn displayed_index(id: &LogId) -> u64 {
+    id.index() + 1
+}
+
 fn describe_log_end(last: Option<&LogId>) -> String {
     let Some(last) = last else { return "is empty".to_owned() };
-    format!("ends with an entry from term {} at index {}", last.committed_leader_id().term, last.index() + 1)
+    format!("ends with an entry from term {} at index {}", last.committed_leader_id().term, displayed_index(last))
 }
 
 /// Explains why the voter's log is more up to date than the candidate's (Raft paper, section 5.4.1).
@@ -136,8 +144,12 @@ fn describe_raft_request(request: &RaftRpcRequest) -> Option<MessageDescription>
         RaftRpcRequest::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
             let last = entries.last()?;
             let range = match entries.len() {
-                1 => format!("entry {}", last.log_id.index() + 1),
-                _ => format!("entries {} to {}", entries.first()?.log_id.index() + 1, last.log_id.index() + 1),
+                1 => format!("entry {}", displayed_index(&last.log_id)),
+                _ => format!(
+                    "entries {} to {}",
+                    displayed_index(&entries.first()?.log_id),
+                    displayed_index(&last.log_id)
+                ),
             };
             MessageKind::AppendEntries.describe(
                 format!("AppendEntries: {range}"),
@@ -198,6 +210,7 @@ fn describe_raft_response(
                  from an earlier index until the logs match. The follower then deletes any conflicting entries and \
                  appends the leader's.",
             ),
+            // An append without entries is a heartbeat.
             _ if append.entries.is_empty() => None,
             _ => MessageKind::AppendEntriesResponse.describe(
                 "AppendEntries succeeded",

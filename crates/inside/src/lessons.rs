@@ -52,7 +52,15 @@ pub struct LessonExperiment {
     pub run: RecordedSimulation,
 }
 
+/// When the leader is killed. Node 1 has the lowest load, so it is the first leader in every lesson.
 const KILL_TIME_MICROS: u64 = 20_000;
+
+// The durations of the runs.
+const NOMINATION_RUN_MS: u64 = 26;
+const ELECTION_RUN_MS: u64 = 60;
+const LOST_VOTE_RUN_MS: u64 = 1200;
+const SPLIT_VOTE_RUN_MS: u64 = 1500;
+const PARTITION_RUN_MS: u64 = 1500;
 
 /// Simulates and returns all lessons.
 pub fn all() -> Vec<Lesson> {
@@ -61,9 +69,9 @@ pub fn all() -> Vec<Lesson> {
 
 fn election_lesson() -> Lesson {
     let kill = SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS };
-    let run = simulate_lesson(default_script(60, &[kill]));
-    let vote = find_arrival(&run, MessageKind::VoteGranted);
-    let vote_message = run.steps[vote].message.map_or(0, |(_, number)| number);
+    let run = simulate_lesson(default_script(ELECTION_RUN_MS, &[kill]));
+    let vote_step = find_arrival(&run, MessageKind::VoteGranted);
+    let lose_vote = SimulationAction::Lose { message: run.steps[vote_step].message.map_or(0, |(_, number)| number) };
     let questions = vec![
         QuizQuestion {
             at: find_action(&run, kill),
@@ -90,12 +98,12 @@ fn election_lesson() -> Lesson {
         },
     ];
     let experiments = vec![LessonExperiment {
-        at: vote,
+        at: vote_step,
         button: "Drop this vote",
         name: "The vote is dropped",
         description: "Node 2 waits for a vote that never arrives, and its nomination times out after one second. Both nodes \
              have already voted in term 2, so a new term starts.",
-        run: simulate_lesson(default_script(1200, &[kill, SimulationAction::Lose { message: vote_message }])),
+        run: simulate_lesson(default_script(LOST_VOTE_RUN_MS, &[kill, lose_vote])),
     }];
     Lesson {
         id: "election",
@@ -117,7 +125,7 @@ fn load_spike_script(seed: u64, duration_ms: u64) -> SimulationScript {
 }
 
 fn simulate_spike_without_votes(seed: u64) -> RecordedSimulation {
-    simulate_lesson(SimulationScript { votes: false, ..load_spike_script(seed, 26) })
+    simulate_lesson(SimulationScript { votes: false, ..load_spike_script(seed, NOMINATION_RUN_MS) })
 }
 
 /// Whether the seed gives two leaders without voting, and a split vote with it. For that, both followers must notice
@@ -127,7 +135,7 @@ fn produces_race(seed: u64) -> bool {
     if !without_votes.outcome.text.starts_with("Two leaders") {
         return false;
     }
-    let with_votes = simulate_lesson(load_spike_script(seed, 60));
+    let with_votes = simulate_lesson(load_spike_script(seed, ELECTION_RUN_MS));
     with_votes.steps.iter().any(|step| step.explanation.contains("already voted for itself"))
 }
 
@@ -148,7 +156,7 @@ fn voting_lesson() -> Lesson {
         name: "Same run with voting",
         description: "Two nodes are nominated again. Both become candidates and vote for themselves, so neither gets a \
              majority: a split vote. In the next term, one candidate gets both votes.",
-        run: simulate_lesson(load_spike_script(seed, 1500)),
+        run: simulate_lesson(load_spike_script(seed, SPLIT_VOTE_RUN_MS)),
     }];
     Lesson {
         id: "votes",
@@ -171,7 +179,7 @@ fn log_lesson() -> Lesson {
         SimulationAction::Write { node: 2, at: 230_000 },
         heal,
     ];
-    let run = simulate_lesson(default_script(1500, &actions));
+    let run = simulate_lesson(default_script(PARTITION_RUN_MS, &actions));
     let questions = vec![
         QuizQuestion {
             at: find_action(&run, stale_write),
