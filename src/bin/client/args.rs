@@ -2,6 +2,11 @@
 //!
 //! [`parse`] rewrites shorthands such as `client 1 5`, runs clap, and combines `--json` and `-o` into one format.
 //! [`ClientSubcommand::run`] then calls the command's function in [`crate::commands`].
+//!
+//! Two flags select JSON output:
+//! - Commands that print tables take `-o json` or `-o table`. For them, `--json` makes `json` the default of `-o`.
+//! - In the other commands, `-o` names a file or does not exist. They print through a [`Reporter`], which follows
+//!   `--json`.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -51,6 +56,9 @@ Examples:
 
 Run `client --help` for all commands, or `client <COMMAND> --help` for details.
 ";
+
+/// The index of the first argument after the program name.
+const FIRST_ARGUMENT: usize = 1;
 
 /// The IDs of the arguments that name an encrypted image.
 const IMAGE_ARGUMENTS: [&str; 2] = ["images", "input"];
@@ -297,8 +305,10 @@ pub fn build_command() -> clap::Command {
         }
         commands.push('\n');
     }
-    let template = "{about-with-newline}\n{usage-heading} {usage}\n\nCOMMANDSOptions:\n{options}{after-help}";
-    root.help_template(template.replace("COMMANDS", &commands))
+    // Clap fills in the placeholders of these two parts.
+    let before_commands = "{about-with-newline}\n{usage-heading} {usage}\n\n";
+    let after_commands = "Options:\n{options}{after-help}";
+    root.help_template(format!("{before_commands}{commands}{after_commands}"))
 }
 
 /// Parses the arguments, including the program name. `client 1 5` is parsed as `client send 1 5`.
@@ -317,7 +327,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<ClientCli,
 /// Builds the command with only the subcommand that the arguments name.
 fn with_named_subcommand(arguments: &[OsString]) -> Option<clap::Command> {
     let all = ClientCli::command();
-    let (_, name) = find_positional(&all, arguments, 1)?;
+    let (_, name) = find_positional(&all, arguments, FIRST_ARGUMENT)?;
     let subcommand = all.find_subcommand(name)?.clone();
     let root = clap::Command::new("client").args(all.get_arguments()).groups(all.get_groups());
     Some(with_tilde_expansion(root.subcommand(subcommand)))
@@ -341,7 +351,7 @@ pub fn parse_with(
 
     // With `--json`, the arguments are parsed a second time, with JSON as the default of `-o`. That needs a copy of the
     // command, which is costly, so it is made only if the flag may be set.
-    let json_root = may_have_json_flag(&root, &arguments).then(|| root.clone());
+    let root_copy = may_have_json_flag(&root, &arguments).then(|| root.clone());
     let mut matches = root.try_get_matches_from_mut(&arguments)?;
     // Generators such as `completions` are known to clap, but are not variants of `ClientSubcommand`.
     if let Some(name) = matches.subcommand_name()
@@ -353,22 +363,30 @@ pub fn parse_with(
         );
         return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
     }
-    if let Some(json_root) = json_root
+    if let Some(root_copy) = root_copy
         && matches.get_flag("json")
     {
-        matches = with_json_default(json_root).try_get_matches_from(&arguments)?;
+        matches = with_json_default(root_copy).try_get_matches_from(&arguments)?;
     }
 
     let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
-    let format = choose_output_format(&matches, &cli)?;
-    let target = ClusterConnectionArguments {
-        keys: find_flag(&matches, "keys"),
-        user: find_flag(&matches, "user"),
-        image: find_image(&matches),
-        is_json: format == OutputFormat::Json,
-        ..cli.target
-    };
-    Ok(ClientCli { json: cli.json && format == OutputFormat::Json, format, target, ..cli })
+    fill_derived_fields(cli, &matches)
+}
+
+/// Sets the fields of `cli` that depend on the subcommand's flags.
+fn fill_derived_fields(mut cli: ClientCli, matches: &ArgMatches) -> Result<ClientCli, clap::Error> {
+    cli.format = choose_output_format(matches, &cli)?;
+    if cli.format == OutputFormat::Table {
+        // Inside `client --json shell`, `-o table` cancels the inherited `--json`.
+        cli.json = false;
+    }
+
+    // Shared code receives only `target`, so it gets a copy of what it needs to select a cluster and to print errors.
+    cli.target.keys = find_flag(matches, "keys");
+    cli.target.user = find_flag(matches, "user");
+    cli.target.image = find_image(matches);
+    cli.target.is_json = cli.format == OutputFormat::Json;
+    Ok(cli)
 }
 
 /// Whether `--json` is among the arguments or is a default, as it is inside `client --json shell`.
@@ -381,7 +399,7 @@ fn may_have_json_flag(root: &clap::Command, arguments: &[OsString]) -> bool {
 fn choose_output_format(matches: &ArgMatches, cli: &ClientCli) -> Result<OutputFormat, clap::Error> {
     let global_format = if cli.json { OutputFormat::Json } else { OutputFormat::Table };
     let format = find_flag(matches, "output").unwrap_or(global_format);
-    // In `client --json shell`, the flag is only a default, which `-o table` overrides.
+    // Only a `--json` that was typed conflicts with `-o table`. One inherited from `client --json shell` does not.
     if format == OutputFormat::Table && matches.value_source("json") == Some(ValueSource::CommandLine) {
         let message = "--json cannot be used with `-o table`; hint: omit one of them\n";
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
@@ -407,6 +425,9 @@ fn find_image(matches: &clap::ArgMatches) -> Option<String> {
 }
 
 /// Prints help to stdout, or a usage error to stderr. `prefix` locates the error, e.g. "line 3: ".
+///
+/// Clap prints the message itself, in color, unless the text has to change: to add the prefix, to put each hint on its
+/// own line, or to escape control characters. A changed text is printed without color.
 pub fn print_parse_error(error: &clap::Error, prefix: &str) {
     let text = error.to_string();
     let escape = |text: &str| escape_for(&std::io::stderr(), text);
@@ -443,7 +464,7 @@ fn find_flag<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
 fn find_implicit_send(root: &clap::Command, arguments: &[OsString]) -> Option<usize> {
-    let (position, argument) = find_positional(root, arguments, 1)?;
+    let (position, argument) = find_positional(root, arguments, FIRST_ARGUMENT)?;
     let is_number = !argument.is_empty() && argument.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then_some(position)
 }
@@ -451,7 +472,7 @@ fn find_implicit_send(root: &clap::Command, arguments: &[OsString]) -> Option<us
 /// Turns `lease --json return` into `lease return --json`. After any flag, clap would take `return` for a file name.
 fn move_lease_return_forward(root: &clap::Command, arguments: &mut [OsString]) {
     if arguments.iter().any(|argument| argument == "return")
-        && let Some((lease_index, "lease")) = find_positional(root, arguments, 1)
+        && let Some((lease_index, "lease")) = find_positional(root, arguments, FIRST_ARGUMENT)
         && let Some((return_index, "return")) = find_positional(root, arguments, lease_index + 1)
     {
         arguments[lease_index + 1..=return_index].rotate_right(1);

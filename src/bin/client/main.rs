@@ -1,7 +1,7 @@
 //! The `client` CLI, a thin layer over the client library. Each module implements one command or a few related ones: it
 //! parses arguments, calls the library and prints the result.
 //!
-//! To add a command, create a module here and register it in `args.rs`.
+//! To add a command, create a module in `commands` and register it in `args.rs`.
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -45,7 +45,8 @@ fn run() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version go to stdout with exit code 0, usage errors to stderr with exit code 2.
-            args::print_parse_error(&error, "");
+            let no_prefix = "";
+            args::print_parse_error(&error, no_prefix);
             return ExitCode::from(error.exit_code() as u8);
         }
     };
@@ -79,6 +80,8 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     let mut terminate = listen_for_signal(SignalKind::Terminate)?;
     // `client serve` handles signals itself so that it can deregister from the cluster.
     let handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
+    // A command that blocks this thread keeps the `select!` below from running, so another task listens for signals
+    // too.
     spawn(force_exit_after_signal(
         listen_for_signal(SignalKind::Interrupt)?,
         listen_for_signal(SignalKind::Terminate)?,
@@ -89,6 +92,7 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
         ClientSubcommand::Status(status) => status.watch,
         ClientSubcommand::Events(events) => events.follow,
         ClientSubcommand::Watch(_) | ClientSubcommand::Dashboard(_) => true,
+        // `client invite NAME` waits for the user to join.
         ClientSubcommand::Invite(invite) => invite.name.is_some(),
         _ => false,
     };

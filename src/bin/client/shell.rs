@@ -39,7 +39,7 @@ pub async fn run_piped(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let shell = InteractiveShell::new(arguments, target, reporter);
+    let shell = Shell::new(arguments, target, reporter);
     let mut last_failure = None;
     for number in 1_u64.. {
         let line = read_piped_line()
@@ -75,9 +75,9 @@ fn read_piped_line() -> io::Result<Vec<u8>> {
 }
 
 /// Parses and runs shell input lines.
-struct InteractiveShell {
+struct Shell {
     /// The CLI definition, with the shell's flags as defaults for every command.
-    command_line: clap::Command,
+    cli_definition: clap::Command,
     /// The default output format of every command.
     format: OutputFormat,
 }
@@ -92,8 +92,8 @@ enum ShellLineOutcome {
     Quit,
 }
 
-impl InteractiveShell {
-    fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments, reporter: Reporter) -> InteractiveShell {
+impl Shell {
+    fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments, reporter: Reporter) -> Shell {
         let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
         let UserIdentityArguments { user, keys } = &arguments.user;
         let nodes = target.nodes.join(",");
@@ -118,7 +118,7 @@ impl InteractiveShell {
             }
         }
         let format = if reporter.is_json { OutputFormat::Json } else { OutputFormat::Table };
-        InteractiveShell { command_line: with_defaults(args::build_command(), &defaults), format }
+        Shell { cli_definition: with_defaults(args::build_command(), &defaults), format }
     }
 
     /// Runs the command on `line`, if any. Errors are prefixed with `prefix`, e.g. "line 3: ".
@@ -137,7 +137,7 @@ impl InteractiveShell {
             Some(_) => {}
         }
 
-        let cli = match args::parse_with(self.command_line.clone(), words) {
+        let cli = match args::parse_with(self.cli_definition.clone(), words) {
             Ok(cli) => cli,
             Err(error) => {
                 let is_help = !error.use_stderr();
@@ -229,8 +229,8 @@ mod tests {
         let line = "client shell --nodes 127.0.0.1:1,127.0.0.1:2 --ca my.pem --user alice --keys k";
         let cli = ClientCli::parse_from(line.split(' '));
         let ClientSubcommand::Shell(arguments) = &cli.command else { panic!("expected the shell command") };
-        let shell = InteractiveShell::new(arguments, &cli.target, Reporter { is_json: cli.json });
-        let parse = |line: &str| args::parse_with(shell.command_line.clone(), line.split(' ').map(OsString::from));
+        let shell = Shell::new(arguments, &cli.target, Reporter { is_json: cli.json });
+        let parse = |line: &str| args::parse_with(shell.cli_definition.clone(), line.split(' ').map(OsString::from));
         let parse_user = |line: &str| match parse(line).unwrap().command {
             ClientSubcommand::Whoami(arguments) => {
                 (arguments.user.user.unwrap(), arguments.user.keys.store.keys.unwrap())

@@ -63,6 +63,7 @@ pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError>
 }
 
 /// Returns an error message if restarting one of `nodes` would break quorum because another node is down.
+/// `None` selects all nodes.
 fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
     let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
     let (cluster, runtime) = cluster_with_runtime(selected)?;
@@ -70,8 +71,10 @@ fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<
         for node in nodes.unwrap_or(&all_nodes) {
             // If the cluster is unreachable, a restart cannot make things worse.
             let Ok(remaining_voters) = cluster.remaining_voters(*node).await else { continue };
+            // `is_degraded` means that another voter is down. Without that condition, a healthy cluster of one or two
+            // nodes could not be restarted, because it never has a quorum without `node`.
             let others_lack_quorum = remaining_voters.is_degraded() && !remaining_voters.has_quorum();
-            // Restarting a node that is not ready does not make things worse either.
+            // The restart does harm only if `node` is still serving requests.
             if others_lack_quorum && cluster.ready_for_store(*node).await.is_ok() {
                 return Ok(Some(format!(
                     "another node is down, so restarting node {node} would break quorum; hint: start the other node \

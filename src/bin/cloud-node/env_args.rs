@@ -26,6 +26,7 @@ pub struct ArgsWithEnv {
 /// Makes the node argument required unless `NODE_ID` is set.
 pub fn command(mut command: Command) -> Command {
     let has_no_args = std::env::args_os().len() == 1;
+    // `EnvOverrides::new` returns `None` unless `NODE_ID` is set.
     let has_node_id = EnvOverrides::new(env_var).is_some();
     let has_peers = env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty());
     if has_no_args && has_peers && !has_node_id {

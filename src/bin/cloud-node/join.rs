@@ -90,6 +90,7 @@ impl NewNodeArguments {
     /// passed `--start-over` or that no other computer depends on it.
     fn lock_data<'a>(&self, config: &'a ClusterConfig) -> Result<ExistingData<'a>, JoinError> {
         let usage_error = |error: NodeError| JoinError::Usage(error.to_string());
+        // Without `--start-over`, a failure to lock is reported later, so that any usage error is reported first.
         let mut previous = match StoppedCluster::open(config) {
             Ok(previous) => previous,
             Err(error) if self.start_over => return Err(usage_error(error)),
@@ -116,6 +117,7 @@ fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, Jo
 pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     let config = arguments.paths.select_cluster()?.config;
     let node = joining::prepare_first_node(&config, arguments.location()?, arguments.lock_data(&config)?)?;
+    // A node whose setup is already done was created by an earlier run.
     if node.stage == JoinStage::Done {
         let scope = if arguments.address.is_some() { "only that address" } else { "any of this computer's addresses" };
         diagnostic!("note: continuing the existing cluster, on {scope}\nhint: for a new cluster, add --start-over");
@@ -190,6 +192,7 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
         let warn = |reason: &str| log::warn!("node {id}: not a member yet, still trying: {reason}");
         let members = joining::finish_joining(&selected, warn).await?;
         print_next_steps(id, &node, members);
+        // The first node of a cluster shows how to add the others.
         if members == 1 {
             let hint = "run `cloud-node code` in this directory for a join code";
             if prints_code && !is_stdout_logged() {

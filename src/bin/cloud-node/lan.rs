@@ -24,7 +24,9 @@ impl ServeLanArgument {
 /// Marker file recording that the nodes were last started with `--home`.
 const LAN_MARKER_FILE: &str = "home";
 
-/// Returns a notice with the nodes' LAN addresses and the next steps. `addresses` come from `--home`. If the flag is
+/// Records in the marker file whether `--home` was passed, and returns the text to print.
+///
+/// The text has the nodes' LAN addresses and the next steps. `addresses` come from `--home`. If the flag is
 /// absent but was used last time, returns a one-time warning that LAN users can no longer reach the nodes.
 pub fn startup_notice(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) -> Option<String> {
     let marker = selected.directory().join(LAN_MARKER_FILE);

@@ -29,6 +29,7 @@ impl LinkAddressArgument {
             Some(address) => address.save(config)?,
             None => false,
         };
+        // Without an address, there is no proxy to configure.
         let Some(address) = LinkAddress::for_proxy(config)? else { return Ok(false) };
         let path = caddyfile_path(config);
         match update_caddyfile(config, &address)? {
@@ -57,6 +58,7 @@ pub fn startup_notice(config: &ClusterConfig) -> Option<String> {
             return Some(format!("share links: {address}/"));
         }
         Ok(_) => format!("sudo cp -b {file} {SERVICE_CADDYFILE} && sudo systemctl reload caddy"),
+        // No Caddy service was found, so the user runs Caddy directly.
         Err(_) if HAS_POSIX_SHELL => format!("sudo caddy run --config {file}"),
         Err(_) => format!("caddy run --config {file}"),
     };

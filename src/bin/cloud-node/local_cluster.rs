@@ -95,7 +95,9 @@ pub fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runt
 
 /// Creates a client for the local nodes on the current runtime.
 pub fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerError> {
-    let credentials = ClientCredentials::load(&selected.config, None, None)?;
+    let token_override = None;
+    let ca_override = None;
+    let credentials = ClientCredentials::load(&selected.config, token_override, ca_override)?;
     let settings = ClientSettings::new(NodeAddress::from_config(&selected.config), rand::random());
     Ok(Cluster::new(ClientSettings { credentials, ..settings })?)
 }

@@ -131,7 +131,8 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
             return Ok(0);
         }
 
-        // Only a coordinator can admit nodes, so there is nothing to suggest without one.
+        // The advice explains how to make a node a member. It is printed only if there is a coordinator to admit the
+        // node.
         let overview = ClusterOverview::from_reports(&cluster.status().await);
         if overview.coordinator.is_some() {
             for (node, state) in &states {
@@ -142,7 +143,7 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
                 }
             }
         }
-        // `cloud-node up` does not start nodes that use a secrets bundle.
+        // Suggest `cloud-node up` only for nodes without a secrets bundle, because it cannot start the others.
         if states.values().any(NodeReadiness::is_unreachable) && config.secrets.is_none() {
             diagnostic!("hint: run `cloud-node up` to start the nodes");
         }
@@ -222,8 +223,8 @@ async fn check_node(
     if skip_images {
         return NodeReadiness::Ready(None);
     }
-    // A node that was ready once stays ready. While users keep sharing, there may be no instant at which all nodes
-    // have every image.
+    // Do not recheck the images of a node that was ready in the previous poll. While users keep sharing, there may be
+    // no instant at which all nodes have every image.
     if let Some(NodeReadiness::Ready(status)) = previous {
         return NodeReadiness::Ready(status.clone());
     }
@@ -234,22 +235,24 @@ async fn check_node(
     }
 }
 
-/// Marks the nodes that still count an image as lost although another node has recovered it.
+/// Sets a node to `Copying` if it still counts an image as lost although another node has recovered it.
 fn mark_recovering_nodes(states: &mut ReadinessByNode) {
+    // A status is current if the node has just checked its disk, instead of reporting its last known values.
     let current: Vec<&BlobStatus> =
         states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current).collect();
     // An image that is really lost is absent from every node. The node that lacks the fewest images therefore sets an
-    // upper bound on their number.
-    let Some(lost_bound) = current.iter().map(|status| status.lost + status.missing).min() else { return };
+    // upper bound on the number of such images.
+    let Some(max_really_lost) = current.iter().map(|status| status.lost + status.missing).min() else { return };
 
-    // Nodes with equal counts may still have recovered different images. Their checksums then differ.
-    let at_bound = current.iter().filter(|status| status.lost == lost_bound);
+    // Nodes with equal counts may still have lost different images, which shows in the checksums of their lost images.
+    // The checksums do not tell which node is behind, so all nodes are then marked.
+    let at_bound = current.iter().filter(|status| status.lost == max_really_lost);
     let checksums: BTreeSet<u32> = at_bound.filter_map(|status| status.lost_checksum).collect();
     let nodes_disagree = checksums.len() > 1;
 
     for state in states.values_mut() {
         let Some(status) = state.blob_status() else { continue };
-        if status.lost > lost_bound || nodes_disagree {
+        if status.lost > max_really_lost || nodes_disagree {
             *state = NodeReadiness::Copying(status.clone());
         }
     }
@@ -281,6 +284,7 @@ fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) 
             diagnostic!("{hint}");
         }
     }
+    // An image is lost only if every node says so, so take the lowest count.
     let lost = states.values().filter_map(NodeReadiness::blob_status).map(|status| status.lost).min().unwrap_or(0);
     if lost > 0 {
         let warning = format!(

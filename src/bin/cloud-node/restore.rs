@@ -2,6 +2,8 @@
 //!
 //! `restore` reads a backup, and `rescue` reads the data of a surviving node. Both check that no former member is still
 //! running, make one node the only member, and print the commands that add the other nodes again.
+//!
+//! A bundle is one node's secrets directory from `cloud-node init`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -87,6 +89,7 @@ pub struct RescueClusterArguments {
 /// Restores a backup with `node` as the only member. Returns the text to print.
 pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
     let RestoreBackupArguments { file, node, secrets, paths, .. } = arguments;
+    // Unlike in `rescue`, `--secrets` may be a copy of data/cluster instead of a bundle.
     let bundle = secrets.as_deref().filter(|directory| is_bundle(directory));
     let mut recovery = ClusterRecoveryContext::new(paths, bundle)?;
     let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
@@ -161,7 +164,7 @@ type AddressesByNode = BTreeMap<NodeId, MemberAddresses>;
 struct ClusterRecoveryContext<'a> {
     config: ClusterConfig,
     /// The configuration file, if it is not in a default location and must be passed explicitly.
-    file: Option<PathBuf>,
+    config_file: Option<PathBuf>,
     data: Option<&'a Path>,
     /// The node's own secrets directory from `cloud-node init`, if it has one.
     bundle: Option<&'a Path>,
@@ -184,11 +187,11 @@ impl<'a> ClusterRecoveryContext<'a> {
         if let Some(bundle) = bundle {
             config.secrets = Some(bundle.to_owned());
         }
-        Ok(ClusterRecoveryContext { _lock: DataLock::shared(&config.data)?, config, file, data, bundle })
+        Ok(ClusterRecoveryContext { _lock: DataLock::shared(&config.data)?, config, config_file: file, data, bundle })
     }
 
-    /// Returns each node's configured addresses, falling back to its former ones. The recovered `node` comes first if
-    /// two nodes have the same address.
+    /// Returns each node's configured addresses, falling back to its former ones. The recovered `node` keeps its
+    /// address if another node has the same one.
     fn member_addresses(&self, plan: &DisasterRecoveryPlan, node: NodeId) -> AddressesByNode {
         // In order of preference: explicitly configured addresses, former addresses, and the default ones of `node`.
         let mut candidates = Vec::new();
@@ -214,6 +217,7 @@ impl<'a> ClusterRecoveryContext<'a> {
     /// Returns the follow-up commands: start the recovered `node`, then add the others.
     fn next_commands(&self, node: NodeId, addresses: &AddressesByNode) -> String {
         let location_flags = self.location_flags();
+        // In a cluster from `cloud-node create`, the other nodes are added with a join code.
         if JoinedNode::exists(&self.config) {
             return format!(
                 "Next:\n  cloud-node {node}{location_flags}\n  cloud-node code{location_flags}\nThen, on each other \
@@ -223,6 +227,7 @@ impl<'a> ClusterRecoveryContext<'a> {
 
         let others: Vec<NodeId> = addresses.keys().copied().filter(|id| *id != node).collect();
         let mut text = "Next:\n".to_owned();
+        // Without bundles, the other nodes may have old data on this machine, which must be deleted first.
         for &id in &others {
             if self.bundle.is_none() && self.config.node_directory(id).exists() {
                 let _ = writeln!(text, "  cloud-node reset {id} --yes{location_flags}");
@@ -233,7 +238,8 @@ impl<'a> ClusterRecoveryContext<'a> {
         if uses_up {
             text += &self.up_command(addresses);
         } else {
-            text += &self.start_command(node, "", addresses);
+            let no_extra_flags = "";
+            text += &self.start_command(node, no_extra_flags, addresses);
         }
 
         if self.bundle.is_some() && !others.is_empty() {
@@ -282,7 +288,7 @@ impl<'a> ClusterRecoveryContext<'a> {
         let is_default_peer = MemberAddresses::from_http(http).is_some_and(|default| default.peer == *peer);
         let peer_flag = if is_default_peer { String::new() } else { format!(" --peer {peer}") };
 
-        let mut client_flags = path_flag("config", self.file.as_deref());
+        let mut client_flags = path_flag("config", self.config_file.as_deref());
         let has_custom_paths = self.data.is_some() || self.bundle.is_some();
         if has_custom_paths {
             let token_file = self.config.secrets_directory().join(ADMIN_TOKEN_FILE);
@@ -303,7 +309,7 @@ impl<'a> ClusterRecoveryContext<'a> {
     }
 
     fn location_flags(&self) -> String {
-        path_flag("config", self.file.as_deref()) + &path_flag("data", self.data)
+        path_flag("config", self.config_file.as_deref()) + &path_flag("data", self.data)
     }
 }
 
@@ -386,7 +392,9 @@ async fn ensure_no_member_is_running(
     let nodes = urls.into_iter().map(|url| NodeAddress { node: None, url }).collect();
     let mut settings = ClientSettings::new(nodes, rand::random());
     let credentials_config = ClusterConfig { secrets: Some(secrets.to_owned()), ..ClusterConfig::default() };
-    settings.credentials = ClientCredentials::load(&credentials_config, None, None)?;
+    let token_override = None;
+    let ca_override = None;
+    settings.credentials = ClientCredentials::load(&credentials_config, token_override, ca_override)?;
     settings.query_timeout = MEMBER_PROBE_TIMEOUT;
 
     let members = plan.former_members().keys().copied().collect();

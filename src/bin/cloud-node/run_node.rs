@@ -40,6 +40,7 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
     if let Some(variables) = &args.variables {
         log::info!("node {id}: configured by {variables}");
     }
+    // Complete an unfinished setup. `create` does this even for a finished one, to print the next steps again.
     if let Some(joined) = JoinedNode::load(&options.config)?
         && (is_create || joined.stage != JoinStage::Done)
     {
@@ -47,6 +48,7 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
         join::finish_in_background(selected, &joined, is_create);
     }
 
+    // Roaming lets a node keep running when the IP address of its computer changes.
     let mut roaming = RoamingOptions::default();
     // `client` defaults to the cluster that the user last started. A supervised node leaves that record to its parent
     // process, so that an automatic restart after a crash does not change the default.
@@ -63,7 +65,8 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
 pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, NodeError> {
     let arguments = &args.arguments;
     let mut config = load_config(arguments)?;
-    let default_secrets = config.secrets_directory();
+    // Read this path before `--data` changes it: it is where the existing cluster on this machine has its secrets.
+    let local_cluster_secrets = config.secrets_directory();
     if let Some(variables) = &args.variables {
         variables.apply(&mut config, listen_port_and_origin(args))?;
     }
@@ -79,7 +82,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
 
     // With `--join`, a node without secrets of its own takes those of the cluster on this machine.
     let has_own_secrets = config.secrets.is_some() || joined.is_some();
-    let secrets_from = if arguments.join && !has_own_secrets { Some(default_secrets) } else { None };
+    let secrets_from = if arguments.join && !has_own_secrets { Some(local_cluster_secrets) } else { None };
 
     add_unlisted_node(&mut config, id, arguments);
     let configured = config.node(id).map_err(NodeError::NotConfigured)?.clone();
@@ -119,6 +122,8 @@ fn apply_joined_node(config: &mut ClusterConfig, id: NodeId) -> Result<Option<Jo
         let text = format!("{data} holds node {saved_id}, not node {id}; hint: run `cloud-node {saved_id}`");
         return Err(ConfigError::Contradiction(text).into());
     }
+    // `apply` has set the node's most recent address. Start from the preferred one instead, which the node uses
+    // whenever the computer has that address.
     config.nodes = vec![joined.preferred.clone()];
     Ok(Some(joined))
 }

@@ -203,7 +203,7 @@ pub struct KvWatchArguments {
 }
 
 pub async fn watch(arguments: &KvWatchArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let mut watch = target.open(None)?.watch(&arguments.prefix, arguments.after);
+    let mut watch = target.open()?.watch(&arguments.prefix, arguments.after);
     loop {
         let change = watch.next().await?;
         let line = if arguments.output == OutputFormat::Json {
@@ -270,7 +270,8 @@ struct KvGetResult {
 pub async fn delete(arguments: KvDeleteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let KvDeleteArguments { key, write } = arguments;
     let response = send(vec![KvBatchOperation::Delete { key: key.clone() }], &write, target).await?;
-    if response.results.first() == Some(&KvOperationResult::Deleted(false)) {
+    let was_absent = response.results.first() == Some(&KvOperationResult::Deleted(false));
+    if was_absent {
         return Err(CommandError::new(CliExitCode::NotFound, format!("key {key:?} not found")));
     }
     print_write_result(&response, &write, "deleted")
@@ -364,7 +365,7 @@ async fn explain_invisible_characters(
     if !is_conflict {
         return error;
     }
-    let Ok(cluster) = target.open(Some(QUERY_TIMEOUT)) else { return error };
+    let Ok(cluster) = target.open_with_default_timeout(QUERY_TIMEOUT) else { return error };
     let Ok(Some(stored)) = cluster.get_key(key, ReadConsistency::Linearizable).await else { return error };
     let Ok(value) = std::str::from_utf8(&stored.bytes) else { return error };
 
@@ -398,7 +399,7 @@ async fn send(
 
 /// Creates a cluster client, restricted to `node` if one is given.
 async fn connect(node: Option<NodeId>, target: &ClusterConnectionArguments) -> Result<Cluster, CommandError> {
-    let cluster = target.open(Some(QUERY_TIMEOUT))?;
+    let cluster = target.open_with_default_timeout(QUERY_TIMEOUT)?;
     match node {
         None => Ok(cluster),
         Some(node) => Ok(cluster.for_node(node).await?),

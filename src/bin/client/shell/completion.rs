@@ -52,7 +52,7 @@ impl Helper for ShellCompleter {}
 /// Returns the byte offset of the last word.
 fn start_of_last_word(line: &str, syntax: ShellSyntax) -> usize {
     for (index, _) in line.rmatch_indices([' ', '\t', '\n']) {
-        // If the text before the whitespace cannot be parsed, the whitespace is quoted or escaped, and part of a word.
+        // Whitespace separates words only if it is neither quoted nor escaped. In that case, the text before it parses.
         if split(&line[..index], syntax).is_some() {
             return index + 1;
         }
@@ -70,7 +70,7 @@ fn find_candidates(preceding: &str, prefix: &str, syntax: ShellSyntax) -> Option
     let word_index = words.len();
     words.push(prefix.clone());
     let words = words.into_iter().map(Into::into).collect();
-    let completions = complete(&mut command_line(), words, word_index, Some(Path::new("."))).ok()?;
+    let completions = complete(&mut cli_definition(), words, word_index, Some(Path::new("."))).ok()?;
 
     let to_text = |candidate: &CompletionCandidate| candidate.get_value().to_str().map(str::to_owned);
     // File names are untrusted: control characters could inject terminal escape sequences.
@@ -94,7 +94,7 @@ fn unquote_partial_word(word: &str, syntax: ShellSyntax) -> Option<String> {
 }
 
 /// Returns the CLI definition plus the shell-only `exit` command, hiding commands that do not run in the shell.
-fn command_line() -> clap::Command {
+fn cli_definition() -> clap::Command {
     let exit = clap::Command::new("exit").visible_alias("quit");
     let hide = |command: clap::Command| command.hide(true);
     args::build_command().subcommand(exit).mut_subcommand("shell", hide).mut_subcommand("completions", hide)

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::completion::ShellCompleter;
-use super::{InteractiveShell, ShellArguments, ShellLineOutcome};
+use super::{Shell, ShellArguments, ShellLineOutcome};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
@@ -42,7 +42,7 @@ pub async fn run_interactive(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let shell = InteractiveShell::new(arguments, target, reporter);
+    let shell = Shell::new(arguments, target, reporter);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
     spawn(exit_on_sigterm(listen_for_signal(SignalKind::Terminate)?));
@@ -97,13 +97,7 @@ async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<
         if let Ok(settings) = target.settings()
             && let Ok(cluster) = Cluster::new(settings)
         {
-            let error = loop {
-                match cluster.coordinator().await {
-                    Ok(leadership) => prompt.send_replace(format!("node {} (leader)> ", leadership.node)),
-                    Err(error) => break error,
-                };
-                wait_for_next_poll(&poll_now).await;
-            };
+            let error = show_leader_until_error(&cluster, &prompt, &poll_now).await;
             let has_no_leader = matches!(error, ClientError::NoCoordinator | ClientError::NobodyAnswers { .. });
             // After any other error there may still be a leader: some nodes hide it from unauthenticated clients.
             let text = if has_no_leader { "no leader> " } else { "client> " };
@@ -113,15 +107,27 @@ async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<
     }
 }
 
+async fn show_leader_until_error(cluster: &Cluster, prompt: &watch::Sender<String>, poll_now: &Notify) -> ClientError {
+    loop {
+        let leadership = match cluster.coordinator().await {
+            Ok(leadership) => leadership,
+            Err(error) => return error,
+        };
+        prompt.send_replace(format!("node {} (leader)> ", leadership.node));
+        wait_for_next_poll(poll_now).await;
+    }
+}
+
 async fn wait_for_next_poll(poll_now: &Notify) {
     let _ = timeout(LEADER_POLL_INTERVAL, poll_now.notified()).await;
 }
 
 /// Runs a line until it completes or the user presses Ctrl-C.
-async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<ShellLineOutcome, CommandError> {
+async fn run_until_interrupted(shell: &Shell, line: &str) -> Result<ShellLineOutcome, CommandError> {
     let mut interrupt = listen_for_signal(SignalKind::Interrupt)?;
     let watchdog = spawn(exit_on_second_interrupt(listen_for_signal(SignalKind::Interrupt)?));
-    let running = shell.run(line.as_bytes(), "");
+    let no_error_prefix = "";
+    let running = shell.run(line.as_bytes(), no_error_prefix);
     tokio::pin!(running);
     let outcome = tokio::select! {
         outcome = &mut running => outcome,

@@ -1,4 +1,4 @@
-//! Displays a batch, which is one command applied to several items, such as images.
+//! Runs and displays a batch, which is one command applied to several items, such as images.
 //!
 //! A progress bar counts the items, and each failure is printed as it happens. A summary follows at the end, even after
 //! Ctrl-C. A batch of one item has no summary: that item's error becomes the command's error.
@@ -27,7 +27,7 @@ const MAX_LISTED_NAMES: usize = 5;
 /// The batch that is running, for the signal handler.
 static RUNNING: Mutex<Option<Batch>> = Mutex::new(None);
 
-/// The display of one batch. Clones share the progress bar and the results.
+/// Runs the items of one batch and tallies their results. Clones share the progress bar and the results.
 #[derive(Clone)]
 pub struct Batch {
     /// The words of the summary, as in "encrypted all 3 images".
@@ -35,7 +35,7 @@ pub struct Batch {
     noun: &'static str,
     total: usize,
     /// Whether the summary includes the total, e.g. "3 of 5". That requires each item to have exactly one result.
-    states_total: bool,
+    shows_total: bool,
     is_json: bool,
     /// The command's `--user`, which is added to the commands that hints suggest.
     user: Option<String>,
@@ -64,7 +64,7 @@ impl Batch {
             verb,
             noun,
             total,
-            states_total: true,
+            shows_total: true,
             is_json: target.is_json,
             user: target.user.clone(),
             bar: progress_line(),
@@ -75,24 +75,26 @@ impl Batch {
     /// Omits the total from the summary, for commands whose results do not match their items one to one. With `share`,
     /// an image can fail for a share link but reach a user. An `album` edit also sends images that were added earlier.
     pub fn without_total(&self) -> Batch {
-        Batch { states_total: false, ..self.clone() }
+        Batch { shows_total: false, ..self.clone() }
     }
 
     /// Calls `work` for each item, and `show` for each result in order.
     ///
-    /// Work that transfers images passes its cluster client as `link`, so that the transferred bytes are shown too.
+    /// Items run concurrently. Each gets a [`Turn`], with which it can wait until all earlier items have been reported.
+    ///
+    /// If `work` transfers images, pass its client as `transfer_client`, so that the transferred bytes are shown too.
     pub async fn run<'a, T, R>(
         &self,
         items: &'a [T],
         label: impl Fn(&T) -> String,
-        link: Option<&Cluster>,
+        transfer_client: Option<&Cluster>,
         work: impl AsyncFn(&'a T, Turn) -> Result<R, CommandError>,
         mut show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
     ) {
         show_count(&self.bar, 0, items.len());
         let all_items = run_in_order(
             items.len(),
-            link,
+            transfer_client,
             // Starts an item.
             |index, turn| {
                 self.tally.lock().in_progress.push_back(label(&items[index]));
@@ -105,17 +107,18 @@ impl Batch {
                         self.record_success();
                         self.print(|| show(&items[index], value));
                     }
-                    Err(error) => self.record_failure(error, link),
+                    Err(error) => self.record_failure(error, transfer_client),
                 }
                 show_count(&self.bar, index + 1, items.len());
                 ControlFlow::<Infallible>::Continue(())
             },
         );
 
-        let running = Box::pin(self.watch(all_items));
-        let ControlFlow::Continue(()) = match link {
+        let running = Box::pin(self.with_interrupt_summary(all_items));
+        let ControlFlow::Continue(()) = match transfer_client {
             None => running.await,
             Some(cluster) if items.len() > 1 => with_transfers(&self.bar, cluster, running).await,
+            // A single item has no count that shows progress, so a notice explains a long wait.
             Some(cluster) => with_slow_notice(&self.bar, cluster, with_transfers(&self.bar, cluster, running)).await,
         };
     }
@@ -127,16 +130,16 @@ impl Batch {
     }
 
     /// Records that the oldest item in progress has failed.
-    fn record_failure(&self, mut error: CommandError, link: Option<&Cluster>) {
+    fn record_failure(&self, mut error: CommandError, transfer_client: Option<&Cluster>) {
         let label = self.tally.lock().in_progress.pop_front().unwrap_or_default();
-        if let Some(cluster) = link {
+        if let Some(cluster) = transfer_client {
             error = explain_timeout(cluster, error);
         }
         self.fail(label, error);
     }
 
     /// Runs `work`, and prints the summary if a signal cancels it.
-    pub async fn watch<T>(&self, work: impl Future<Output = T>) -> T {
+    pub async fn with_interrupt_summary<T>(&self, work: impl Future<Output = T>) -> T {
         *RUNNING.lock() = Some(self.clone());
         let _on_cancel = SummarizeOnDrop;
         let output = work.await;
@@ -201,6 +204,7 @@ impl Batch {
         let mut tally = std::mem::take(&mut *self.tally.lock());
         let deferred = tally.deferred.take();
         let summary = self.summarize(tally);
+        // Only one error can be returned. A deferred error takes precedence, and a failed summary is then printed here.
         let Some(deferred) = deferred else { return summary };
         if let Err(error) = &summary {
             self.print_error(error);
@@ -208,6 +212,7 @@ impl Batch {
         Err(deferred)
     }
 
+    /// Prints the summary if all items succeeded. Otherwise, returns the summary as an error.
     fn summarize(&self, mut tally: Tally) -> Result<(), CommandError> {
         if self.total <= 1 && tally.failures.len() == 1 {
             return Err(tally.failures.remove(0).error);
@@ -233,7 +238,8 @@ impl Batch {
     fn describe(&self, tally: &Tally) -> String {
         let Batch { verb, noun, total, .. } = *self;
         let succeeded = tally.succeeded;
-        let mut text = if !self.states_total {
+        let mut text = if !self.shows_total {
+            // Only batches of images omit the total, so the singular of `noun` is known.
             format!("{verb} {}", pluralize(succeeded as u64, "image", noun))
         } else if succeeded == total {
             format!("{verb} all {total} {noun}")
@@ -253,7 +259,8 @@ impl Batch {
     }
 }
 
-/// Prints the summary if [`Batch::watch`] is cancelled. Otherwise, [`RUNNING`] is empty and nothing is printed.
+/// Prints the summary if [`Batch::with_interrupt_summary`] is cancelled. After a normal end, [`RUNNING`] is empty and
+/// nothing is printed.
 struct SummarizeOnDrop;
 
 impl Drop for SummarizeOnDrop {
@@ -268,7 +275,8 @@ pub fn summarize_interrupted_batch() {
     batch.bar.finish_and_clear();
     if batch.total != 1 {
         let summary = batch.describe(&batch.tally.lock());
-        let caveat = if batch.states_total { "" } else { "; up to four more were in progress" };
+        // A batch without a total does not use `run`, so the items in progress are not known by name.
+        let caveat = if batch.shows_total { "" } else { "; up to four more were in progress" };
         notify(format!("interrupted: {summary}{caveat}"));
     }
 }

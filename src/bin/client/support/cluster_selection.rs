@@ -66,8 +66,17 @@ pub struct ClusterConnectionArguments {
 }
 
 impl ClusterConnectionArguments {
-    /// Creates the client without sending a request. `default_timeout` applies unless `--timeout` is set.
-    pub fn open(&self, default_timeout: Option<Duration>) -> Result<Cluster, CommandError> {
+    /// Creates the client without sending a request.
+    pub fn open(&self) -> Result<Cluster, CommandError> {
+        self.build_client(None)
+    }
+
+    /// Like [`open`](Self::open), but each request is limited to `default_timeout` unless `--timeout` is set.
+    pub fn open_with_default_timeout(&self, default_timeout: Duration) -> Result<Cluster, CommandError> {
+        self.build_client(Some(default_timeout))
+    }
+
+    fn build_client(&self, default_timeout: Option<Duration>) -> Result<Cluster, CommandError> {
         let mut settings = self.settings()?;
         if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
             warn(format!(
@@ -87,7 +96,8 @@ impl ClusterConnectionArguments {
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
         let selection = self.select()?;
         if let Some(note) = &selection.note {
-            // A command may call this method repeatedly, but prints the note only once.
+            // Save the hints for `with_alternatives`. They can be set only once, so the note is printed only once too,
+            // even if a command calls this method repeatedly.
             let is_first_call = self.alternatives.set(selection.hints()).is_ok();
             if is_first_call && !self.is_json {
                 diagnostic!("note: {note}");
@@ -95,11 +105,8 @@ impl ClusterConnectionArguments {
         }
         let Selection { nodes, credentials, .. } = selection;
         let answer_limit = self.limits().max_file_bytes();
-        Ok(self.with_timeout(ClientSettings {
-            credentials,
-            answer_limit,
-            ..ClientSettings::new(nodes, rand::random())
-        }))
+        let seed = rand::random();
+        Ok(self.with_timeout(ClientSettings { credentials, answer_limit, ..ClientSettings::new(nodes, seed) }))
     }
 
     /// Applies `--timeout` or its defaults.

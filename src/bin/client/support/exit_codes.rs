@@ -102,11 +102,11 @@ impl CommandError {
         }
     }
 
-    fn from_attempt(error: &NodeRequestError, message: String) -> Self {
+    fn from_request_error(error: &NodeRequestError, message: String) -> Self {
         let problem = if let NodeRequestError::Refused(problem) = error { Some(problem.clone()) } else { None };
         let is_retryable = error.is_retryable();
         let is_timeout = matches!(error, NodeRequestError::Timeout(_));
-        CommandError { problem, is_retryable, is_timeout, ..CommandError::new(exit_for_attempt(error), message) }
+        CommandError { problem, is_retryable, is_timeout, ..CommandError::new(exit_for_request_error(error), message) }
     }
 
     /// Converts the error of a command that a node may still execute. See [`describe_command_error`].
@@ -162,7 +162,8 @@ impl CommandError {
         self
     }
 
-    /// Adds where the Access Denied image was saved, or why it could not be saved.
+    /// Adds where the cover was saved, or why it could not be saved. The cover is the Access Denied image, which a user
+    /// gets in place of an image that they may not view.
     pub fn with_cover(self, cover: Result<Option<String>, OutputWriteError>) -> Self {
         let detail = match cover {
             Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),
@@ -195,7 +196,8 @@ impl CommandError {
             "code": code,
             "message": self.message.as_ref().map(|message| format!("{message}{separator}{causes}")),
             "exit_code": self.exit as u8,
-            // A blind retry would use a new ID and could apply the request twice.
+            // With a `request_id`, the request may have been applied. Repeating the command unchanged would use
+            // a new ID, and could apply the request twice.
             "retryable": self.is_retryable && self.request_id.is_none(),
             "request_id": self.request_id,
             "retry_after_ms": problem.and_then(|problem| problem.retry_after_ms),
@@ -231,6 +233,7 @@ pub fn with_user_flag(message: &str, user: Option<&str>) -> String {
     let Some(user) = user else { return message.to_owned() };
     let user = ShellSyntax::NATIVE.quote(user);
     let mut parts = Vec::new();
+    // Commands are quoted in backticks, so each command becomes a part of its own.
     for part in message.split('`') {
         if lacks_user_flag(part) {
             parts.push(format!("{part} --user {user}"));
@@ -286,7 +289,7 @@ fn exit_for_problem(code: ProblemCode) -> CliExitCode {
     }
 }
 
-fn exit_for_attempt(error: &NodeRequestError) -> CliExitCode {
+fn exit_for_request_error(error: &NodeRequestError) -> CliExitCode {
     match error {
         NodeRequestError::Refused(problem) => exit_for_problem(problem.code),
         NodeRequestError::NoNode
@@ -308,7 +311,7 @@ impl From<JobError> for CommandError {
         if let Some(node_and_attempts) = message.strip_prefix(&last_error) {
             message = insert_before_hints(&last_error, node_and_attempts);
         }
-        CommandError::from_attempt(&error.last, message)
+        CommandError::from_request_error(&error.last, message)
     }
 }
 
@@ -323,7 +326,7 @@ impl From<ClientError> for CommandError {
             ClientError::NoCoordinator | ClientError::NobodyAnswers { .. } | ClientError::NotYet { .. } => {
                 CliExitCode::Unavailable
             }
-            ClientError::Exchange { source, .. } => return CommandError::from_attempt(source, error.to_string()),
+            ClientError::Exchange { source, .. } => return CommandError::from_request_error(source, error.to_string()),
         };
         CommandError::new(exit, error.to_string())
     }

@@ -19,10 +19,11 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
 use crate::support::report::{Report, Reporter, notify, warn};
 
-/// The images that a command processes, and the display of its progress.
+/// The images that a command processes.
 pub struct ImageBatch {
     pub inputs: BatchInputs,
-    pub display: Batch,
+    /// Runs the work on each image, shows the progress, and tallies the results for the summary.
+    pub runner: Batch,
 }
 
 /// Turns a [`Scan`] into an [`ImageBatch`].
@@ -50,21 +51,24 @@ impl<'a> Planner<'a> {
     /// # Errors
     /// Fails if only failed inputs are left.
     pub fn plan(self, mut scan: Scan) -> Result<ImageBatch, CommandError> {
+        // The catalog is this machine's record of encrypted images. If it is damaged, the images that were found are
+        // still processed, and the command fails afterwards.
         let catalog_error = scan.take_catalog_error();
         let (inputs, failed) = BatchInputs::plan(scan);
-        let display = Batch::new(self.verb, "images", inputs.total(), self.target);
+        let runner = Batch::new(self.verb, "images", inputs.total(), self.target);
         if let Some(error) = catalog_error {
-            display.defer(error.into());
+            runner.defer(error.into());
         }
-        let batch = ImageBatch { inputs, display };
+        let batch = ImageBatch { inputs, runner };
         batch.report_skipped(self.reporter);
         batch.report_files_elsewhere();
         for input in failed {
-            let error = batch.name_input(input.error.into(), &input.path);
-            batch.display.fail(input.path.display().to_string(), error);
+            let error = batch.with_input_path(input.error.into(), &input.path);
+            batch.runner.fail(input.path.display().to_string(), error);
         }
         if batch.inputs.images.is_empty() {
-            batch.display.finish()?;
+            // Nothing is left to run, so finish now. That returns an error if any input has failed.
+            batch.runner.finish()?;
         }
         Ok(batch)
     }
@@ -72,6 +76,7 @@ impl<'a> Planner<'a> {
     /// Like [`plan`](Self::plan), but first looks up the encrypted copies that `owner` has made of each original.
     pub async fn plan_for_owner(self, mut scan: Scan, owner: &UserSession) -> Result<ImageBatch, CommandError> {
         scan.match_catalog(&owner.identity);
+        // A copy is closed if no recipient can ever open it again.
         scan.drop_closed_copies(owner).await;
         self.plan(scan)
     }
@@ -88,15 +93,19 @@ impl<'a> Planner<'a> {
 }
 
 impl ImageBatch {
-    /// Prints the report that `work` returns for each image. Work that transfers images passes its client as `link`.
+    /// Prints the report that `work` returns for each image.
+    ///
+    /// Images are processed concurrently. `work` can wait for its [`Turn`], which comes once all earlier images have
+    /// been reported. If `work` transfers images, pass its client as `transfer_client`, so that the transferred bytes
+    /// are shown.
     pub async fn print_reports(
         &self,
         reporter: Reporter,
-        link: Option<&Cluster>,
+        transfer_client: Option<&Cluster>,
         work: impl AsyncFn(&PlannedImage, Turn) -> Result<Report, CommandError>,
     ) -> Result<(), CommandError> {
-        self.run(link, work, |_, report| reporter.print(&report)).await;
-        self.display.finish()
+        self.run(transfer_client, work, |_, report| reporter.print(&report)).await;
+        self.runner.finish()
     }
 
     /// Prints either the JSON value or the message that `work` returns for each image.
@@ -113,7 +122,7 @@ impl ImageBatch {
             Ok(())
         };
         self.show_each(work, show).await;
-        self.display.finish()
+        self.runner.finish()
     }
 
     /// Prints the value that `work` returns for each image, as a table or a line of JSON.
@@ -132,7 +141,7 @@ impl ImageBatch {
             print_values(&value, format)
         };
         self.show_each(work, show).await;
-        self.display.finish()
+        self.runner.finish()
     }
 
     /// Returns each image's label and result, as the rows of a table. For JSON output, prints the results instead and
@@ -160,7 +169,8 @@ impl ImageBatch {
         work: impl AsyncFn(&PlannedImage) -> Result<R, CommandError>,
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
     ) {
-        self.run(None, async |image, _| work(image).await, show).await;
+        let transfer_client = None;
+        self.run(transfer_client, async |image, _turn| work(image).await, show).await;
     }
 
     /// Prints a line of JSON. Unless the user named a single image, an object gets a `file` field.
@@ -181,19 +191,19 @@ impl ImageBatch {
 
     async fn run<R>(
         &self,
-        link: Option<&Cluster>,
+        transfer_client: Option<&Cluster>,
         work: impl AsyncFn(&PlannedImage, Turn) -> Result<R, CommandError>,
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
     ) {
         let work_with_named_errors = async |image: &PlannedImage, turn| {
             let result = work(image, turn).await;
-            result.map_err(|error| self.name_input(error, Path::new(&image.label())))
+            result.map_err(|error| self.with_input_path(error, Path::new(&image.label())))
         };
-        self.display.run(&self.inputs.images, PlannedImage::label, link, work_with_named_errors, show).await;
+        self.runner.run(&self.inputs.images, PlannedImage::label, transfer_client, work_with_named_errors, show).await;
     }
 
     /// Prefixes `error` with the input's path, unless the user named a single image.
-    fn name_input(&self, error: CommandError, input: &Path) -> CommandError {
+    fn with_input_path(&self, error: CommandError, input: &Path) -> CommandError {
         if self.inputs.is_single() { error } else { error.with_path(input) }
     }
 
@@ -214,7 +224,7 @@ impl ImageBatch {
                 if let Some(image) = skipped.image {
                     report = report.field("image", image);
                 }
-                self.display.print(|| reporter.print(&report));
+                self.runner.print(|| reporter.print(&report));
             }
             by_reason.entry(skipped.reason).or_default().push(input);
         }

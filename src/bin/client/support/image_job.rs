@@ -47,11 +47,12 @@ pub fn as_format_name(output: &Path) -> Option<&'static str> {
 }
 
 /// Returns the error for a single `-o` file with multiple input images.
-pub fn single_output_error(file: &Path, image_count: usize, directory: &str) -> CommandError {
+pub fn single_output_error(file: &Path, image_count: usize, example_directory: &str) -> CommandError {
     let file = file.display();
     let images = pluralize(image_count as u64, "image", "images");
-    let text =
-        format!("cannot write {images} to the single file {file}; hint: specify a directory, e.g. -o {directory}");
+    let text = format!(
+        "cannot write {images} to the single file {file}; hint: specify a directory, e.g. -o {example_directory}"
+    );
     CommandError::new(CliExitCode::Usage, text)
 }
 
@@ -67,8 +68,8 @@ pub struct ImageOutputArguments {
 
 impl ImageOutputArguments {
     /// Returns where the results of `inputs` go, validated before any work starts. If `-o` names one file for several
-    /// images, the error suggests the directory `example` instead.
-    pub fn resolve(&self, inputs: &BatchInputs, example: &str) -> Result<BatchOutputs, CommandError> {
+    /// images, the error suggests `example_directory` instead.
+    pub fn resolve(&self, inputs: &BatchInputs, example_directory: &str) -> Result<BatchOutputs, CommandError> {
         let in_directory = |directory: &Path| BatchOutputs::new(directory, self.force.into(), inputs.files());
         let current_directory = Path::new("");
         let Some(path) = &self.output else { return Ok(in_directory(current_directory)) };
@@ -78,7 +79,7 @@ impl ImageOutputArguments {
         }
         reject_format_as_file_name(path)?;
         if inputs.total() > 1 {
-            return Err(single_output_error(path, inputs.total(), example));
+            return Err(single_output_error(path, inputs.total(), example_directory));
         }
         Ok(in_directory(current_directory).into_file(path)?)
     }

@@ -17,7 +17,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// After this long, a notice explains why the command is still waiting.
 const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The longer delay that applies once the network link has been congested, because pauses are normal on such a link.
-const STALL_NOTICE_DELAY: Duration = Duration::from_secs(12);
+const CONGESTED_NOTICE_DELAY: Duration = Duration::from_secs(12);
 
 /// Returns a progress line, which is empty until it has a count or a message, and hidden without a terminal.
 pub fn progress_line() -> ProgressBar {
@@ -93,7 +93,8 @@ async fn print_if_stalled(bar: &ProgressBar, cluster: &Cluster) -> Infallible {
     while !remaining.is_zero() {
         sleep(REFRESH_INTERVAL).await;
         if cluster.link_status().is_congested {
-            remaining = STALL_NOTICE_DELAY;
+            // A slow transfer is the reason for the wait, not the cluster, so start the countdown again.
+            remaining = CONGESTED_NOTICE_DELAY;
         } else {
             remaining -= REFRESH_INTERVAL;
         }
@@ -101,7 +102,7 @@ async fn print_if_stalled(bar: &ProgressBar, cluster: &Cluster) -> Infallible {
 
     let reports = timeout(SLOW_NOTICE_DELAY, cluster.status()).await.unwrap_or_default();
     let cluster_state = describe_cluster(&reports);
-    // On a slow link, the transfer may have started only during the status query.
+    // Check again, because a slow transfer may have started during the status query. It would explain the wait.
     if !cluster.link_status().is_congested {
         bar.suspend(|| warn(format!("no response yet; waiting until the timeout expires{cluster_state}")));
     }

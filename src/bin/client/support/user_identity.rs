@@ -81,7 +81,7 @@ impl KeyUnlockArguments {
         user: Option<&str>,
         target: &ClusterConnectionArguments,
     ) -> Result<UserSession, CommandError> {
-        self.open_with(target.open(None)?, user).await
+        self.open_with(target.open()?, user).await
     }
 
     /// Like [`KeyUnlockArguments::open`], with an existing cluster client.

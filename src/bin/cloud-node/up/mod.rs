@@ -90,6 +90,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         selected.config.node(*node)?;
     }
 
+    // The LAN addresses to serve, if `--home` was passed.
     let mut home = None;
     if let Some(requested) = &arguments.home.home {
         match lan_addresses(&selected.config, requested) {
@@ -121,6 +122,7 @@ async fn start_nodes(
     if link_address_changed {
         let restart_all = RunnerControlRequest::Restart(None);
         let restart_succeeded = send_to_runner(&selected.directory(), &restart_all).await?;
+        // `None` means that there is no runner, and so nothing to restart.
         if restart_succeeded == Some(false) {
             print_error("not all nodes use the new link address yet; hint: run `cloud-node restart all`");
             return Ok(EXIT_NOT_READY);
@@ -184,6 +186,7 @@ fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArgume
     if !succeeded {
         return EXIT_NOT_READY;
     }
+    // Make this cluster the default of `client`.
     record_start(&selected.config);
     0
 }

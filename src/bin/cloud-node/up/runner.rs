@@ -49,6 +49,7 @@ pub(super) async fn run_in_foreground(
     let startup = async {
         let is_success = start_with_progress(&runner, &nodes, &log).await;
         if is_success {
+            // Make this cluster the default of `client`.
             record_start(&selected.config);
             log_startup_notices(&selected, home, &log);
         }
@@ -134,8 +135,9 @@ async fn supervise(
         _ = signals.next() => {
             // The first signal stops all nodes gracefully. A second one ends the wait, and dropping the runner then
             // kills them.
-            let (progress, _lines) = channel::<String>(PROGRESS_CAPACITY);
-            let stop_all = async { tokio::join!(runner.stop(None, &progress), &mut supervision) };
+            let (progress, _unread_lines) = channel::<String>(PROGRESS_CAPACITY);
+            let all_nodes = None;
+            let stop_all = async { tokio::join!(runner.stop(all_nodes, &progress), &mut supervision) };
             tokio::select! {
                 _ = stop_all => true,
                 _ = signals.next() => true,

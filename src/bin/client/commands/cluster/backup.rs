@@ -64,17 +64,17 @@ struct BackupContents {
 }
 
 pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let sink = OutputDestination::check_binary(&arguments.file, arguments.force.into())?;
-    if sink == OutputDestination::Stdout && arguments.output == OutputFormat::Json {
+    let destination = OutputDestination::check_binary(&arguments.file, arguments.force.into())?;
+    if destination == OutputDestination::Stdout && arguments.output == OutputFormat::Json {
         let message = "cannot use -o json when the backup is written to stdout; hint: specify a file, or omit -o json";
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
-    let cluster = target.open(None)?;
-    let mut output = sink.open_private()?;
+    let cluster = target.open()?;
+    let mut output = destination.open_private()?;
     // `indicatif` hides the bar if stderr is not a terminal.
     let progress = ProgressBar::no_length().with_style(progress_style("{bytes}  {elapsed}"));
     let write = |chunk: &[u8]| -> Result<(), CommandError> {
-        output.write_chunk(chunk, &sink)?;
+        output.write_chunk(chunk, &destination)?;
         progress.inc(chunk.len() as u64);
         Ok(())
     };
@@ -86,9 +86,11 @@ pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArgument
     let bytes = progress.position();
     progress.finish_and_clear();
 
-    // An incomplete backup must not replace an earlier one, which may hold the last copy of an image.
+    // Check for errors before `publish` gives the file its final name. An incomplete backup must not replace an earlier
+    // one, which may hold the last copy of an image.
     let contents = contents?;
-    let file = output.publish(&[], &sink)?.name();
+    let remaining_bytes = [];
+    let file = output.publish(&remaining_bytes, &destination)?.name();
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&BackupSummary { file, bytes, contents })?);
     }

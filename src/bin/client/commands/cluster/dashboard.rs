@@ -50,7 +50,9 @@ pub async fn run(
             } else {
                 DashboardButtonSet::None
             };
-            dashboard::open(arguments.port, target.settings()?, None, buttons)
+            // This process sends no jobs, so it has no statistics about them.
+            let request_stats = None;
+            dashboard::open(arguments.port, target.settings()?, request_stats, buttons)
         }
     };
     let page = page.map_err(|error| match error {
@@ -61,6 +63,7 @@ pub async fn run(
     })?;
     let report = Report::new("dashboard", json!({ "url": page.address })).output(&page.address);
     reporter.print(&report.message("open this URL in a browser on this machine; press Ctrl-C to stop"))?;
+    // The page is served in the background until Ctrl-C ends the command.
     std::future::pending().await
 }
 
@@ -76,13 +79,15 @@ fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
 }
 
 /// Returns a callback that kills nodes through the local runner, the supervisor that `cloud-node up` starts.
-/// Returns `None` if there is no runner, and with `--nodes` or `--cluster`, since it may not manage those nodes.
+/// Returns `None` if there is no runner, and with `--nodes` or `--cluster`, which may select nodes that the runner
+/// does not manage.
 async fn kill_callback(target: &ClusterConnectionArguments) -> Option<KillNodeFn> {
     if !target.nodes.is_empty() || target.cluster.is_some() {
         return None;
     }
-    let directory = SelectedCluster::load(target.config.as_deref(), None).ok()?.directory();
-    let runner_status = control_socket::send_request(&directory, &RunnerControlRequest::Status, |_| {}).await;
+    let data_override = None;
+    let directory = SelectedCluster::load(target.config.as_deref(), data_override).ok()?.directory();
+    let runner_status = control_socket::send_request(&directory, &RunnerControlRequest::Status, |_line| {}).await;
     let has_runner = matches!(runner_status, Ok(Some(_)));
     if !has_runner {
         return None;

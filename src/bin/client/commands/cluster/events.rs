@@ -49,7 +49,7 @@ pub struct ExplainElectionArguments {
 }
 
 pub async fn show_events(arguments: &EventsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let mut observer = ClusterObserver::new(cluster.clone());
     // Once any node has responded, `--follow` keeps polling through outages.
     let mut has_response = false;
@@ -93,7 +93,7 @@ pub async fn explain_election(
     arguments: &ExplainElectionArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let elections = cluster.election_details().await?;
     let election = match arguments.term {
         None => elections.last(),

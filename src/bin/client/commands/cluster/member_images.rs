@@ -34,7 +34,8 @@ pub async fn ensure_other_copies(
     }
 }
 
-/// Waits until a new member has a copy of every image. Only warns if this client cannot reach the member.
+/// Waits until a new member has a copy of every image. Fails if copying stalls. If the member cannot be queried, prints
+/// a warning and succeeds.
 pub async fn wait_until_copied(
     cluster: &Cluster,
     node: NodeId,

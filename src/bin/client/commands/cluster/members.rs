@@ -107,13 +107,13 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 
 pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let Some(command) = &arguments.change else {
-        let members = target.open(None)?.members().await?;
+        let members = target.open()?.members().await?;
         return print_members(&members, arguments.output);
     };
     let request = build_request(command);
     let catch_up_timeout = Duration::from_millis(request.wait_ms.unwrap_or_default());
-    // Add the timeout twice: once for the change itself and once for leader discovery.
-    let cluster = target.open(Some(catch_up_timeout + 2 * MEMBERSHIP_CHANGE_TIMEOUT))?;
+    // Leader discovery and the change itself may each take `MEMBERSHIP_CHANGE_TIMEOUT`.
+    let cluster = target.open_with_default_timeout(catch_up_timeout + 2 * MEMBERSHIP_CHANGE_TIMEOUT)?;
     let before = cluster.members().await?;
 
     // Without `--force`, a node may leave only when it does not hold the last copy of any image.
@@ -251,10 +251,11 @@ fn format_age(now_ms: u64, since_ms: u64) -> String {
 }
 
 fn member_row(member: &MemberStatus, members: &MemberList) -> Vec<String> {
-    let is_reporting_node = member.node == members.node;
+    // Only the leader reports how many entries a member has.
+    let is_reporting_leader = member.node == members.node && member.entries.is_some();
     let last_seen = match member.last_seen_ms {
         Some(milliseconds) => format!("{:.1} s ago", milliseconds as f64 / 1000.0),
-        None if is_reporting_node && member.entries.is_some() => "now".to_owned(),
+        None if is_reporting_leader => "now".to_owned(),
         None => "-".to_owned(),
     };
     vec![

@@ -39,7 +39,7 @@ pub struct ClusterLogArguments {
 
 pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ClusterLogArguments { last, all, node, output } = arguments;
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let cluster = match node {
         Some(node) => cluster.for_node(*node).await?,
         None => cluster,
@@ -50,6 +50,7 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
     for (address, response) in cluster.log_tails(*last, *all).await {
         match response {
             Ok(tail) if node.is_none_or(|node| node == tail.node) => tails.push(tail),
+            // A different node now runs at the address of the requested one.
             Ok(_) => {}
             Err(error) => errors.push(format!("{address}: {error}")),
         }

@@ -51,7 +51,7 @@ pub struct RestartArguments {
 }
 
 pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let node = cluster.resolve_target(arguments.node).await?;
     let remaining_voters = cluster.remaining_voters(node).await?;
     if !arguments.yes && !remaining_voters.has_quorum() {
@@ -86,7 +86,7 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
 }
 
 pub async fn restart(arguments: &RestartArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let node = cluster.resolve_target(arguments.node).await?;
     let NodeRestartOutcome { stood_by, has_caught_up } =
         cluster.restart(node).await.map_err(|error| explain_connection_error(error, node))?;

@@ -76,17 +76,17 @@ impl NodeStateHash {
         match cluster.state_hash(report).await {
             Ok(state) => {
                 let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
-                let problem = without_quorum_ms
+                let error = without_quorum_ms
                     .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
-                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), error: problem }
+                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), error }
             }
-            Err(problem) => NodeStateHash { address, commit: None, hash: None, error: Some(problem) },
+            Err(error) => NodeStateHash { address, commit: None, hash: None, error: Some(error) },
         }
     }
 }
 
 pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let timeout = target.timeout.unwrap_or(CATCH_UP_TIMEOUT);
     let start = now();
     let nodes = loop {
@@ -98,6 +98,7 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+    // If the nodes rejected the client, that error replaces the table. JSON output still lists each node.
     if arguments.output == OutputFormat::Table
         && nodes.iter().all(|row| row.hash.is_none())
         && let Some(error) = cluster.non_retryable_error()
@@ -167,7 +168,7 @@ fn describe_lag(rows: &[NodeStateHash]) -> String {
         if let Some(commit) = row.commit
             && commit < max_commit
         {
-            let reason = row.error.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
+            let reason = row.error.as_ref().map_or_else(String::new, |error| format!(" ({error})"));
             lagging.push(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address));
         }
     }
@@ -227,7 +228,7 @@ impl StateHashComparison {
 }
 
 pub async fn leader(arguments: &LeaderArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let leadership = target.open(None)?.coordinator().await?;
+    let leadership = target.open()?.coordinator().await?;
     match arguments.output {
         OutputFormat::Table => print_line(&format!("node {} in term {}", leadership.node, leadership.term)),
         OutputFormat::Json => print_values(&leadership, OutputFormat::Json),

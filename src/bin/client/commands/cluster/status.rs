@@ -65,13 +65,14 @@ struct StatusOutput<'a> {
 }
 
 pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     loop {
         let mut overview = ClusterOverview::from_reports(&cluster.status().await);
         if overview.is_coordinator_unreachable() {
             // The coordinator timed out. The other nodes may have elected a new one in the meantime.
             overview = ClusterOverview::from_reports(&cluster.status().await);
         }
+        // If the nodes rejected the client, that error replaces the table. JSON output still lists each node.
         if arguments.output == OutputFormat::Table
             && !has_reachable_node(&overview)
             && let Some(rejection) = cluster.non_retryable_error()
@@ -99,6 +100,7 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
     }
 }
 
+/// Whether any node responded to the status query, which is what `answers` means.
 fn has_reachable_node(overview: &ClusterOverview) -> bool {
     overview.nodes.iter().any(|row| row.answers)
 }

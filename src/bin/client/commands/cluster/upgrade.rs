@@ -1,4 +1,7 @@
 //! `client upgrade`: shows the progress of a rolling upgrade and finalizes it, which is irreversible.
+//!
+//! The cluster version (`level` in the API) determines which features the nodes use. Finishing an upgrade raises it to
+//! `newest`, the version of the new release.
 
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::diagnostic;
@@ -40,7 +43,7 @@ pub enum UpgradeSubcommand {
 }
 
 pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let overview = ClusterOverview::from_reports(&cluster.status().await);
     let Some(upgrade) = overview.upgrade() else { return Err(cluster.unavailable_error().into()) };
     let Some(UpgradeSubcommand::Finish { yes }) = arguments.step else {
@@ -88,14 +91,14 @@ fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
 
 fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result<(), CommandError> {
     let is_finished = upgrade.is_finished();
-    let next = not_started_message(upgrade).or_else(|| upgrade.describe());
+    let next_step = not_started_message(upgrade).or_else(|| upgrade.describe());
     if format == OutputFormat::Json {
         let mut value = json!(upgrade);
         value["is_finished"] = json!(is_finished);
-        value["next"] = json!(next);
+        value["next"] = json!(next_step);
         return print_line(&json_line(&value)?);
     }
     let suffix = if is_finished { "; no upgrade is in progress" } else { "" };
-    let text = next.unwrap_or_else(|| upgrade.releases() + suffix);
+    let text = next_step.unwrap_or_else(|| upgrade.releases() + suffix);
     print_line(&split_hints(text))
 }

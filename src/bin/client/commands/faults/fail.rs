@@ -45,7 +45,7 @@ fn parse_failure_duration(text: &str) -> Result<Duration, String> {
 
 pub async fn run(arguments: &FailNodeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let node =
-        target.open(None)?.fail(arguments.node, arguments.duration).await.map_err(CommandError::from_node_command)?;
+        target.open()?.fail(arguments.node, arguments.duration).await.map_err(CommandError::from_node_command)?;
     let duration_ms = arguments.duration.as_millis() as u64;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "duration_ms": duration_ms }))?);

@@ -23,7 +23,7 @@ pub struct HealNetworkArguments {
 }
 
 pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
     editor.faults = Faults::default();
     let nodes = editor.nodes();

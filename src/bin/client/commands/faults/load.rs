@@ -67,7 +67,7 @@ pub async fn run(arguments: &AddLoadArguments, target: &ClusterConnectionArgumen
     let load = arguments.add.unwrap_or_default();
     let duration = arguments.duration.unwrap_or_default();
     let node =
-        target.open(None)?.add_load(arguments.node, load, duration).await.map_err(CommandError::from_node_command)?;
+        target.open()?.add_load(arguments.node, load, duration).await.map_err(CommandError::from_node_command)?;
     if arguments.output == OutputFormat::Json {
         let duration_ms = duration.as_millis() as u64;
         return print_line(&json_line(&json!({ "node": node, "load": load, "duration_ms": duration_ms }))?);

@@ -146,7 +146,8 @@ impl LinkFaultEditor {
         if status.added_load.is_some() {
             self.loaded_nodes.insert(status.node);
         }
-        // A peer counts as unreachable unless it has a report of its own, which takes precedence.
+        // Record each new peer as unreachable for now. If that peer has a report of its own, the report replaces the
+        // entry.
         for peer in &status.peers {
             let reason = "not found at any reachable address (specify its address with --nodes)".to_owned();
             self.nodes.entry(peer.node).or_insert(Reachability::Unreachable { reason });

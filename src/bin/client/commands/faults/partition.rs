@@ -41,7 +41,7 @@ pub async fn run(arguments: &PartitionArguments, target: &ClusterConnectionArgum
         let text = format!("--one-way requires exactly two groups, e.g. 1/2, but \"{groups}\" has {}", groups.count());
         return Err(CommandError::new(CliExitCode::Usage, text));
     }
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
     editor.ensure_known(&groups.nodes())?;
     let nodes = editor.nodes();

@@ -82,7 +82,7 @@ impl SlowNetworkArguments {
 pub async fn run(arguments: &SlowNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let groups = &arguments.groups;
     let fault = arguments.fault()?;
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
     editor.ensure_known(&groups.nodes())?;
     for (from, to) in groups.pairs() {

@@ -47,7 +47,8 @@ pub async fn run(
     let keys = read_key_ring(&arguments.cluster_key)?;
     let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
     let batch = Planner::new("decrypted", target).with_reporter(reporter).plan(scan)?;
-    let outputs = arguments.output.resolve(&batch.inputs, "decrypted/")?;
+    let example_directory = "decrypted/";
+    let outputs = arguments.output.resolve(&batch.inputs, example_directory)?;
 
     let unseal = async |_: &Path, file: SealedImageFile| {
         Ok(image_cloud_image::unseal_with_key_ring(&file.bytes, &keys, &file.limits)?)
@@ -61,7 +62,9 @@ pub async fn run(
         let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
         Ok(Report::new("decrypted", fields).message(message).warnings(warnings))
     };
-    batch.print_reports(reporter, None, decrypt).await
+    // Decryption is local, so there are no transfers to show.
+    let transfer_client = None;
+    batch.print_reports(reporter, transfer_client, decrypt).await
 }
 
 /// Reads the cluster key at `path`, and the old and retired keys that are stored next to it.

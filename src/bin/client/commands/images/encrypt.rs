@@ -75,14 +75,15 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     let scan = arguments.images.paths().scan_originals(target);
     let batch = Planner::new("encrypted", target).with_reporter(reporter).plan(scan)?;
-    let outputs = arguments.output.resolve(&batch.inputs, "locked/")?;
+    let example_directory = "locked/";
+    let outputs = arguments.output.resolve(&batch.inputs, example_directory)?;
     let command = EncryptCommand { arguments, batch, outputs, reporter };
     match &command.arguments.owner {
         Some(owner) => {
             let session = command.arguments.keys.open(Some(owner), target).await?;
             command.encrypt_for_owner(&session).await
         }
-        None => command.encrypt_unowned(&target.open(None)?).await,
+        None => command.encrypt_unowned(&target.open()?).await,
     }
 }
 
@@ -99,7 +100,7 @@ impl EncryptCommand {
         // The key store is optional here: it only holds the record from which an interrupted batch resumes.
         let store = if self.batch.inputs.is_single() { None } else { self.arguments.keys.store().ok() };
         let sealer = Sealer::Unowned { cluster, encoding: self.arguments.encoding.into(), store };
-        self.encrypt(sealer, cluster, |report, _| report).await
+        self.encrypt(sealer, cluster, |report, _saved| report).await
     }
 
     async fn encrypt_for_owner(&self, session: &UserSession) -> Result<(), CommandError> {
@@ -108,7 +109,7 @@ impl EncryptCommand {
         let recipients = session.resolve_recipients(&to).await?;
         let warnings = warn_about_recipients(session, &to).await;
         let quotas: Vec<Value> = to.iter().map(|(user, views)| json!({ "user": user, "views": views })).collect();
-        let add_permissions = |report: Report, saved: &SavedSeal| {
+        let add_permission_fields = |report: Report, saved: &SavedSeal| {
             report
                 .field("owner", session.identity.name())
                 .field("recipients", &quotas)
@@ -118,7 +119,7 @@ impl EncryptCommand {
         let options =
             ShareOptions { to, expires: expires.map(timestamp_after), leases_returnable, form: encoding.into() };
         let terms = OwnerTerms { session, options, recipients, lifetime: expires, is_local: local };
-        self.encrypt(Sealer::Owned(terms), &session.cluster, add_permissions).await
+        self.encrypt(Sealer::Owned(terms), &session.cluster, add_permission_fields).await
     }
 
     /// Encrypts all images and prints a report for each. `extend_report` can add fields to that report.
@@ -130,6 +131,7 @@ impl EncryptCommand {
     ) -> Result<(), CommandError> {
         let inputs = &self.batch.inputs;
         let mut sealing = SealBatch::new(sealer, inputs, &self.outputs);
+        // The record saves the progress of the batch, so that repeating an interrupted command resumes it.
         match sealing.open_record().await {
             Ok(is_resumed) => {
                 if is_resumed {
@@ -141,6 +143,7 @@ impl EncryptCommand {
         let has_default_output = inputs.is_single() && self.arguments.output.output.is_none();
         let name = has_default_output.then_some(DEFAULT_OUTPUT);
         let encrypt_one = async |image: &PlannedImage, turn| {
+            // Images are encrypted concurrently. Each waits for its `turn`, so that they are saved in input order.
             let saved = sealing.seal(image, name, turn).await?;
             let report = self.report(&image.path, &saved);
             Ok(extend_report(report, &saved))

@@ -56,10 +56,11 @@ pub async fn run(
     let EmbedLabelArguments { images, to, quota, output, user } = &arguments;
     let scan = images.paths().scan_originals(target);
     let batch = Planner::new("labeled", target).with_reporter(reporter).plan(scan)?;
-    let outputs = output.resolve(&batch.inputs, "labeled/")?;
+    let example_directory = "labeled/";
+    let outputs = output.resolve(&batch.inputs, example_directory)?;
     let names = to.iter().flat_map(|names| names.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
-    let labeler = Labeler { cluster: target.open(None)?, label, user, session: OnceCell::new() };
+    let labeler = Labeler { cluster: target.open()?, label, user, session: OnceCell::new() };
     labeler.connect().await?;
 
     let label_one = async |image: &PlannedImage, turn: Turn| {

@@ -55,7 +55,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let SendTestImagesArguments { client, requests, .. } = arguments;
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     cluster.wait_for_any_node().await?;
     let signer = find_signer(&cluster, &arguments.user).await?;
     let directory = create_output_directory(&arguments)?;
@@ -186,6 +186,7 @@ async fn send_one(
     OutputDestination::check(&path, OverwritePolicy::Replace)?.write(&job_output.image)?;
 
     let JobOutput { image: sealed, node, attempts, .. } = job_output;
+    // To place a job is to choose the node that runs it.
     let placed_by = attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
     let failures: Vec<&str> = attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
     let retries = describe_retries(&failures).map(|retries| format!(" ({retries})")).unwrap_or_default();

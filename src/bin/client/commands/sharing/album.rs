@@ -95,6 +95,7 @@ pub async fn run(
     check_image_paths(&paths)?;
     let has_additions = !images.is_empty() || !to.is_empty() || !link.is_empty();
     let has_removals = delete || !remove.is_empty();
+    // `--repair` needs no field in `AlbumEdit`: even an empty edit makes the cluster match the album.
     let is_edit = has_additions || has_removals || repair || preview.is_some();
 
     let mut edit = AlbumEdit::default();
@@ -117,11 +118,13 @@ pub async fn run(
     let name = existing.map_or(name, |album| album.name);
     let planner = Planner::new("shared", target).with_reporter(reporter);
     let batch = planner.plan_for_owner(paths.scan_originals(target), &session).await?;
-    edit.add = image_sources(&batch.inputs, None)?;
-    let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.display);
-    show_count(&batch.display.bar, 0, edit.add.len());
+    let output_directory = None;
+    edit.add = image_sources(&batch.inputs, output_directory)?;
+    let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner);
+    show_count(&batch.runner.bar, 0, edit.add.len());
     let edit_album = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
-    let outcome = with_transfers(&batch.display.bar, &session.cluster, printer.display.watch(edit_album)).await?;
+    let outcome =
+        with_transfers(&batch.runner.bar, &session.cluster, printer.runner.with_interrupt_summary(edit_album)).await?;
 
     let is_unchanged = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
     let is_incomplete = is_edit_incomplete(&outcome);
@@ -139,13 +142,13 @@ pub async fn run(
 
 fn check_image_paths(paths: &ImagePaths) -> Result<(), CommandError> {
     // In `client album Summer trip a.jpg`, "trip" is parsed as a file. Continuing would create an album named "Summer".
-    if let Some(missing) = paths.paths.first()
-        && !missing.exists()
-        && missing.extension().is_none()
+    if let Some(first) = paths.paths.first()
+        && !first.exists()
+        && first.extension().is_none()
     {
         let message = format!(
             "file not found: {}; hint: if this is part of the album name, put the name in quotes",
-            missing.display()
+            first.display()
         );
         return Err(CommandError::new(CliExitCode::NotFound, message));
     }
@@ -179,7 +182,8 @@ fn list_albums(
 ) -> Result<(), CommandError> {
     let albums = session.identity.readable_albums();
     // If all albums are unreadable, printing "No albums" would be wrong.
-    if albums.error.is_none() || !albums.readable.is_empty() {
+    let are_all_unreadable = albums.error.is_some() && albums.readable.is_empty();
+    if !are_all_unreadable {
         print_albums(&albums.readable, session, output, target)?;
     }
     match albums.error {
@@ -218,8 +222,8 @@ async fn show_album(
     }
     if !status.differences.is_empty() {
         let quoted = ShellSyntax::NATIVE.quote(name);
-        let edit = if album.is_some() { "--repair" } else { "--delete" };
-        warn(with_user(&format!("the cluster differs from album {name}; hint: run `client album {quoted} {edit}`")));
+        let flag = if album.is_some() { "--repair" } else { "--delete" };
+        warn(with_user(&format!("the cluster differs from album {name}; hint: run `client album {quoted} {flag}`")));
     }
     if album.is_none() {
         return Err(ShareError::NoSuchAlbum { album: name.to_owned() }.into());

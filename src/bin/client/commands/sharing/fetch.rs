@@ -1,4 +1,7 @@
 //! `client fetch`: downloads offered images.
+//!
+//! An offer is a numbered item in the recipient's inbox. In the API types, `letter` is the item and `matter` is its
+//! kind.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -104,8 +104,8 @@ pub async fn request(
         let path = image.path.as_path();
         let previous_number = find_open_request(&items, file.image, session.identity.user());
         let response = session.request_views(&file, *views).await?;
-        // Record the image name for display in the inbox. Do not overwrite an existing entry, which may be the owner's
-        // and more complete.
+        // Record the image name for display in the inbox. The catalog, this machine's record of encrypted images, may
+        // already have a more complete entry from the owner, which must not be overwritten.
         if path.is_file()
             && let Ok(None) = session.identity.catalog_entry(file.image)
         {
@@ -144,7 +144,8 @@ pub async fn approve(
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| is_request(item) && awaits_response_from(item, user_id);
-    let numbers = numbers.resolve(&session, "approves", is_eligible, &[]).await?;
+    let no_share_links = [];
+    let numbers = numbers.resolve(&session, "approves", is_eligible, &no_share_links).await?;
     let approve = async |number: u64| {
         let decrypted = session.inbox_item(number).await?;
         if decrypted.letter.from.id == user_id {
@@ -283,7 +284,8 @@ async fn respond_to_each(
         notify(message);
         Ok(())
     };
-    batch.run(numbers, u64::to_string, None, respond_to_one, show).await;
+    let transfer_client = None;
+    batch.run(numbers, u64::to_string, transfer_client, respond_to_one, show).await;
     batch.finish()
 }
 

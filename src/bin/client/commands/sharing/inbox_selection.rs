@@ -1,4 +1,7 @@
 //! Selection and description of inbox items for the inbox commands.
+//!
+//! An item is a request for views or an offer of an image. In the API types, `letter` is the item, and `presence` is
+//! set while the sender of an offer is online.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -164,28 +164,28 @@ pub struct BurnViewsArguments {
 const CHANGED: &str = "changed permissions for";
 
 pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let GrantViewsArguments { images, views, action } = arguments;
-    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, action, target).await?;
+    let GrantViewsArguments { images, views, action: flags } = arguments;
+    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, flags, target).await?;
     let message = format!("granted {} {}", images.grantee(), pluralize(*views, "more view", "more views"));
     command.apply(ImageRightsAction::Grant { user, views: *views }, &message).await
 }
 
 pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let ViewQuotaArguments { images, views, action } = arguments;
-    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, action, target).await?;
+    let ViewQuotaArguments { images, views, action: flags } = arguments;
+    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, flags, target).await?;
     let message = format!("updated {}'s quota", images.grantee());
     command.apply(ImageRightsAction::SetQuota { user, left: *views }, &message).await
 }
 
 pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let RevokeArguments { images, action } = arguments;
-    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::Revokes, action, target).await?;
+    let RevokeArguments { images, action: flags } = arguments;
+    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::Revokes, flags, target).await?;
     command.apply(ImageRightsAction::Revoke { user }, &format!("revoked {}'s access", images.grantee())).await
 }
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let ImageExpiryArguments { images, within, action, .. } = arguments;
-    let command = PermissionCommand::for_all_recipients(images, action, target).await?;
+    let ImageExpiryArguments { images, within, action: flags, .. } = arguments;
+    let command = PermissionCommand::for_all_recipients(images, flags, target).await?;
     let expires_at = within.map(timestamp_after);
     warn_about_links(&command.batch.inputs.ids(), expires_at, &command.session).await?;
     let message = match expires_at {
@@ -199,6 +199,7 @@ pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnection
 ///
 /// - The link includes one of the images, but the link itself expires earlier.
 /// - The link has a separately encrypted copy of the same original. That copy is not among `images`, so it stays open.
+///   This matters only if the link lasts until the new expiry.
 async fn warn_about_links(
     images: &BTreeSet<ImageId>,
     expires_at: Option<UnixMillis>,
@@ -212,8 +213,8 @@ async fn warn_about_links(
     let other_copies = other_copies(&session.identity, images);
     for link in links {
         let name = link.name.as_deref().unwrap_or("?");
-        let ends_earlier = expires_at.is_none_or(|expires_at| link.until < expires_at);
-        if ends_earlier && link.rights.keys().any(|image| images.contains(image)) {
+        let link_expires_first = expires_at.is_none_or(|expires_at| link.until < expires_at);
+        if link_expires_first && link.rights.keys().any(|image| images.contains(image)) {
             warn(format!(
                 "the share link for {name} still expires on {}; hint: create a new link with --expires, or extend an \
                  album's link with `client album ALBUM --link NAME=VIEWS --expires TIME`",
@@ -221,7 +222,7 @@ async fn warn_about_links(
             ));
         }
         let unaffected: Vec<String> = link.rights.keys().filter_map(|image| other_copies.get(image)).cloned().collect();
-        if !ends_earlier && !unaffected.is_empty() {
+        if !link_expires_first && !unaffected.is_empty() {
             warn(format!(
                 "the share link for {name} has its own copy of {}, which is unaffected; hint: specify the original, or \
                  an ID from `client images`",
@@ -236,22 +237,22 @@ pub async fn returns(
     arguments: &LeaseReturnPolicyArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let LeaseReturnPolicyArguments { images, allow, action, .. } = arguments;
-    let command = PermissionCommand::for_all_recipients(images, action, target).await?;
+    let LeaseReturnPolicyArguments { images, allow, action: flags, .. } = arguments;
+    let command = PermissionCommand::for_all_recipients(images, flags, target).await?;
     let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
     command.apply(ImageRightsAction::AllowReturns { allowed: *allow }, &message).await
 }
 
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let BurnViewsArguments { images, yes, action } = arguments;
-    let scan = images.paths().scan_sealed(&action.user.keys.store, target)?;
+    let BurnViewsArguments { images, yes, action: flags } = arguments;
+    let scan = images.paths().scan_sealed(&flags.user.keys.store, target)?;
     let batch = Planner::new(CHANGED, target).plan(scan)?;
-    let session = action.user.open(target).await?;
+    let session = flags.user.open(target).await?;
     let count = batch.inputs.images.len();
     if count > 1 && !yes {
         confirm(&format!("you will forfeit all your remaining views of {count} images"), "Continue?").await?;
     }
-    let command = PermissionCommand { session, batch, arguments: action };
+    let command = PermissionCommand { session, batch, flags };
     command.apply(ImageRightsAction::Burn, "forfeited the remaining views").await
 }
 
@@ -265,45 +266,46 @@ pub fn timestamp_after(delay: Duration) -> UnixMillis {
 struct PermissionCommand<'a> {
     session: UserSession,
     batch: ImageBatch,
-    arguments: &'a PermissionChangeArguments,
+    flags: &'a PermissionChangeArguments,
 }
 
 impl<'a> PermissionCommand<'a> {
     async fn for_all_recipients(
         images: &EncryptedImagesArgument,
-        arguments: &'a PermissionChangeArguments,
+        flags: &'a PermissionChangeArguments,
         target: &ClusterConnectionArguments,
     ) -> Result<PermissionCommand<'a>, CommandError> {
-        let (session, scan) = scan_as_owner(&images.paths(), &arguments.user, target).await?;
+        let (session, scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
         let batch = Planner::new(CHANGED, target).plan_for_owner(scan, &session).await?;
-        Ok(PermissionCommand { session, batch, arguments })
+        Ok(PermissionCommand { session, batch, flags })
     }
 
     /// Prepares a change for one grantee, which is a user or a share link. Also returns the grantee's ID.
     async fn for_grantee(
         images: &ImagesAndUserArgument,
         change: PermissionChange,
-        arguments: &'a PermissionChangeArguments,
+        flags: &'a PermissionChangeArguments,
         target: &ClusterConnectionArguments,
     ) -> Result<(PermissionCommand<'a>, UserId), CommandError> {
-        let (session, mut scan) = scan_as_owner(&images.paths(), &arguments.user, target).await?;
+        let (session, mut scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
         scan.match_catalog(&session.identity);
         let grantee = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
         // The catalog is the local record of encrypted images. If an entry is damaged, the scan may have missed an
         // image, and the user must repeat the command. That is harmless for a revocation, which therefore proceeds,
         // but a repeated grant would add its views twice.
-        let may_proceed = change == PermissionChange::Revokes && grantee.is_ok();
-        if !may_proceed && let Some(error) = scan.take_catalog_error() {
+        // The damage is also reported if the grantee lookup failed, in place of that error.
+        let tolerates_damage = change == PermissionChange::Revokes && grantee.is_ok();
+        if !tolerates_damage && let Some(error) = scan.take_catalog_error() {
             return Err(error.into());
         }
         let grantee = grantee?;
         let batch = Planner::new(CHANGED, target).plan(scan)?;
-        Ok((PermissionCommand { session, batch, arguments }, grantee))
+        Ok((PermissionCommand { session, batch, flags }, grantee))
     }
 
     async fn apply(&self, action: ImageRightsAction, message: &str) -> Result<(), CommandError> {
         let inputs = &self.batch.inputs;
-        if inputs.images.len() > 1 && self.arguments.request_id.is_some() {
+        if inputs.images.len() > 1 && self.flags.request_id.is_some() {
             let text = "--request-id applies to a single image; hint: specify only the image to retry";
             return Err(CommandError::new(CliExitCode::Usage, text));
         }
@@ -315,7 +317,7 @@ impl<'a> PermissionCommand<'a> {
             };
             Ok((response, message))
         };
-        self.batch.print_messages(self.arguments.output, apply_one).await
+        self.batch.print_messages(self.flags.output, apply_one).await
     }
 
     async fn send(
@@ -324,24 +326,26 @@ impl<'a> PermissionCommand<'a> {
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, CommandError> {
         let inputs = &self.batch.inputs;
-        let id = self.arguments.request_id.unwrap_or_else(new_request_id);
+        let request_id = self.flags.request_id.unwrap_or_else(new_request_id);
         let header = inputs.header(image);
         let result = if header.is_err()
             && let Some(image_id) = image.id
         {
             // The image was encrypted on another machine, or its local record is damaged.
-            self.session.act_by_id(image_id, action, id, inputs.limits()).await
+            self.session.act_by_id(image_id, action, request_id, inputs.limits()).await
         } else {
-            self.session.act(&header?, action, id).await
+            self.session.act(&header?, action, request_id).await
         };
         result.map_err(|error| {
+            // Only a final rejection by a node proves that the change was not applied.
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
             let error = CommandError::from(error);
-            if is_outcome_unknown { error.with_unknown_outcome(id) } else { error }
+            if is_outcome_unknown { error.with_unknown_outcome(request_id) } else { error }
         })
     }
 }
 
+/// Opens the owner's session and finds the images. IDs without a usable local record are looked up in the cluster.
 async fn scan_as_owner(
     images: &ImagePaths,
     user: &UserIdentityArguments,
@@ -379,7 +383,7 @@ pub async fn rights(arguments: &ListRightsArguments, target: &ClusterConnectionA
     };
     let rows = batch.table_rows(arguments.query.output, query).await;
     if rows.is_empty() {
-        return batch.display.finish();
+        return batch.runner.finish();
     }
 
     let user_id = session.identity.user();
@@ -406,7 +410,7 @@ pub async fn rights(arguments: &ListRightsArguments, target: &ClusterConnectionA
         };
         diagnostic!("owner: {} (unlimited views); permissions {expiry}", names.display_name(info.owner));
     }
-    batch.display.finish()
+    batch.runner.finish()
 }
 
 /// Returns the view balances that `user_id` can see: every recipient's for the owner, and otherwise only their own.

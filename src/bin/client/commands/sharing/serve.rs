@@ -74,6 +74,7 @@ pub async fn run(
     let is_outgoing = |item: &DecryptedInboxItem| item.letter.from.id == session.identity.user();
     let was_online = session.inbox().await?.iter().any(|item| is_outgoing(item) && item.letter.presence.is_some());
     let server = P2pServer::open(session, *port).await?;
+    // While this flag is set, signal handlers leave `server.close` enough time to deregister from the cluster.
     IS_SERVING.store(true, Ordering::Relaxed);
     let addresses: Vec<String> = server.addresses().await.iter().map(ToString::to_string).collect();
     let warning = was_online

@@ -114,11 +114,12 @@ pub async fn run(
     let session = arguments.user.open(target).await?;
     let batch = planner.plan_for_owner(scan, &session).await?;
     let images = image_sources(&batch.inputs, arguments.output)?;
-    let printer = SharePrinter::new(reporter, &session, None, &batch.display);
-    let bar = &batch.display.bar;
+    let album = None;
+    let printer = SharePrinter::new(reporter, &session, album, &batch.runner);
+    let bar = &batch.runner.bar;
     show_count(bar, 0, images.len());
     let print = |event: ShareEvent<'_>| printer.print(event);
-    let share = Box::pin(printer.display.watch(session.share_with_events(&images, &request, &print)));
+    let share = Box::pin(printer.runner.with_interrupt_summary(session.share_with_events(&images, &request, &print)));
     let share = with_transfers(bar, &session.cluster, share);
     // A notice about a slow cluster suits only a share that should be quick. Preparing a large photo for a link can
     // take seconds on this machine, without any request.
@@ -150,9 +151,11 @@ pub fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Ve
         return Ok(paths.map(ImageSource::file).collect());
     }
     let output = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
-    let outputs = output.resolve(inputs, "locked/")?;
+    let example_directory = "locked/";
+    let outputs = output.resolve(inputs, example_directory)?;
     let mut sources = Vec::new();
     for path in paths {
+        // `-o` names either one file, or a directory in which a name that is taken gets a number.
         let destination = match outputs.named() {
             Some(named) => named.clone(),
             None => OutputDestination::Numbered(outputs.directory().join(default_sealed_name(path))),

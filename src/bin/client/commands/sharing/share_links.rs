@@ -38,6 +38,7 @@ pub async fn run(arguments: &ShareLinksArguments, target: &ClusterConnectionArgu
         notify(with_user_flag(text, target.user.as_deref()));
         return Ok(());
     }
+    // A narrow terminal omits the LAST OPENED column.
     let last_opened_column = 5;
     print_table(|_| links_table(&links), &[last_opened_column])
 }
@@ -73,13 +74,14 @@ fn format_views_left(link: &DecryptedShareLink) -> String {
 }
 
 /// Formats the remaining views of a user or a link, e.g. "2 of 3".
-pub fn format_balance(right: &ViewBalance) -> String {
-    if right.granted < MAX_VIEWS {
-        format!("{} of {}", right.left, right.granted)
-    } else if DecryptedShareLink::is_unlimited(right) {
+pub fn format_balance(balance: &ViewBalance) -> String {
+    // An unlimited link is one that was granted `MAX_VIEWS`.
+    if balance.granted < MAX_VIEWS {
+        format!("{} of {}", balance.left, balance.granted)
+    } else if DecryptedShareLink::is_unlimited(balance) {
         "unlimited".to_owned()
     } else {
         // The link was unlimited and got a quota later. Its total still includes `MAX_VIEWS`, so it is not shown.
-        right.left.to_string()
+        balance.left.to_string()
     }
 }

@@ -26,7 +26,9 @@ pub struct SharePrinter<'a> {
     owner: &'a str,
     album: Option<&'a str>,
     cluster: &'a Cluster,
-    pub display: Batch,
+    /// Holds the progress bar, and counts the results for the summary.
+    pub runner: Batch,
+    /// The number of [`ShareEvent::Image`] events so far.
     image_count: AtomicUsize,
     /// The `(image, reason)` pairs reported so far. An unreadable image fails once for links and once for users,
     /// but is reported only once.
@@ -34,20 +36,22 @@ pub struct SharePrinter<'a> {
 }
 
 impl<'a> SharePrinter<'a> {
-    pub fn new(reporter: Reporter, session: &'a UserSession, album: Option<&'a str>, display: &Batch) -> Self {
+    pub fn new(reporter: Reporter, session: &'a UserSession, album: Option<&'a str>, runner: &Batch) -> Self {
         SharePrinter {
             reporter,
             owner: session.identity.name(),
             album,
             cluster: &session.cluster,
-            display: display.without_total(),
+            runner: runner.without_total(),
             image_count: AtomicUsize::new(0),
             failures: Mutex::default(),
         }
     }
 
+    /// Prints an event and counts it for the summary. An image can go to both users and links, so their counts are not
+    /// added up: `raise_successes` keeps the highest one.
     pub fn print(&self, event: ShareEvent<'_>) {
-        let bar = &self.display.bar;
+        let bar = &self.runner.bar;
         match event {
             ShareEvent::Progress { done, total } => show_count(bar, done, total),
             ShareEvent::Warning(warning) => {
@@ -55,13 +59,13 @@ impl<'a> SharePrinter<'a> {
             }
             ShareEvent::Image(image) => {
                 let earlier_images = self.image_count.fetch_add(1, Ordering::Relaxed);
-                self.display.raise_successes(earlier_images + 1);
+                self.runner.raise_successes(earlier_images + 1);
                 self.print_report(self.image_report(image));
             }
             ShareEvent::Link(link) => {
                 match &link.change {
-                    LinkChange::Created => self.display.raise_successes(link.image_count),
-                    LinkChange::Extended(images) => self.display.raise_successes(images.len()),
+                    LinkChange::Created => self.runner.raise_successes(link.image_count),
+                    LinkChange::Extended(images) => self.runner.raise_successes(images.len()),
                     _ => {}
                 }
                 self.print_report(self.link_report(link));
@@ -74,14 +78,14 @@ impl<'a> SharePrinter<'a> {
 
     fn print_report(&self, report: Report) {
         let report = if self.album.is_some() { report.field("album", self.album) } else { report };
-        self.display.print(|| self.reporter.print(&report));
+        self.runner.print(|| self.reporter.print(&report));
     }
 
     fn print_failure(&self, image: &str, reason: &str) {
         let is_new = self.failures.lock().insert((image.to_owned(), reason.to_owned()));
         if is_new {
             let error = CommandError::new(CliExitCode::Failure, reason);
-            self.display.fail(image.to_owned(), error.with_path(Path::new(image)));
+            self.runner.fail(image.to_owned(), error.with_path(Path::new(image)));
         }
     }
 
@@ -103,8 +107,9 @@ impl<'a> SharePrinter<'a> {
                 general_errors.push(error);
             }
         }
-        // The failed images were already reported as events, but events have no exit codes.
-        self.display.refine_failures(image_errors);
+        // `print_failure` recorded the failed images with a generic exit code, because events have none. Replace those
+        // errors with the real ones.
+        self.runner.refine_failures(image_errors);
 
         // The last general error fails the command, and the earlier ones are listed as its causes.
         if let Some(mut last) = general_errors.pop() {
@@ -114,9 +119,9 @@ impl<'a> SharePrinter<'a> {
                 warn(format!("stopped after {shared} of {input_count} images; hint: share the others again"));
             }
             last.causes = general_errors.into_iter().filter_map(|error| error.message).collect();
-            self.display.defer(last);
+            self.runner.defer(last);
         }
-        self.display.finish()
+        self.runner.finish()
     }
 
     fn image_report(&self, shared: &SharedImage) -> Report {
@@ -168,12 +173,14 @@ impl<'a> SharePrinter<'a> {
                     .field("images", images)
                     .message(format!("updated the share link for {recipient}: added {added}"))
             }
+            // JSON output has one type for both a new expiry and reset views.
             LinkChange::Renewed => Report::new("link_reset", fields)
                 .message(format!(
                     "the share link for {recipient} now expires {}; its views are unchanged:",
                     date(*until)
                 ))
                 .output(url),
+            // `LinkChange::Reset`. The enum is non-exhaustive, so it needs a wildcard.
             _ => {
                 let album = self.album.unwrap_or_default();
                 Report::new("link_reset", fields)
@@ -193,6 +200,7 @@ impl<'a> SharePrinter<'a> {
                 Report::new("images_removed", json!({ "input": selector, "images": [image] }))
                     .message(format!("removed {selector} from album {album}"))
             }
+            // `AlbumRemoval::Album`. The enum is non-exhaustive, so it needs a wildcard.
             _ => Report::new("album_deleted", json!({}))
                 .message(format!("deleted album {album}; its image files were not removed")),
         }

@@ -87,10 +87,13 @@ pub async fn run(
         notify_resuming();
     }
     let view_one = async |image: &PlannedImage, turn| {
+        // Images are opened concurrently. Each waits for its `turn`, so that they are saved in input order.
         let viewed = viewing.view(image, turn).await.map_err(|error| with_repeat_hint(error.into()))?;
         Ok(report(&viewed.input, image, &viewed.value).warnings(viewed.warnings))
     };
-    let mut result = batch.print_reports(reporter, None, view_one).await;
+    // Only headers are sent to the cluster, so there are no transfers to show.
+    let transfer_client = None;
+    let mut result = batch.print_reports(reporter, transfer_client, view_one).await;
     if viewing.has_pending_images()
         && let Err(CommandError { message: Some(message), .. }) = &mut result
     {
@@ -108,7 +111,7 @@ async fn view_single(
     target: &ClusterConnectionArguments,
 ) -> Result<Report, CommandError> {
     let output = arguments.output.as_deref();
-    // Take the image's first readable file.
+    // The inputs may include several files of one image. Take the first that is readable.
     let found = inputs.try_files(image, async |path, file| Ok((path.to_owned(), file))).await?;
     let (path, file) = found.value;
     let prepared = ViewOutputTarget::new(output, arguments.force.into(), &path)?.prepare(&file)?;
@@ -157,11 +160,11 @@ fn report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
     let report = Report::new("viewed", fields);
     let report = report.message(format!("opened {input} as {output} ({}): ", format_size(viewed.bytes)));
     let report = match viewed.left {
-        ViewsLeft::InCluster(right) => report
-            .field("views_left", right.map(|right| right.left))
-            .field("views_granted", right.map(|right| right.granted))
+        ViewsLeft::InCluster(balance) => report
+            .field("views_left", balance.map(|balance| balance.left))
+            .field("views_granted", balance.map(|balance| balance.granted))
             .field("offline", false)
-            .append(&format_views_left(right)),
+            .append(&format_views_left(balance)),
         ViewsLeft::Leased(left) => report
             .field("views_left", left)
             .field("views_granted", Value::Null)
@@ -181,9 +184,9 @@ fn with_repeat_hint(mut error: CommandError) -> CommandError {
     error
 }
 
-/// Formats the remaining views, e.g. "2 of 3 views left".
-pub fn format_views_left(right: Option<ViewBalance>) -> String {
-    match right {
+/// Formats the remaining views, e.g. "2 of 3 views left". The owner has no balance.
+pub fn format_views_left(balance: Option<ViewBalance>) -> String {
+    match balance {
         // A link that is or was unlimited has a total of at least `MAX_VIEWS`, which is not worth showing.
         Some(ViewBalance { left, granted: MAX_VIEWS.., .. }) => format!("{} left", pluralize(left, "view", "views")),
         Some(ViewBalance { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),

@@ -1,4 +1,6 @@
 //! Owner commands: `client views` (an image's audit log), `images` and `audit verify`.
+//!
+//! The audit log is a hash chain: each entry's `link` is the hash of that entry and the previous link.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +103,7 @@ pub async fn views(arguments: &ViewHistoryArguments, target: &ClusterConnectionA
     };
     let audits = batch.table_rows(arguments.query.output, fetch).await;
     if audits.is_empty() {
-        return batch.display.finish();
+        return batch.runner.finish();
     }
 
     let mut user_ids = Vec::new();
@@ -117,9 +119,10 @@ pub async fn views(arguments: &ViewHistoryArguments, target: &ClusterConnectionA
 
     // The image column is shown only for multiple images.
     let first_column = if batch.inputs.is_single() { NUMBER_COLUMN } else { IMAGE_COLUMN };
+    // A narrow terminal may hide these columns. `print_table` counts from the first column that is shown.
     let optional_columns = [NODE_COLUMN - first_column, NUMBER_COLUMN - first_column];
     print_table(|_| history_table(&audits, &names, first_column), &optional_columns)?;
-    batch.display.finish()
+    batch.runner.finish()
 }
 
 /// Builds one row per audit entry of each image, without the columns before `first_column`.
@@ -205,7 +208,7 @@ fn images_table(images: &[OwnedImage], catalog: &[CatalogEntry], names: &UserNam
             balances.push(format!("{}: {}", names.display_name(*user), format_balance(balance)));
         }
         let expiry = expires.map_or_else(|| "never".to_owned(), date);
-        let name = catalog_by_id.get(image).map_or_else(|| "-".to_owned(), |entry| display_name(entry));
+        let name = catalog_by_id.get(image).map_or_else(|| "-".to_owned(), |entry| describe_file_names(entry));
         table.add_row([layout.id(image), name, balances.join("\n"), expiry, entries.to_string()]);
     }
     table
@@ -213,7 +216,7 @@ fn images_table(images: &[OwnedImage], catalog: &[CatalogEntry], names: &UserNam
 
 /// Returns the original's name and the sealed file's name, since an original may be sealed several times for different
 /// recipients.
-fn display_name(entry: &CatalogEntry) -> String {
+fn describe_file_names(entry: &CatalogEntry) -> String {
     let mut text = entry.name.escape_debug().to_string();
     if let Some(path) = &entry.file
         && let Some(sealed_name) = path.file_name()
@@ -234,7 +237,7 @@ pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArgumen
         Ok(report)
     };
     batch.show_each(check, |image, report| print_verified(&batch, image, &report, query.output)).await;
-    batch.display.finish()
+    batch.runner.finish()
 }
 
 fn print_verified(

@@ -52,11 +52,11 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     match read_code(arguments.file.as_deref(), |prompt| write_diagnostic(prompt)).await? {
         PastedCode::Invitation(invitation) => register(&invitation, arguments, target, reporter).await,
-        PastedCode::Join(code) => administer(&code, arguments, target, reporter).await,
+        PastedCode::Join(code) => become_administrator(&code, arguments, target, reporter).await,
     }
 }
 
-async fn administer(
+async fn become_administrator(
     code: &JoinCode,
     arguments: &RedeemInvitationArguments,
     target: &ClusterConnectionArguments,
@@ -68,7 +68,7 @@ async fn administer(
     }
     let joined = join_as_administrator(code, &arguments.keys.store()?).await?;
     let trusted = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
-    let warning = connection_warning(joined.cluster, &joined.nodes, &trusted, target).await;
+    let warning = other_default_warning(joined.cluster, &joined.nodes, &trusted, target).await;
     let message = "joined the cluster as an administrator; hint: run `client status`, `client 1 5` or `demo --attach`";
     let fields = json!({ "name": null, "user": null, "cluster": joined.cluster, "nodes": joined.nodes });
     reporter.print(&Report::new("joined", fields).message(message.to_owned()).warnings(warning))
@@ -99,10 +99,11 @@ async fn register(
     let prompt = |name: &str| keys.passphrase(name);
     let identity = sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
     store.remember_cluster(&cluster, &cluster_identity)?;
+    // The time of joining is used to choose the default among several clusters.
     record_invitation(&store, cluster_identity.cluster_id)?;
 
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
-    let warning = connection_warning(cluster_identity.cluster_id, &urls, &trusted, target).await;
+    let warning = other_default_warning(cluster_identity.cluster_id, &urls, &trusted, target).await;
     let connection = if warning.is_none() { "; `client` will now connect to it automatically" } else { "" };
     let fields =
         json!({ "name": name, "user": identity.user(), "cluster": cluster_identity.cluster_id, "nodes": urls });
@@ -112,7 +113,7 @@ async fn register(
 
 /// Returns a warning if later commands will not use the cluster at `urls` by default. Another cluster, such as a local
 /// one, may take precedence.
-async fn connection_warning(
+async fn other_default_warning(
     joined: ClusterId,
     urls: &[String],
     trusted: &ClientCredentials,

@@ -144,9 +144,11 @@ async fn reset(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let no_such_user = || SharingError::NoSuchUser { name: name_or_id.to_owned() };
-    let user = cluster.user(None, new_request_id(), name_or_id).await?.ok_or_else(no_such_user)?;
+    // An administrator is identified by the admin token, not by a signature.
+    let signer = None;
+    let user = cluster.user(signer, new_request_id(), name_or_id).await?.ok_or_else(no_such_user)?;
     let name = &user.name;
     // Prompt only in interactive use.
     if !yes && stdin().is_terminal() {

@@ -9,9 +9,9 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::Cluster;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::SharingError;
+use image_cloud_client::{Cluster, UserRequestSigner};
 use tokio::time::sleep;
 
 use crate::commands::users::register::parse_name;
@@ -20,6 +20,9 @@ use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
 use crate::support::user_identity::UserIdentityArguments;
+
+/// The signer argument of a request that is sent without a user's signature.
+const UNSIGNED: Option<&UserRequestSigner> = None;
 
 /// How often `client invite NAME` checks whether the user has joined.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,7 +84,7 @@ pub struct ExpelUserArguments {
 }
 
 pub async fn users(arguments: &ListUsersArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let users = fetch_users(&arguments.user, target.open(None)?).await?;
+    let users = fetch_users(&arguments.user, target.open()?).await?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&users)?);
     }
@@ -109,7 +112,7 @@ fn users_table(users: &[User], layout: TableLayout) -> Table {
 /// Lists the users. Without `--user`, an unsigned request is tried first, because it needs no local keys.
 async fn fetch_users(identity: &UserIdentityArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
     if identity.user.is_none() {
-        match cluster.users(None, new_request_id()).await {
+        match cluster.users(UNSIGNED, new_request_id()).await {
             // The cluster requires authentication, so retry with a signed request.
             Err(error) if error.problem_code() == Some(ProblemCode::Unauthorized) => {}
             result => return Ok(result?),
@@ -123,14 +126,14 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     if arguments.read_only {
         return print_read_only_token(arguments, target);
     }
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let name = arguments.name.as_deref();
 
     // Wait for the user to join only in interactive use.
     let should_wait = stdout().is_terminal() && arguments.output != OutputFormat::Json;
     // A user whose keys were reset already has a record, so joining shows only as a change to that record.
     let before = match name {
-        Some(name) if should_wait => cluster.user(None, new_request_id(), name).await?,
+        Some(name) if should_wait => cluster.user(UNSIGNED, new_request_id(), name).await?,
         _ => None,
     };
 
@@ -138,6 +141,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&invitation)?);
     }
+    // A named user gets a code (`line`), which includes the address of the cluster. Otherwise there is only a secret.
     if let Some(name) = name
         && let Some(code) = &invitation.line
     {
@@ -189,7 +193,7 @@ async fn wait_for_join(
     while unix_millis() < expires_at.0 {
         sleep(JOIN_POLL_INTERVAL).await;
         // Ignore errors: the nodes may be restarting.
-        if let Ok(Some(user)) = cluster.user(None, new_request_id(), name).await
+        if let Ok(Some(user)) = cluster.user(UNSIGNED, new_request_id(), name).await
             && has_joined(before, &user)
         {
             diagnostic!("{name} has joined");
@@ -209,9 +213,9 @@ fn has_joined(before: Option<&User>, user: &User) -> bool {
 }
 
 pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let no_such_user = || SharingError::NoSuchUser { name: arguments.user.clone() };
-    let user = cluster.user(None, new_request_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
+    let user = cluster.user(UNSIGNED, new_request_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
     // Prompt only in interactive use.
     if !arguments.yes && stdin().is_terminal() {
         let consequence = format!(

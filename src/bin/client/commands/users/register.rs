@@ -54,7 +54,7 @@ pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionAr
         Some(path) => Some(read_invitation(path)?),
         None => None,
     };
-    let cluster = target.open(None)?;
+    let cluster = target.open()?;
     let cluster_info = fetch_cluster_identity(&cluster).await?;
     let store = keys.store()?;
 
@@ -85,6 +85,7 @@ fn read_invitation(path: &Path) -> Result<String, CommandError> {
     }
 
     let path = path.display();
+    // Only `Missing` means that the text has no invitation code. Any other parse error is about a code that is there.
     let message = match text.parse::<InvitationCode>() {
         Err(ParseInvitationError::Missing) => format!("no invitation found in {path}: expected a 32-character token"),
         _ => format!("{path} contains an invitation code for `client join`; hint: run `client join {path}`"),
