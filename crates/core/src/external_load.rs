@@ -48,30 +48,32 @@ impl ExternalLoad {
     /// Records a tick of a timer that should fire once per `interval`.
     pub fn record_tick(&mut self, now: MonotonicTime, interval: Duration) {
         self.tick_interval = interval;
-        if self.is_resuming(now) {
+        if self.is_tick_long_overdue(now) {
             self.resumed_at = Some(now);
         }
-        let previous_tick = self.last_tick.replace(now);
+        let previous_tick = self.last_tick;
+        self.last_tick = Some(now);
         let Some(previous_tick) = previous_tick else { return };
         let elapsed = now.since(previous_tick);
         let delay = elapsed.saturating_sub(interval);
         let lateness = if delay >= MIN_LATENESS { delay } else { Duration::ZERO };
 
-        // The elapsed time has a punctual part followed by a late part. The first moves the average toward 0. The
-        // second moves it toward 1, which is the same as decaying its complement, the punctual fraction.
-        self.late_fraction *= decay_factor(elapsed - lateness);
-        let mut punctual_fraction = 1.0 - self.late_fraction;
-        punctual_fraction *= decay_factor(lateness.min(MAX_LATENESS));
+        // The late and punctual fractions add up to 1. Punctual time decays the late fraction, and late time decays the
+        // punctual fraction.
+        let punctual_time = elapsed - lateness;
+        let late_time = lateness.min(MAX_LATENESS);
+        self.late_fraction *= decay_factor(punctual_time);
+        let punctual_fraction = (1.0 - self.late_fraction) * decay_factor(late_time);
         self.late_fraction = 1.0 - punctual_fraction;
     }
 
     /// Whether the process has been paused since `start`, e.g. by a suspend or a virtual machine migration.
     pub fn was_paused_since(&self, now: MonotonicTime, start: MonotonicTime) -> bool {
-        self.is_resuming(now) || self.resumed_at.is_some_and(|resumed_at| resumed_at > start)
+        self.is_tick_long_overdue(now) || self.resumed_at.is_some_and(|resumed_at| resumed_at > start)
     }
 
-    /// Whether a pause has just ended, and the timer has not fired yet.
-    fn is_resuming(&self, now: MonotonicTime) -> bool {
+    /// Whether the next tick is so late that the process must have been paused until now.
+    fn is_tick_long_overdue(&self, now: MonotonicTime) -> bool {
         self.last_tick.is_some_and(|last_tick| now.since(last_tick) >= self.tick_interval + MIN_PAUSE)
     }
 

@@ -95,21 +95,15 @@ impl HeartbeatFilter {
         let coordinator = heartbeat.coordinator.map(|coordinator| coordinator.node);
         let is_follower = coordinator.is_some_and(|coordinator| coordinator != heartbeat.member.node);
 
-        // Full rate: a follower omits a repeat. Clearing `previous` ensures that it never omits two in a row.
-        let contents = Heartbeat { unix_ms: 0, sequence: 0, ..heartbeat.clone() };
-        let is_repeat = self.previous.as_ref() == Some(&contents);
-        let is_omitted = self.may_omit && is_follower && is_repeat;
-        self.previous = if is_omitted { None } else { Some(contents) };
+        let is_full_rate_due = self.advance_full_rate(heartbeat, is_follower);
 
-        // Sparse rate: the other followers get one in every `period` heartbeats. The coordinator stays at the full
-        // rate.
+        // The other followers get one in every `period` heartbeats. The coordinator stays at the full rate.
         let period = MAX_SPARSE_INTERVAL.div_duration_f64(self.interval) as u32;
         let mut sparse_peers = if is_follower && period > 1 { followers } else { BTreeSet::new() };
         if let Some(coordinator) = coordinator {
             sparse_peers.remove(&coordinator);
         }
 
-        // A sparse heartbeat is due when the period is over, or earlier if there is news.
         let is_sync_notable = heartbeat.disk_waits_ms >= NOTABLE_SYNC_MS;
         let news = SparseNews {
             recipients: sparse_peers.clone(),
@@ -117,6 +111,27 @@ impl HeartbeatFilter {
             notable_sync_ms: is_sync_notable.then_some(heartbeat.disk_waits_ms),
             reachable: acks.peers.iter().map(|ack| (ack.member, ack.is_reachable)).collect(),
         };
+        let starts_period = self.advance_sparse_period(news, period);
+        let is_sparse_due = starts_period && !sparse_peers.is_empty();
+        HeartbeatPlan { is_full_rate_due, sparse_peers, is_sparse_due, sparse_interval: period * self.interval }
+    }
+
+    /// Records a heartbeat, and returns whether the peers at the full rate get it.
+    fn advance_full_rate(&mut self, heartbeat: &Heartbeat, is_follower: bool) -> bool {
+        let contents = Heartbeat { unix_ms: 0, sequence: 0, ..heartbeat.clone() };
+        let is_repeat = self.previous.as_ref() == Some(&contents);
+        if self.may_omit && is_follower && is_repeat {
+            // The next heartbeat will not count as a repeat, so two in a row are never omitted.
+            self.previous = None;
+            return false;
+        }
+        self.previous = Some(contents);
+        true
+    }
+
+    /// Counts a heartbeat, and returns whether it starts a new sparse period. A period ends after `period` heartbeats,
+    /// or earlier if the news has changed.
+    fn advance_sparse_period(&mut self, news: SparseNews, period: u32) -> bool {
         let has_news = self.last_sparse_news.as_ref() != Some(&news);
         self.last_sparse_news = Some(news);
         self.heartbeats_since_sparse += 1;
@@ -124,13 +139,6 @@ impl HeartbeatFilter {
         if starts_period {
             self.heartbeats_since_sparse = 0;
         }
-
-        let is_sparse_due = starts_period && !sparse_peers.is_empty();
-        HeartbeatPlan {
-            is_full_rate_due: !is_omitted,
-            sparse_peers,
-            is_sparse_due,
-            sparse_interval: period * self.interval,
-        }
+        starts_period
     }
 }

@@ -159,7 +159,7 @@ impl NodeLoadTable {
         let model = self.model();
         for (node, entry) in &mut self.nodes {
             entry.pending.remove_older_than(now - self.settings.arrival_limit);
-            entry.record_ended(hint_for(hints, *node).jobs_ended);
+            entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
         }
 
         let choice = self.choose(now, &model, job, hints)?;
@@ -192,14 +192,15 @@ impl NodeLoadTable {
         hints: &PlacementHints,
     ) -> Option<Choice<NodeId>> {
         let is_congested = self.is_congested(model);
-        let gets_trial = |entry: &NodeLoadEntry| !hints.runs_trials && entry.is_trial_due(now, model, is_congested);
+        let client_runs_trials = hints.runs_trials;
+        let gets_trial = |entry: &NodeLoadEntry| !client_runs_trials && entry.is_trial_due(now, model, is_congested);
         // A node that the client avoids is skipped, unless the client avoids all of them.
-        let has_alternative = self.active_nodes().any(|(node, _)| !is_avoided(&hint_for(hints, *node), job));
+        let has_acceptable_node = self.active_nodes().any(|(node, _)| !is_avoided(&hint_for(hints, *node), job));
 
         let mut candidates = Vec::new();
         for (node, entry) in self.active_nodes() {
             let hint = hint_for(hints, *node);
-            if has_alternative && is_avoided(&hint, job) {
+            if has_acceptable_node && is_avoided(&hint, job) {
                 continue;
             }
             let mut candidate = entry.candidate(&hint);
@@ -304,13 +305,13 @@ impl NodeLoadEntry {
 
     /// Records a client's hint of how many jobs have ended since the node started. The client has that count from the
     /// node's latest response, which is often newer than the node's latest report.
-    fn record_ended(&mut self, jobs_ended: u64) {
+    fn record_jobs_ended_hint(&mut self, jobs_ended: u64) {
         let Some(report) = self.work_report else { return };
-        let ended_since_report = jobs_ended.saturating_sub(self.ended_before_report());
+        let claimed_since_report = jobs_ended.saturating_sub(self.ended_before_report());
         // Only reported and pending jobs can have ended since. A higher count is from before a restart, or is false.
-        let max_ended = u64::from(report.jobs) + self.pending.len() as u64;
-        if ended_since_report <= max_ended {
-            self.ended_since_report = self.ended_since_report.max(ended_since_report as u32);
+        let max_plausible = u64::from(report.jobs) + self.pending.len() as u64;
+        if claimed_since_report <= max_plausible {
+            self.ended_since_report = self.ended_since_report.max(claimed_since_report as u32);
         }
     }
 
@@ -379,7 +380,8 @@ impl NodeLoadEntry {
         }
 
         // A node that is running its first jobs needs no trial, because the model already counts it as fast.
-        !self.candidate(&NodeHint::default()).is_warming_up()
+        let no_hint = NodeHint::default();
+        !self.candidate(&no_hint).is_warming_up()
     }
 
     fn service_time(&self) -> Option<ServiceTime> {

@@ -89,7 +89,7 @@ impl JobScheduler {
         }
     }
 
-    /// Whether a new job should be rejected because it would miss its deadline. It never is while a worker is idle.
+    /// Whether a new job should be rejected because it would miss its deadline. Always false while a worker is idle.
     pub fn is_too_late(
         &self,
         now: MonotonicTime,
@@ -97,14 +97,15 @@ impl JobScheduler {
         work: JobWork,
         job_time: impl Fn(JobWork) -> Duration,
     ) -> bool {
-        if self.running < self.workers || terms.deadline.is_none() {
+        let has_idle_worker = self.running < self.workers;
+        if has_idle_worker || terms.deadline.is_none() {
             return false;
         }
         let round = self.next_round(terms.client);
         let ahead = self.jobs.values().filter(|job| job.waiting_round().is_some_and(|other| other <= round));
         let wait = ahead.map(|job| job_time(job.work)).sum::<Duration>() / self.workers;
         let new_job = ScheduledJob { terms, work, phase: Phase::Waiting { round } };
-        new_job.is_late(now + wait, job_time)
+        new_job.would_miss_deadline(now + wait, job_time)
     }
 
     /// Returns the jobs that may be evicted to make room for a new job of `client`, newest first. They all belong to
@@ -168,13 +169,14 @@ impl JobScheduler {
     /// Assigns waiting jobs to the free workers. Call it after [`JobScheduler::enqueue`] and [`JobScheduler::remove`].
     pub fn dispatch(&mut self, now: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> Vec<SchedulerEffect> {
         let mut effects = Vec::new();
-        while !self.waiting.is_empty() && self.has_free_worker(&job_time) {
+        while !self.waiting.is_empty() && self.can_start_another_job(&job_time) {
             let Some((round, ticket)) = self.waiting.pop_first() else { break };
             let Some(job) = self.jobs.get_mut(&ticket) else { break };
+
             // A late job is rejected only if the other waiting jobs can occupy all idle workers.
             let idle_workers = self.workers.saturating_sub(self.running) as usize;
-            let is_worker_needed = self.waiting.len() >= idle_workers;
-            if is_worker_needed && job.is_late(now, &job_time) {
+            let can_others_fill_workers = self.waiting.len() >= idle_workers;
+            if can_others_fill_workers && job.would_miss_deadline(now, &job_time) {
                 self.jobs.remove(&ticket);
                 effects.push(SchedulerEffect::Reject(ticket));
             } else {
@@ -209,7 +211,7 @@ impl JobScheduler {
     }
 
     /// Whether a worker is idle, or will be soon because the started jobs are short.
-    fn has_free_worker(&self, job_time: impl Fn(JobWork) -> Duration) -> bool {
+    fn can_start_another_job(&self, job_time: impl Fn(JobWork) -> Duration) -> bool {
         if self.running < self.workers {
             return true;
         }
@@ -240,7 +242,7 @@ impl ScheduledJob {
         matches!(self.phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD)
     }
 
-    fn is_late(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
+    fn would_miss_deadline(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
         let Some(deadline) = self.terms.deadline else { return false };
         let time_needed = job_time(self.work).mul_f64(DEADLINE_MARGIN);
         starts_at + time_needed > deadline

@@ -10,8 +10,8 @@ const MAX_LOG_ENTRIES: u64 = 1_000_000;
 
 /// Interval at which a snapshot request is repeated until a new snapshot appears in [`LogCompactionStats`].
 ///
-/// Raft silently ignores a request while it is building a snapshot. Normally, the result of that build ends the wait.
-/// But if the leader has installed a newer snapshot meanwhile, the result never appears, and the wait would not end.
+/// Raft silently ignores a request while it is building a snapshot. If the leader has installed a newer snapshot in the
+/// meantime, the one being built never appears in the stats. Without a repeat, the scheduler would wait forever.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
@@ -83,16 +83,18 @@ impl SnapshotScheduler {
             self.last_snapshot_at = now;
         }
 
-        let is_waiting = self.written_at_request.is_some() && now.since(self.requested_at) < REQUEST_RETRY_INTERVAL;
-        let is_due = self.needs_snapshot(now, stats) && !is_waiting;
-        if is_due {
-            let is_first_request = self.written_at_request.is_none();
-            if is_first_request {
-                self.written_at_request = Some(stats.written);
-            }
-            self.requested_at = now;
+        let has_pending_request = self.written_at_request.is_some();
+        let is_too_soon_to_repeat = has_pending_request && now.since(self.requested_at) < REQUEST_RETRY_INTERVAL;
+        if !self.needs_snapshot(now, stats) || is_too_soon_to_repeat {
+            return false;
         }
-        is_due
+
+        // A repeated request keeps the first request's position, because that snapshot may still be in progress.
+        if !has_pending_request {
+            self.written_at_request = Some(stats.written);
+        }
+        self.requested_at = now;
+        true
     }
 
     /// Whether the log has grown too much since the last snapshot, or that snapshot is too old.

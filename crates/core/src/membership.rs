@@ -358,15 +358,7 @@ pub fn plan_admission(
     }
 
     match membership.role(member) {
-        Some(MemberRole::Voter) => {
-            let current = &membership.places[&member];
-            if current.has_same_addresses(&addresses) {
-                return Err(MembershipChangeRejectedError::AlreadyMember { node, member, place: current.clone() });
-            }
-            // A voter that only moves keeps the time at which it was added.
-            let place = MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses };
-            return Ok(MembershipChangePlan::Move { member, place });
-        }
+        Some(MemberRole::Voter) => return plan_move(membership, member, addresses),
         // Resume an interrupted change that left this learner behind.
         Some(MemberRole::Learner) => {}
         None => {
@@ -391,6 +383,20 @@ pub fn plan_admission(
     })
 }
 
+/// Plans moving a voter to new addresses. The voter keeps the time at which it was added.
+fn plan_move(
+    membership: &Membership,
+    member: MemberId,
+    addresses: MemberAddresses,
+) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
+    let current = &membership.places[&member];
+    if current.has_same_addresses(&addresses) {
+        return Err(MembershipChangeRejectedError::AlreadyMember { node: member.node, member, place: current.clone() });
+    }
+    let place = MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses };
+    Ok(MembershipChangePlan::Move { member, place })
+}
+
 /// Checks that a quorum of the resulting voters is reachable. `joining` has just responded, so it counts as reachable.
 fn check_quorum(
     context: MembershipContext<'_>,
@@ -399,8 +405,8 @@ fn check_quorum(
 ) -> Result<(), MembershipChangeRejectedError> {
     let new_voters: BTreeSet<MemberId> =
         context.membership.voters.difference(outgoing).copied().chain(joining).collect();
-    let is_live = |member: &&MemberId| context.live.contains(member) || joining == Some(**member);
-    let live = new_voters.iter().filter(is_live).count();
+    let is_live = |member: &MemberId| context.live.contains(member) || joining == Some(*member);
+    let live = new_voters.iter().filter(|member| is_live(member)).count();
     let quorum = majority(new_voters.len());
     if live >= quorum {
         return Ok(());

@@ -1,6 +1,6 @@
 //! Network fault injection: decides whether a message between nodes is delivered, delayed or dropped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
@@ -62,6 +62,7 @@ impl LinkFaultTable {
     pub fn replace(&mut self, faults: &[NetworkLinkFault]) -> Result<(), InvalidLinkFaultError> {
         let mut links: BTreeMap<NodeId, Option<NetworkLinkFault>> =
             self.links.keys().map(|peer| (*peer, None)).collect();
+        let mut listed_peers = BTreeSet::new();
         for fault in faults {
             fault.check()?;
             let peer = fault.peer;
@@ -69,18 +70,14 @@ impl LinkFaultTable {
                 let known_peers: Vec<String> = self.links.keys().map(NodeId::to_string).collect();
                 return Err(InvalidLinkFaultError::UnknownPeer { peer, known: known_peers.join(", ") });
             };
-            if link.is_some() {
+            if listed_peers.contains(&peer) {
                 return Err(InvalidLinkFaultError::Twice { peer });
             }
-            *link = Some(*fault);
-        }
-        // Clear the faults that have no effect (`NetworkLinkFault::is_none`). They were stored above only to detect a
-        // peer that is listed twice.
-        for link in links.values_mut() {
-            if let Some(fault) = link
-                && fault.is_none()
-            {
-                *link = None;
+            listed_peers.insert(peer);
+
+            let has_effect = !NetworkLinkFault::is_none(fault);
+            if has_effect {
+                *link = Some(*fault);
             }
         }
         self.links = links;

@@ -38,7 +38,7 @@ pub struct NodeRecovery {
     started_at: MonotonicTime,
     /// The time from which the reported duration of the recovery is measured. It is later than `started_at` if the
     /// node had to wait for a cluster to sync with.
-    sync_started_at: MonotonicTime,
+    duration_measured_from: MonotonicTime,
     /// Number of applied entries when the last recovery started.
     applied_at_start: u64,
     applied: u64,
@@ -156,14 +156,14 @@ enum StateSyncProgress {
     /// In sync.
     Done,
     /// Choosing a peer, or waiting for its response.
-    Requesting(SyncRequests),
+    Requesting(PeerSearch),
     /// Waiting for Raft to reach the commit index in the response.
     CatchingUp { response: StateSyncResponse },
 }
 
 /// The search for a peer that can serve the sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct SyncRequests {
+struct PeerSearch {
     in_flight: Option<InFlightRequest>,
     /// The peers that timed out or were not Active.
     tried: BTreeSet<NodeId>,
@@ -193,9 +193,9 @@ impl NodeRecovery {
             jobs_deadline: now + settings.jobs_only_after,
             settings,
             state: NodeState::Recovering,
-            sync: StateSyncProgress::Requesting(SyncRequests::new(now)),
+            sync: StateSyncProgress::Requesting(PeerSearch::new(now)),
             started_at: now,
-            sync_started_at: now,
+            duration_measured_from: now,
             applied_at_start: 0,
             applied: 0,
             has_own_term_entry: false,
@@ -212,8 +212,8 @@ impl NodeRecovery {
         self.state
     }
 
-    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering. The
-    /// election rules are listed in `election/mod.rs`, where this one is E5.
+    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering.
+    /// See rule E5 in `election/mod.rs`.
     pub fn state_for_elections(&self) -> NodeState {
         if self.state == NodeState::Active && self.sync != StateSyncProgress::Done {
             NodeState::Recovering
@@ -235,9 +235,9 @@ impl NodeRecovery {
     pub fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let sync_deadline = match &self.sync {
             StateSyncProgress::Done => return None,
-            StateSyncProgress::Requesting(requests) => match requests.in_flight {
+            StateSyncProgress::Requesting(search) => match search.in_flight {
                 Some(request) => request.sent_at + self.settings.answer_limit,
-                None => requests.not_before,
+                None => search.not_before,
             },
             StateSyncProgress::CatchingUp { .. } => self.started_at + self.settings.warm_up,
         };
@@ -247,7 +247,7 @@ impl NodeRecovery {
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
-        self.discount_wait_for_cluster(now);
+        self.postpone_timers_without_cluster(now);
         self.handle(now, input, &mut effects);
         if self.state != NodeState::Failed && !self.is_excluded {
             self.advance_sync(now, &mut effects);
@@ -256,9 +256,9 @@ impl NodeRecovery {
         effects
     }
 
-    /// Moves `jobs_deadline` and `sync_started_at` forward while there is no cluster to sync with, so that this time
-    /// does not count as time spent syncing.
-    fn discount_wait_for_cluster(&mut self, now: MonotonicTime) {
+    /// Moves `jobs_deadline` and `duration_measured_from` forward while there is no cluster to sync with, so that this
+    /// time does not count as time spent syncing.
+    fn postpone_timers_without_cluster(&mut self, now: MonotonicTime) {
         // A node with an empty log cannot accept jobs: encryption needs the cluster's ID, which is in the first entry.
         let is_log_empty = self.log.is_some_and(|log| log.length == 0);
         if is_log_empty {
@@ -269,7 +269,7 @@ impl NodeRecovery {
         let awaits_coordinator = self.coordinator.is_none() && matches!(self.sync, StateSyncProgress::Requesting(_));
         let has_waited_long = now >= self.jobs_deadline;
         if awaits_coordinator && (is_log_empty || has_waited_long) {
-            self.sync_started_at = now;
+            self.duration_measured_from = now;
         }
     }
 
@@ -314,8 +314,8 @@ impl NodeRecovery {
         }
         self.coordinator = coordinator;
         // Abandon the request in flight, so that the next one does not have to wait for its timeout.
-        if let StateSyncProgress::Requesting(requests) = &mut self.sync {
-            requests.in_flight = None;
+        if let StateSyncProgress::Requesting(search) = &mut self.sync {
+            search.in_flight = None;
         }
     }
 
@@ -323,8 +323,7 @@ impl NodeRecovery {
         let was_excluded = self.is_excluded;
         self.is_excluded = is_excluded;
         if was_excluded {
-            // An excluded node cannot sync. Each report postpones the deadline, up to and including the report that
-            // ends the exclusion, so the sync gets its full time from then on.
+            // The node could not sync while it was excluded, so the time allowed for the sync starts again.
             self.jobs_deadline = now + self.settings.jobs_only_after;
         } else if is_excluded && self.state == NodeState::Active {
             self.start_recovery(now);
@@ -333,9 +332,9 @@ impl NodeRecovery {
     }
 
     fn start_recovery(&mut self, now: MonotonicTime) {
-        self.sync = StateSyncProgress::Requesting(SyncRequests::new(now));
+        self.sync = StateSyncProgress::Requesting(PeerSearch::new(now));
         self.started_at = now;
-        self.sync_started_at = now;
+        self.duration_measured_from = now;
         self.applied_at_start = self.applied;
         self.log_at_start = self.log;
         self.jobs_deadline = now + self.settings.jobs_only_after;
@@ -347,16 +346,16 @@ impl NodeRecovery {
         response: StateSyncResponse,
         effects: &mut Vec<NodeRecoveryEffect>,
     ) {
-        let StateSyncProgress::Requesting(requests) = &mut self.sync else { return };
-        let is_from_queried_peer = requests.in_flight.is_some_and(|request| request.peer == response.node);
+        let StateSyncProgress::Requesting(search) = &mut self.sync else { return };
+        let is_from_queried_peer = search.in_flight.is_some_and(|request| request.peer == response.node);
         if !is_from_queried_peer {
             return;
         }
         // Only an Active peer can serve the sync.
         if !response.active {
-            requests.tried.insert(response.node);
-            requests.in_flight = None;
-            requests.not_before = now + self.settings.pause;
+            search.tried.insert(response.node);
+            search.in_flight = None;
+            search.not_before = now + self.settings.pause;
             return;
         }
         effects.push(NodeRecoveryEffect::Adopt(response.clone()));
@@ -406,42 +405,44 @@ impl NodeRecovery {
     /// Requests a sync from the coordinator first, then from the Active peers. A peer that times out is retried after
     /// the others.
     fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
-        let StateSyncProgress::Requesting(requests) = &mut self.sync else { return };
-        if now < requests.not_before {
+        let StateSyncProgress::Requesting(search) = &mut self.sync else { return };
+        if now < search.not_before {
             return;
         }
-        if let Some(request) = requests.in_flight {
-            if now.since(request.sent_at) < self.settings.answer_limit {
-                return;
+        let has_timed_out = match search.in_flight {
+            None => false,
+            Some(request) => {
+                if now.since(request.sent_at) < self.settings.answer_limit {
+                    return;
+                }
+                search.tried.insert(request.peer);
+                true
             }
-            requests.tried.insert(request.peer);
-        }
-        // A request that is still in flight at this point has exceeded its timeout.
-        let has_timed_out = requests.in_flight.is_some();
+        };
 
         let local_id = self.settings.me;
         let coordinator = self.coordinator.map(|coordinator| coordinator.node);
         let mut candidates: Vec<NodeId> = coordinator.iter().chain(&self.active_peers).copied().collect();
         candidates.retain(|node| *node != local_id);
-        let next_peer = requests.pick_peer(&candidates);
+        let next_peer = search.pick_peer(&candidates);
 
         if coordinator == Some(local_id) {
             // The coordinator does not query peers. It waits for an entry to commit, which confirms its leadership.
-            // The entry that every leader appends at the start of its term may be enough, so another is requested only
-            // after a timeout. Pending entries are enough too, and adding more would keep a slow cluster behind.
+            // Every leader appends an entry at the start of its term, so a new entry is requested only after a timeout.
+            // No entry is requested while others are pending, because more entries would keep a slow cluster behind.
             let has_pending_entries = self.log.is_some_and(|log| log.length > self.applied);
             if has_timed_out && !has_pending_entries {
                 effects.push(NodeRecoveryEffect::ProveLeadership);
             }
-            requests.in_flight = Some(InFlightRequest { peer: local_id, sent_at: now });
+            search.in_flight = Some(InFlightRequest { peer: local_id, sent_at: now });
         } else if let Some(peer) = next_peer {
             // The request stays open for two timeouts. If there is only one peer, it is queried again after the first
             // timeout, and its late response to this request is still accepted.
             let limit = 2 * self.settings.answer_limit;
             effects.push(NodeRecoveryEffect::AskStateSync { peer, applied: self.applied, limit });
-            requests.in_flight = Some(InFlightRequest { peer, sent_at: now });
+            search.in_flight = Some(InFlightRequest { peer, sent_at: now });
         } else {
-            requests.in_flight = None;
+            search.in_flight = None;
         }
     }
 
@@ -455,7 +456,7 @@ impl NodeRecovery {
             self.transition_to(NodeState::Active, reason.into(), effects);
         }
         let entries = if from == self.settings.me { 0 } else { self.received_entries() };
-        let took = now.since(self.sync_started_at);
+        let took = now.since(self.duration_measured_from);
         effects.push(NodeRecoveryEffect::Recovered { from: Some(from), entries, took });
     }
 
@@ -479,9 +480,9 @@ impl NodeRecovery {
     }
 }
 
-impl SyncRequests {
+impl PeerSearch {
     fn new(now: MonotonicTime) -> Self {
-        SyncRequests { in_flight: None, tried: BTreeSet::new(), not_before: now }
+        PeerSearch { in_flight: None, tried: BTreeSet::new(), not_before: now }
     }
 
     /// Picks the first candidate that has not been tried. Starts over once all have been.

@@ -61,21 +61,26 @@ impl ServiceTimeEstimator {
         let time = now.since(job.started_at);
 
         // Before the first measurement, the prediction is zero. The ratio is then infinite or NaN, and the job does not
-        // count as faster.
+        // count as a recovery.
         let ratio_to_prediction = time.as_secs_f64() / self.completed.predict(job.work);
-
-        // A slow node receives few jobs, so a single fast job after an idle period must be enough to show that the node
-        // has recovered. If the job is much faster than predicted, a shorter idle period is sufficient.
-        let is_faster = ratio_to_prediction < 1.0;
-        let is_much_faster = ratio_to_prediction < MUCH_FASTER_RATIO;
-        let has_estimate_expired = job.idle_time >= MAX_IDLE_INTERVAL;
-        let was_idle_for_half_a_job = job.idle_time.as_secs_f64() >= self.completed.mean_time / 2.0;
-        if (is_faster && has_estimate_expired) || (is_much_faster && was_idle_for_half_a_job) {
+        if self.shows_recovery(ratio_to_prediction, job.idle_time) {
             self.completed.rescale(ratio_to_prediction);
         }
 
         self.completed.add(job.work, time);
         self.last_completed_at = now;
+    }
+
+    /// Whether a job shows that a slow node has become fast again. A slow node receives few jobs, so a single fast job
+    /// after an idle period must be enough.
+    fn shows_recovery(&self, ratio_to_prediction: f64, idle_time: Duration) -> bool {
+        let has_estimate_expired = idle_time >= MAX_IDLE_INTERVAL;
+        if has_estimate_expired {
+            return ratio_to_prediction < 1.0;
+        }
+        // After a shorter idle period, the job must be much faster than predicted.
+        let was_idle_for_half_a_job = idle_time.as_secs_f64() >= self.completed.mean_time / 2.0;
+        was_idle_for_half_a_job && ratio_to_prediction < MUCH_FASTER_RATIO
     }
 
     /// Returns a low estimate of a job's time, for deciding whether the job would miss its deadline. The size of an

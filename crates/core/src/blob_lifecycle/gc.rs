@@ -122,10 +122,10 @@ impl BlobCollector {
         }
         self.last_collection = Some(now);
 
-        // `plan` resets this time when it advances the timers. The cap is therefore reached only if `plan` cannot run
-        // because the directory or bucket is unavailable. Nobody can recover a blob during such an outage, so the
-        // outage must not use up the quarantine.
-        self.time_since_advance = self.time_since_advance.min(TIMER_INTERVAL + MAX_COLLECTION_GAP);
+        // While the directory or bucket is unavailable, `plan` does not run to reset this time. Nobody can
+        // recover a blob during such an outage, so the time is capped to keep the outage from using up the quarantine.
+        let max_advance = TIMER_INTERVAL + MAX_COLLECTION_GAP;
+        self.time_since_advance = self.time_since_advance.min(max_advance);
         self.time_since_advance >= TIMER_INTERVAL
     }
 
@@ -136,18 +136,7 @@ impl BlobCollector {
         inventory: &mut BlobInventory,
         claims: &BlobClaims,
     ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
-        let mut candidates: BTreeMap<FileHash, UnreferencedBlob> = BTreeMap::new();
-        for copy in inventory.copies.iter().filter(|copy| !claims.referenced.contains(&copy.blob.hash)) {
-            let hash = copy.blob.hash;
-            // A copy that was set aside as corrupt is treated like a quarantined one.
-            let is_quarantined = copy.location != CopyLocation::Live;
-            let blob =
-                UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawal(hash), is_quarantined };
-            if candidates.get(&hash).is_none_or(|other| blob.takes_precedence_over(other)) {
-                candidates.insert(hash, blob);
-            }
-        }
-        let candidates: Vec<UnreferencedBlob> = candidates.into_values().collect();
+        let candidates = unreferenced_blobs(inventory, claims);
         match &mut inventory.timers {
             Some(timers) => {
                 let elapsed = std::mem::take(&mut self.time_since_advance);
@@ -157,6 +146,22 @@ impl BlobCollector {
             None => BlobQuarantineTracker::default().step(wall_time, Duration::ZERO, &candidates),
         }
     }
+}
+
+/// Returns the inventory's unreferenced blobs. A blob with several copies is listed once.
+fn unreferenced_blobs(inventory: &BlobInventory, claims: &BlobClaims) -> Vec<UnreferencedBlob> {
+    let mut blobs: BTreeMap<FileHash, UnreferencedBlob> = BTreeMap::new();
+    for copy in inventory.copies.iter().filter(|copy| !claims.referenced.contains(&copy.blob.hash)) {
+        let hash = copy.blob.hash;
+        // A copy that was set aside as corrupt is treated like a quarantined one.
+        let is_quarantined = copy.location != CopyLocation::Live;
+        let blob =
+            UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawal(hash), is_quarantined };
+        if blobs.get(&hash).is_none_or(|other| blob.takes_precedence_over(other)) {
+            blobs.insert(hash, blob);
+        }
+    }
+    blobs.into_values().collect()
 }
 
 /// One node's quarantine timers. The node persists them between runs.
@@ -182,7 +187,7 @@ impl BlobQuarantineTracker {
         blobs: &[UnreferencedBlob],
     ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
         // The timers are rebuilt, which drops those of blobs that have left the quarantine.
-        let previous = std::mem::take(&mut self.timers);
+        let previous_timers = std::mem::take(&mut self.timers);
         let mut actions = Vec::new();
         for &blob in blobs {
             // An upload after the withdrawal belongs to a newer offer, which this ledger may not know.
@@ -190,7 +195,7 @@ impl BlobQuarantineTracker {
             if is_withdrawn {
                 actions.push((blob, BlobGcAction::DeleteWithdrawn));
             } else if blob.is_quarantined {
-                let elapsed_ms = match previous.get(&blob.hash) {
+                let elapsed_ms = match previous_timers.get(&blob.hash) {
                     Some(timer) if timer.modified == blob.modified => {
                         timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64)
                     }

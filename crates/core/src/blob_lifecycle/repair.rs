@@ -72,7 +72,7 @@ pub(super) struct RepairQueue {
     pub lost_checksum: u32,
     missing_bytes: u64,
     /// The number of batches in progress.
-    running: usize,
+    running_batches: usize,
     next_retry: MonotonicTime,
     /// Overrides [`LOST_RETRY_DELAY`].
     pub lost_retry_delay: Option<Duration>,
@@ -159,7 +159,12 @@ impl RepairQueue {
     /// Retries at full speed after a membership change. A new member may have a copy of a lost blob.
     pub fn restart(&mut self, has_new_member: bool) {
         for (blob, repair) in self.repairs.clone() {
-            if repair.stage == Stage::Failed || (repair.stage == Stage::Lost && has_new_member) {
+            let should_restart = match repair.stage {
+                Stage::New => false,
+                Stage::Failed => true,
+                Stage::Lost => has_new_member,
+            };
+            if should_restart {
                 self.insert(blob, Repair { is_damaged: repair.is_damaged, ..NEW_REPAIR });
             }
         }
@@ -183,22 +188,25 @@ impl RepairQueue {
         outcomes: Vec<(BlobRef, RepairOutcome)>,
         members: &BTreeSet<MemberId>,
     ) -> Vec<Vec<BlobRef>> {
-        self.running = self.running.saturating_sub(1);
+        self.running_batches = self.running_batches.saturating_sub(1);
         // First attempts always run at full speed. Any other stage does so if this batch moved a blob out of it.
         let mut full_speed_stages = BTreeSet::from([Stage::New]);
         for (blob, outcome) in outcomes {
             let Some(repair) = self.repairs.get(&blob).copied() else { continue };
-            let next_stage = stage_after(repair.stage, &outcome, members);
-            if next_stage != Some(repair.stage) {
+            let next_stage = match outcome {
+                RepairOutcome::Stored => {
+                    full_speed_stages.insert(repair.stage);
+                    self.remove(blob);
+                    continue;
+                }
+                RepairOutcome::Exists => Stage::Failed,
+                RepairOutcome::AbsentOn(confirmed) => stage_without_copy(repair.stage, &confirmed, members),
+            };
+            if next_stage != repair.stage {
                 full_speed_stages.insert(repair.stage);
             }
-            match next_stage {
-                None => self.remove(blob),
-                Some(stage) => {
-                    let due = now + self.retry_delay(stage);
-                    self.insert(blob, Repair { stage, due, ..repair });
-                }
-            }
+            let due = now + self.retry_delay(next_stage);
+            self.insert(blob, Repair { stage: next_stage, due, ..repair });
         }
 
         let mut batches = Vec::new();
@@ -216,46 +224,45 @@ impl RepairQueue {
     }
 
     fn start_batches(&mut self, now: MonotonicTime, stage: Stage, max_batches: usize) -> Vec<Vec<BlobRef>> {
-        let limit = max_batches.min(MAX_REPAIRS - self.running);
+        let limit = max_batches.min(MAX_REPAIRS - self.running_batches);
         let mut batches = Vec::new();
         for _ in 0..limit {
             let Some(batch) = self.take_batch(now, stage) else { break };
             batches.push(batch);
         }
-        self.running += batches.len();
+        self.running_batches += batches.len();
         batches
     }
 
     /// Dequeues as many of the stage's due repairs as fit in one batch. The first blob fits regardless of its size.
     fn take_batch(&mut self, now: MonotonicTime, stage: Stage) -> Option<Vec<BlobRef>> {
-        let lowest_key_of_stage = (stage, MonotonicTime(0), BlobRef { hash: FileHash([0; 32]), bytes: 0 });
         let mut batch = Vec::new();
         let mut bytes = 0_u64;
-        while let Some(&key) = self.waiting.range(lowest_key_of_stage..).next() {
-            let (blob_stage, due, blob) = key;
+        while let Some((due, blob)) = self.first_waiting(stage) {
             bytes = bytes.saturating_add(blob.bytes);
             let fits = batch.is_empty() || (bytes <= CHUNK_BYTES && batch.len() < MAX_BATCH_BLOBS);
-            if blob_stage != stage || due > now || !fits {
+            if due > now || !fits {
                 break;
             }
-            self.waiting.remove(&key);
+            self.waiting.remove(&(stage, due, blob));
             batch.push(blob);
         }
         if batch.is_empty() { None } else { Some(batch) }
     }
+
+    /// Returns the stage's waiting blob that is due first, with its due time.
+    fn first_waiting(&self, stage: Stage) -> Option<(MonotonicTime, BlobRef)> {
+        let lowest_key_of_stage = (stage, MonotonicTime(0), BlobRef { hash: FileHash([0; 32]), bytes: 0 });
+        let &(found_stage, due, blob) = self.waiting.range(lowest_key_of_stage..).next()?;
+        if found_stage == stage { Some((due, blob)) } else { None }
+    }
 }
 
-/// Returns a blob's stage after an attempt to repair it, or `None` if the repair is complete.
-fn stage_after(stage: Stage, outcome: &RepairOutcome, members: &BTreeSet<MemberId>) -> Option<Stage> {
-    match outcome {
-        RepairOutcome::Stored => None,
-        RepairOutcome::Exists => Some(Stage::Failed),
-        RepairOutcome::AbsentOn(confirmed) => {
-            let is_absent_everywhere = !members.is_empty() && members.is_subset(confirmed);
-            // A lost blob stays lost even if some members were unreachable this time.
-            if is_absent_everywhere || stage == Stage::Lost { Some(Stage::Lost) } else { Some(Stage::Failed) }
-        }
-    }
+/// Returns a blob's stage after an attempt that found no copy. The members in `absent_on` confirmed its absence.
+fn stage_without_copy(stage: Stage, absent_on: &BTreeSet<MemberId>, members: &BTreeSet<MemberId>) -> Stage {
+    let is_absent_everywhere = !members.is_empty() && members.is_subset(absent_on);
+    // A lost blob stays lost even if some members were unreachable this time.
+    if is_absent_everywhere || stage == Stage::Lost { Stage::Lost } else { Stage::Failed }
 }
 
 /// The first four bytes of the blob's hash.

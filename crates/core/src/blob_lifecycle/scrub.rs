@@ -88,30 +88,18 @@ impl ScrubSchedule {
         remaining: impl Iterator<Item = BlobRef>,
     ) -> Option<ScrubBatch> {
         self.last_batch.clear();
-        let is_between_passes = progress.cursor.is_none();
-        // The stored times can postpone the batch. If the clock went back, they mean nothing, so the checks are
-        // skipped.
+        // If the clock has gone back, the stored times mean nothing, and the batch runs immediately.
         let are_stored_times_valid = progress.updated_at <= wall_time;
         if are_stored_times_valid {
-            let has_scrubbed_since_start =
-                self.startup_scrub_due_since.is_some_and(|started_at| progress.updated_at >= started_at);
-            if has_scrubbed_since_start {
-                self.startup_scrub_due_since = None;
-            }
-            if wall_time < progress.resume_at {
-                return None;
-            }
-            let idle_time = Duration::from_millis(wall_time.0 - progress.updated_at.0);
-            let is_pass_due =
-                self.startup_scrub_due_since.is_some() || self.is_disk_suspect || idle_time >= PASS_INTERVAL;
-            if is_between_passes && !is_pass_due {
+            self.cancel_startup_scrub_if_done(progress);
+            if !self.is_batch_due(wall_time, progress) {
                 return None;
             }
         }
 
         self.startup_scrub_due_since = None;
-        if is_between_passes {
-            // This batch starts a new pass, which checks the whole disk.
+        let starts_new_pass = progress.cursor.is_none();
+        if starts_new_pass {
             self.is_disk_suspect = false;
         }
 
@@ -123,5 +111,24 @@ impl ScrubSchedule {
             self.last_batch.push(blob);
         }
         Some(ScrubBatch { blobs: self.last_batch.clone(), ends_pass: remaining.peek().is_none() })
+    }
+
+    /// Cancels the startup scrub if any node that uses this directory has scrubbed since this node started.
+    fn cancel_startup_scrub_if_done(&mut self, progress: ScrubProgress) {
+        if self.startup_scrub_due_since.is_some_and(|started_at| progress.updated_at >= started_at) {
+            self.startup_scrub_due_since = None;
+        }
+    }
+
+    /// Whether the pause after the last batch is over, and a pass is either in progress or due to start.
+    fn is_batch_due(&self, wall_time: UnixMillis, progress: ScrubProgress) -> bool {
+        if wall_time < progress.resume_at {
+            return false;
+        }
+        let is_pass_in_progress = progress.cursor.is_some();
+        let idle_time = Duration::from_millis(wall_time.0 - progress.updated_at.0);
+        let is_new_pass_due =
+            self.startup_scrub_due_since.is_some() || self.is_disk_suspect || idle_time >= PASS_INTERVAL;
+        is_pass_in_progress || is_new_pass_due
     }
 }

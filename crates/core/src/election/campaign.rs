@@ -86,7 +86,7 @@ impl Candidacy {
     }
 
     /// Whether a campaign is in progress that needs no periodic retries, i.e. any type but a pre-vote.
-    fn awaits_votes(&self) -> bool {
+    fn awaits_votes_without_retry(&self) -> bool {
         matches!(self.stage, CandidacyStage::Requested { retry_at: None, .. })
     }
 
@@ -124,18 +124,26 @@ impl Election {
         };
         // The node must have given its own verdict in this round.
         let Some(verdict) = self.local_response(round, vacancy).and_then(|response| response.verdict) else { return };
-        let is_superseded = self.latest_leadership.is_some_and(|latest| latest.is_later_than(vacancy));
-        let local_standing = standings.iter().find(|standing| standing.member == self.settings.me);
-        let has_current_log = local_standing.is_some_and(|local| is_electable(local, &standings, &self.raft.voters));
-        let is_behind = !has_current_log && self.enforces(ElectionRule::CheckLogs);
-        let is_stopping = self.state == NodeState::Stopping;
         let is_from_initiator = from.node == round.caller;
-        if !is_from_initiator || is_superseded || is_behind || is_stopping {
+        if !is_from_initiator || !self.can_fill(vacancy, &standings) {
             return;
         }
         let Some(campaign) = self.permitted_campaign(requested, vacancy, verdict, &standings) else { return };
         self.send(now, round.caller, ElectionMessage::Ok { round }, effects);
         self.become_candidate(now, round, vacancy, cause, standings, campaign, effects);
+    }
+
+    /// Whether the vacancy is still open, and this node's state and log allow it to lead.
+    fn can_fill(&self, vacancy: Option<ElectedCoordinator>, standings: &[CandidateStatus]) -> bool {
+        let is_filled = self.latest_leadership.is_some_and(|latest| latest.is_later_than(vacancy));
+        if is_filled || self.state == NodeState::Stopping {
+            return false;
+        }
+        if !self.enforces(ElectionRule::CheckLogs) {
+            return true;
+        }
+        let local_standing = standings.iter().find(|standing| standing.member == self.settings.me);
+        local_standing.is_some_and(|local| is_electable(local, standings, &self.raft.voters))
     }
 
     /// Returns the campaign type that the local verdict and the nomination's standings permit (E3).
@@ -154,10 +162,15 @@ impl Election {
             None => CampaignKind::AgreedDeath,
         };
         match requested {
-            CampaignKind::AgreedDeath if allowed == CampaignKind::AgreedDeath => {
-                Some(self.campaign_after_agreed_death(vacancy))
+            CampaignKind::AgreedDeath => {
+                let is_death_confirmed = allowed == CampaignKind::AgreedDeath;
+                if is_death_confirmed {
+                    Some(self.campaign_after_agreed_death(vacancy))
+                } else {
+                    Some(CampaignKind::PreVote)
+                }
             }
-            CampaignKind::AgreedDeath | CampaignKind::PreVote => Some(CampaignKind::PreVote),
+            CampaignKind::PreVote => Some(CampaignKind::PreVote),
             // A node bootstraps the cluster only as a result of its own round, never by nomination.
             CampaignKind::Initialise => None,
         }
@@ -191,7 +204,11 @@ impl Election {
     ) {
         // If a campaign without retries is waiting for votes, a second nomination starts nothing new. Keep the first
         // candidacy, so that the election result describes the round that led to the campaign.
-        if self.candidate.running().is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes()) {
+        if self
+            .candidate
+            .running()
+            .is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes_without_retry())
+        {
             return;
         }
         let detected_at = self.vacancy_detected_at(now, round, vacancy);
@@ -273,7 +290,7 @@ impl Election {
     }
 
     fn start_campaign(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let backoff = self.next_backoff();
+        let backoff = self.draw_backoff();
         let Some(mut candidacy) = self.candidate.running().cloned() else { return };
         if candidacy.campaign == CampaignKind::AgreedDeath {
             // A later term may have begun since the nomination.
@@ -308,7 +325,7 @@ impl Election {
     }
 
     /// Returns a jittered delay before the next campaign.
-    fn next_backoff(&mut self) -> Duration {
+    fn draw_backoff(&mut self) -> Duration {
         if self.enforces(ElectionRule::BackOff) {
             self.settings.back_off + self.jitter.sample_below(self.settings.jitter)
         } else {
@@ -324,7 +341,7 @@ impl Election {
         reason: String,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let until = now + self.next_backoff();
+        let until = now + self.draw_backoff();
         let CandidateRole::Running(candidacy) = &mut self.candidate else { return };
         if let CandidacyStage::Requested { term: requested_term, .. } = candidacy.stage
             && requested_term == term

@@ -94,8 +94,9 @@ impl Election {
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.quorum = quorum;
         }
-        if self.is_silent() != was_silent {
-            effects.push(if was_silent { ElectionEffect::SpeakAgain } else { ElectionEffect::FallSilent });
+        let is_silent = self.is_silent();
+        if is_silent != was_silent {
+            effects.push(if is_silent { ElectionEffect::FallSilent } else { ElectionEffect::SpeakAgain });
         }
     }
 
@@ -106,12 +107,7 @@ impl Election {
         let newly_lost = QuorumContact::Lost { missing, stage: LossStage::Waiting, since: now };
         let QuorumContact::Lost { missing: was_missing, stage, since } = contact else { return newly_lost };
 
-        // If the cause has moved to a later variant, e.g. from `Heartbeats` to `RaftAcks`, a link has returned. The
-        // acknowledgments need time to follow, so the wait starts again. It also does on any change of cause during the
-        // wait, because each cause is timed separately.
-        let has_link_returned = missing > was_missing;
-        let has_changed_while_waiting = stage == LossStage::Waiting && missing != was_missing;
-        if has_link_returned || has_changed_while_waiting {
+        if should_restart_wait(stage, was_missing, missing) {
             return newly_lost;
         }
 
@@ -154,8 +150,10 @@ impl Election {
         // A pause of this process also expires the lease, so the leader gets two Raft heartbeats to renew it.
         let raft_ack_timeout = 2 * self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
         match stage {
-            LossStage::Waiting if missing == Missing::RaftAcks => elapsed >= raft_ack_timeout,
-            LossStage::Waiting => elapsed >= self.quorum_loss_timeout(),
+            LossStage::Waiting => match missing {
+                Missing::Heartbeats | Missing::HeartbeatAcks => elapsed >= self.quorum_loss_timeout(),
+                Missing::RaftAcks => elapsed >= raft_ack_timeout,
+            },
             // `ack_age` shows whether a retry has failed, so a node that does not measure it stays silent.
             LossStage::Silent => ack_age.is_some() && elapsed >= SILENT_STAGE_LEASES * self.settings.lease,
             LossStage::Retrying => self.has_lease_expired(ack_age) && elapsed >= raft_ack_timeout,
@@ -188,5 +186,16 @@ impl Election {
         let round_trip = self.round_trip.min(self.settings.lease / RAFT_HEARTBEATS_PER_LEASE);
         let rest_of_three_round_trips = (3 * round_trip).saturating_sub(suspicion_timeout);
         suspicion_timeout.max(rest_of_three_round_trips)
+    }
+}
+
+/// Whether a change in what the leader lacks sends the leader back to the start of [`LossStage::Waiting`].
+fn should_restart_wait(stage: LossStage, was_missing: Missing, missing: Missing) -> bool {
+    match stage {
+        // Each cause is timed separately.
+        LossStage::Waiting => missing != was_missing,
+        // A less basic cause, e.g. `RaftAcks` after `Heartbeats`, means that a link has returned. The acknowledgments
+        // need time to follow.
+        LossStage::Silent | LossStage::Retrying => missing > was_missing,
     }
 }

@@ -67,7 +67,7 @@ impl Election {
 
     /// Whether the peer is linked to this node, and reaches a majority that has neither this node nor a slow disk.
     fn reaches_fast_quorum(&self, report: &PeerElectionStatus) -> bool {
-        self.is_linked(report) && self.reaches_other_majority(report, |node| !self.is_known_to_be_slow(node))
+        self.is_linked(report) && self.has_majority_without_this_node(report, |node| !self.is_known_to_be_slow(node))
     }
 
     /// Whether the node's disk is slow. The last report of a suspected node is out of date, and does not count.

@@ -195,19 +195,21 @@ impl Election {
         if let Some(notice) = self.current_transfer_notice(now) {
             return (notice.cause, now.since(notice.received_at));
         }
-        let suspicion = self.latest_leadership.and_then(|latest| self.suspected.get(&latest.node));
-        let follows_other_node = self.latest_leadership.is_some_and(|latest| latest.node != self.local_id());
+        (self.infer_cause(), self.dead_man_switch.leaderless_duration(now))
+    }
+
+    /// Infers why this node has become leader when it has neither a candidacy nor a transfer notice.
+    fn infer_cause(&self) -> ElectionCause {
+        let Some(predecessor) = self.latest_leadership else { return ElectionCause::NoCoordinator };
+        if let Some(suspicion) = self.suspected.get(&predecessor.node) {
+            return suspicion.cause;
+        }
+
+        // While native elections are off, only a transfer can have moved leadership here from another node. The only
+        // transfer without a notice is the one that `conclude_election` starts.
         let are_native_elections_off = self.dead_man_switch.native_elections() == RaftElectionToggle::Off;
-        let cause = if let Some(suspicion) = suspicion {
-            suspicion.cause
-        } else if follows_other_node && are_native_elections_off {
-            // Without a candidacy or a native election, only a transfer can have made this node leader. There was no
-            // notice, and only one kind of transfer sends none: the one in `conclude_election`.
-            COMPLETED_ELECTION
-        } else {
-            ElectionCause::NoCoordinator
-        };
-        (cause, self.dead_man_switch.leaderless_duration(now))
+        let was_transferred = are_native_elections_off && predecessor.node != self.local_id();
+        if was_transferred { COMPLETED_ELECTION } else { ElectionCause::NoCoordinator }
     }
 
     /// Builds standings from the latest heartbeats, for an election that had no round.

@@ -63,7 +63,7 @@ impl DeadManSwitch {
 
 impl Election {
     /// Enables native elections when they are needed.
-    pub(super) fn check_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+    pub(super) fn update_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let previous = self.dead_man_switch.native_elections();
         // A new election would discard a vote that a slow disk is syncing (E9). While there is a coordinator, the disk
         // is syncing log entries instead, so there is no vote to protect.

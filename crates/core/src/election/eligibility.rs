@@ -37,7 +37,7 @@ impl ElectionEligibility {
 
 impl Election {
     /// Excludes this node if its log is empty and it is missing from the voters in a peer's response.
-    pub(super) fn check_peer_voters(&mut self, voters: &[MemberId], effects: &mut Vec<ElectionEffect>) {
+    pub(super) fn exclude_if_missing_from(&mut self, voters: &[MemberId], effects: &mut Vec<ElectionEffect>) {
         // A peer that lists no voters is itself still waiting for bootstrap.
         let is_missing = !voters.is_empty() && !voters.contains(&self.settings.me);
         if is_missing {

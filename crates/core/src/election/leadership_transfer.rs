@@ -51,6 +51,15 @@ enum Purpose {
     Policy(TransferReason),
 }
 
+#[derive(Clone, Copy)]
+enum TransferOutcome {
+    /// The target has become leader.
+    Completed {
+        took: Duration,
+    },
+    Abandoned,
+}
+
 /// A coordinator's notice that it is about to transfer leadership to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LeaderTransferNotice {
@@ -92,7 +101,7 @@ impl Election {
         if self.is_busy() || self.is_transfer_stuck() {
             return;
         }
-        debug_assert!(self.is_participant(to), "only the heartbeats of voters are kept");
+        debug_assert!(self.accepts_messages_from(to), "only the heartbeats of voters are kept");
         let cause = public_cause(reason);
         let term = leadership.term;
         effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
@@ -142,11 +151,14 @@ impl Election {
             TransferState::Requested { transfer, since } => {
                 let elapsed = now.since(*since);
                 // The timeout is paused while a slow disk syncs a vote (E9).
-                let timeout = self.settings.hand_over;
+                let has_timed_out = elapsed >= self.settings.hand_over && !self.is_paused();
                 if let Some(successor) = self.successor_of(transfer.term) {
-                    let completed_in = (successor == transfer.to.node).then_some(elapsed);
-                    self.finish_transfer(now, completed_in, effects);
-                } else if elapsed >= timeout && !self.is_paused() {
+                    if successor == transfer.to.node {
+                        self.finish_transfer(now, TransferOutcome::Completed { took: elapsed }, effects);
+                    } else {
+                        self.abandon_transfer(now, effects);
+                    }
+                } else if has_timed_out {
                     self.time_out_transfer(now, transfer.clone(), effects);
                 }
             }
@@ -216,29 +228,23 @@ impl Election {
 
     /// Ends the transfer in progress, if any, without the target having become leader.
     pub(super) fn abandon_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let completed_in = None;
-        self.finish_transfer(now, completed_in, effects);
+        self.finish_transfer(now, TransferOutcome::Abandoned, effects);
     }
 
-    /// Finishes the transfer in progress, if any. `completed_in` is its duration if the target became leader.
-    fn finish_transfer(
-        &mut self,
-        now: MonotonicTime,
-        completed_in: Option<Duration>,
-        effects: &mut Vec<ElectionEffect>,
-    ) {
+    /// Finishes the transfer in progress, if any, and reports the result.
+    fn finish_transfer(&mut self, now: MonotonicTime, outcome: TransferOutcome, effects: &mut Vec<ElectionEffect>) {
         let Some(Transfer { to, term, purpose }) = self.transfer.in_progress().cloned() else { return };
         self.transfer = TransferState::Idle;
         self.policy.start_cooldown(now, &self.settings);
         match purpose {
             Purpose::CompleteElection(mut result) => {
-                if completed_in.is_some() {
+                if matches!(outcome, TransferOutcome::Completed { .. }) {
                     result.handed_over_to = Some(to.node);
                 }
                 effects.push(ElectionEffect::Decided(result));
             }
             Purpose::Policy(reason) => {
-                if let Some(took) = completed_in {
+                if let TransferOutcome::Completed { took } = outcome {
                     let from = ElectedCoordinator { term, node: self.local_id() };
                     effects.push(ElectionEffect::HandedOver { from, to: to.node, cause: public_cause(reason), took });
                 }

@@ -210,7 +210,7 @@ pub struct Election {
     /// The recent sync times of this node's disk.
     disk: SyncHistory,
     /// The time of the last step, if slow disks paused the election timeouts in it (E9).
-    paused_at: Option<MonotonicTime>,
+    last_paused_step: Option<MonotonicTime>,
     /// Until this time, the node steps down whenever it is leader, because it is being removed from the membership.
     step_down_until: MonotonicTime,
     /// The latest round-trip time to a peer.
@@ -270,7 +270,7 @@ impl Election {
             policy: TransferPolicy::default(),
             transfer_notice: None,
             disk: SyncHistory::default(),
-            paused_at: None,
+            last_paused_step: None,
             step_down_until: MonotonicTime::default(),
             round_trip: Duration::ZERO,
             dead_man_switch: DeadManSwitch::default(),
@@ -299,7 +299,7 @@ impl Election {
             // A Failed or excluded node starts nothing, but still reports when it loses its coordinator.
             self.publish_coordinator(now, &mut effects);
         }
-        self.check_dead_man_switch(now, &mut effects);
+        self.update_dead_man_switch(now, &mut effects);
         self.assert_invariants();
         effects
     }
@@ -319,6 +319,18 @@ impl Election {
     }
 
     fn handle(&mut self, now: MonotonicTime, input: ElectionInput, effects: &mut Vec<ElectionEffect>) {
+        // A Failed or excluded node ignores these inputs.
+        let needs_participation = matches!(
+            input,
+            ElectionInput::Heartbeat(_)
+                | ElectionInput::Learned(_)
+                | ElectionInput::Found { .. }
+                | ElectionInput::Received { .. }
+        );
+        if needs_participation && !self.is_participating() {
+            return;
+        }
+
         match input {
             ElectionInput::Tick => {}
             ElectionInput::Raft(view) => self.handle_raft_update(now, view, effects),
@@ -329,16 +341,12 @@ impl Election {
                 self.reset_quick_retries();
                 self.clear_verdicts(node);
             }
-            ElectionInput::Heartbeat(heartbeat) if self.is_participating() => {
-                self.handle_heartbeat(now, heartbeat, effects);
-            }
-            ElectionInput::Learned(leadership) if self.is_participating() => self.observe_leadership(leadership),
-            ElectionInput::Found { round, node, finding: verdict } if self.is_participating() => {
+            ElectionInput::Heartbeat(heartbeat) => self.handle_heartbeat(now, heartbeat, effects),
+            ElectionInput::Learned(leadership) => self.observe_leadership(leadership),
+            ElectionInput::Found { round, node, finding: verdict } => {
                 self.handle_probe_verdict(now, round, node, verdict, effects);
             }
-            ElectionInput::Received { from, message } if self.is_participating() => {
-                self.handle_message(now, from, message, effects);
-            }
+            ElectionInput::Received { from, message } => self.handle_message(now, from, message, effects),
             ElectionInput::Disk { waits } => self.disk.record(now, waits),
             ElectionInput::Entries { unconfirmed } => {
                 if let Some(leader_state) = &mut self.leader_state {
@@ -355,11 +363,6 @@ impl Election {
             ElectionInput::CampaignRefused { term, why: reason } => {
                 self.handle_campaign_rejected(now, term, reason, effects);
             }
-            // A Failed or excluded node ignores these inputs.
-            ElectionInput::Heartbeat(_)
-            | ElectionInput::Learned(_)
-            | ElectionInput::Found { .. }
-            | ElectionInput::Received { .. } => {}
         }
     }
 
@@ -390,7 +393,7 @@ impl Election {
 
     fn handle_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat, effects: &mut Vec<ElectionEffect>) {
         let Heartbeat { member, coordinator, .. } = heartbeat;
-        if member.node != self.local_id() && self.is_participant(member) {
+        if member.node != self.local_id() && self.accepts_messages_from(member) {
             self.record_report(now, &heartbeat);
             if let Some(leadership) = coordinator {
                 self.observe_leadership(leadership);
@@ -406,7 +409,7 @@ impl Election {
         message: ElectionMessage,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        if !self.is_participant(from) {
+        if !self.accepts_messages_from(from) {
             return;
         }
         match message {
@@ -463,7 +466,7 @@ impl Election {
     }
 
     /// Whether messages from `member` are accepted. If a node has two incarnations, only the voter is accepted.
-    fn is_participant(&self, member: MemberId) -> bool {
+    fn accepts_messages_from(&self, member: MemberId) -> bool {
         if self.is_uninitialized() {
             self.settings.nodes.contains(&member.node)
         } else {

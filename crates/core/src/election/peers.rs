@@ -86,8 +86,8 @@ impl Election {
             return;
         };
         let arriving_since = report.links.as_ref().and_then(|links| links.arriving_since).unwrap_or(now);
-        let own_ack = acks.peers.iter().find(|ack| ack.member == self.settings.me);
-        let round_trip = own_ack.map(|ack| match ack.echo {
+        let ack_of_this_node = acks.peers.iter().find(|ack| ack.member == self.settings.me);
+        let round_trip = ack_of_this_node.map(|ack| match ack.echo {
             // The echo is this node's own send time, advanced by the time that the peer held it (see `ack_for`).
             Some(echo) => now.since(echo),
             None => Duration::ZERO,
@@ -111,7 +111,8 @@ impl Election {
         if !self.suspects(node) {
             return true;
         }
-        // A leader that is suspected because its appends are missing may still be sending heartbeats.
+        // A leader that is suspected because its appends are missing may still be sending heartbeats. The suspicion
+        // has cleared `arriving_since`, so a value there means that a heartbeat has arrived since.
         self.links(node).is_some_and(|links| links.arriving_since.is_some())
     }
 
@@ -178,7 +179,7 @@ impl Election {
     /// Whether the peer reports that it reaches a majority.
     pub(super) fn reaches_majority(&self, node: NodeId) -> bool {
         let assume_no_links = |_| false;
-        self.reaches_majority_with(node, assume_no_links)
+        self.reaches_majority_assuming(node, assume_no_links)
     }
 
     /// Whether the peer's links were reported within the last heartbeat timeout. Even a healthy peer's report is older
@@ -189,8 +190,9 @@ impl Election {
 
     /// Whether heartbeats pass between this node and the peer in both directions, as far as is known.
     pub(super) fn is_linked(&self, peer: &PeerElectionStatus) -> bool {
-        let receives_heartbeats = peer.links.as_ref().is_none_or(|links| links.round_trip.is_some());
-        receives_heartbeats && !self.suspects(peer.member.node)
+        let does_outbound_work = peer.links.as_ref().is_none_or(|links| links.round_trip.is_some());
+        let does_inbound_work = !self.suspects(peer.member.node);
+        does_outbound_work && does_inbound_work
     }
 
     fn links(&self, node: NodeId) -> Option<&PeerLinks> {
@@ -203,8 +205,11 @@ impl Election {
     /// this node, and any node that has only just appeared. If the peer itself has just appeared, all its links are
     /// assumed to work.
     pub(super) fn may_reach_majority(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let is_new = |node| self.has_just_appeared(now, node);
-        is_new(node) || self.reaches_majority_with(node, |other| other == self.local_id() || is_new(other))
+        if self.has_just_appeared(now, node) {
+            return true;
+        }
+        let is_link_assumed = |other| other == self.local_id() || self.has_just_appeared(now, other);
+        self.reaches_majority_assuming(node, is_link_assumed)
     }
 
     fn has_just_appeared(&self, now: MonotonicTime, node: NodeId) -> bool {
@@ -213,7 +218,8 @@ impl Election {
     }
 
     /// Whether the peer reaches a majority, counting itself, the nodes that it reports, and any assumed ones.
-    fn reaches_majority_with(&self, node: NodeId, is_link_assumed: impl Fn(NodeId) -> bool) -> bool {
+    fn reaches_majority_assuming(&self, node: NodeId, is_link_assumed: impl Fn(NodeId) -> bool) -> bool {
+        // A peer that sends no acknowledgments is assumed to have a quorum.
         let Some(links) = self.links(node) else { return true };
         let nodes = self.nodes();
         // A reported link to a suspected coordinator does not count: the peer may not have noticed the failure yet.
@@ -233,12 +239,13 @@ impl Election {
     /// Whether a peer can sync a vote, and is known to reach a majority even without this node.
     pub(super) fn has_possible_successor(&self) -> bool {
         let any_node = |_| true;
-        self.trusted_peers().any(|report| !report.disk.is_hung() && self.reaches_other_majority(report, any_node))
+        self.trusted_peers()
+            .any(|report| !report.disk.is_hung() && self.has_majority_without_this_node(report, any_node))
     }
 
     /// Whether the peer is known to reach a majority of nodes that satisfy `condition`, without this node. Unlike
     /// `reaches_majority`, this needs evidence, so it is false for a peer that sends no acknowledgments.
-    pub(super) fn reaches_other_majority(
+    pub(super) fn has_majority_without_this_node(
         &self,
         report: &PeerElectionStatus,
         condition: impl Fn(NodeId) -> bool,

@@ -85,8 +85,9 @@ impl Election {
     /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
     pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let is_stopping = self.state == NodeState::Stopping;
+        let is_backing_off = now < self.scheduler.not_before;
         // A muted node is a leader that has lost its quorum, and leaves the election to the others (E8).
-        if self.is_busy() || is_stopping || self.is_muted() || now < self.scheduler.not_before {
+        if self.is_busy() || is_stopping || self.is_muted() || is_backing_off {
             return;
         }
         if self.is_uninitialized() {
@@ -159,7 +160,7 @@ impl Election {
         if standing.member != from || !is_awaited {
             return;
         }
-        self.check_peer_voters(&voters, effects);
+        self.exclude_if_missing_from(&voters, effects);
         if let Some(latest) = latest {
             self.observe_leadership(latest);
         }
@@ -171,12 +172,7 @@ impl Election {
 
     pub(super) fn advance_round(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(round) = &self.round else { return };
-        // Two kinds of round continue even if a coordinator is known: a coordinator replacing itself after a failed
-        // transfer, and an empty node checking whether it is a member.
-        let must_complete = matches!(round.cause, STUCK_TRANSFER | ElectionCause::FirstStart);
-        let is_obsolete = self.coordinator().is_some() && !must_complete;
-        let is_bootstrap_over = round.cause == ElectionCause::FirstStart && !self.is_uninitialized();
-        if is_obsolete || is_bootstrap_over {
+        if self.is_obsolete(round) {
             self.round = None;
             return;
         }
@@ -192,6 +188,17 @@ impl Election {
                     self.nominate_next(now, effects);
                 }
             }
+        }
+    }
+
+    /// Whether the round is no longer needed.
+    fn is_obsolete(&self, round: &ElectionRound) -> bool {
+        match round.cause {
+            // Even if it knows a coordinator, an empty node must find out whether it is a member.
+            ElectionCause::FirstStart => !self.is_uninitialized(),
+            // The known coordinator is this node, which is replacing itself after a failed transfer.
+            STUCK_TRANSFER => false,
+            _ => self.coordinator().is_some(),
         }
     }
 
@@ -308,8 +315,8 @@ impl Election {
 
         let members: Vec<MemberId> = standings.iter().map(|standing| standing.member).collect();
         let ranked = candidate_ranking::sort_by_rank(standings, &members, &self.settings.prefer);
-        let is_first = ranked.first().is_some_and(|first| first.member == self.settings.me);
-        if self.settings.first_start == BootstrapMode::Everybody && !is_first {
+        let ranks_first = ranked.first().is_some_and(|first| first.member == self.settings.me);
+        if self.settings.first_start == BootstrapMode::Everybody && !ranks_first {
             self.abandon_round(now);
             return;
         }

@@ -71,7 +71,7 @@ impl Election {
         }
     }
 
-    /// Returns the verdict on the vacant leadership if no probe is needed.
+    /// Returns the verdict on the vacant leadership, or the node to probe for that verdict.
     fn local_verdict(&self, vacancy: Option<ElectedCoordinator>, caller: NodeId) -> LocalVerdict {
         let Some(vacancy) = vacancy else { return LocalVerdict::Known(ProbeVerdict::Unknown) };
         let is_superseded = self.raft.term > vacancy.term

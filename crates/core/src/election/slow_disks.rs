@@ -54,9 +54,16 @@ const CONSECUTIVE_SYNCS: u32 = 3;
 pub(super) struct SyncHistory {
     /// How long the current sync has taken, according to the latest sample.
     pending: Duration,
-    /// The time and duration of recent samples of at least [`MIN_LATENCY`], oldest first. A new sample removes those
-    /// that are not longer than it, so the first sample is always the longest in [`LATENCY_WINDOW`].
-    long_samples: VecDeque<(MonotonicTime, Duration)>,
+    /// The recent samples of at least [`MIN_LATENCY`] that are longer than every later sample, oldest first. The first
+    /// one is therefore the longest in [`LATENCY_WINDOW`].
+    long_samples: VecDeque<SyncSample>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct SyncSample {
+    taken_at: MonotonicTime,
+    /// How long the sync had been running by then.
+    duration: Duration,
 }
 
 impl SyncHistory {
@@ -80,21 +87,21 @@ impl SyncHistory {
 
     /// Returns the duration of the longest recent sync, or zero if all were shorter than [`MIN_LATENCY`].
     fn latency(&self) -> Duration {
-        self.long_samples.front().map_or(Duration::ZERO, |(_, sample)| *sample)
+        self.long_samples.front().map_or(Duration::ZERO, |longest| longest.duration)
     }
 
     /// Whether a sync between [`MIN_LATENCY`] and `limit` is in progress or has just ended.
     fn is_syncing(&self, now: MonotonicTime, limit: Duration) -> bool {
-        let Some(&(sampled_at, sample)) = self.long_samples.back() else { return false };
-        now.since(sampled_at) < RESUME_DELAY && sample <= limit
+        let Some(latest) = self.long_samples.back() else { return false };
+        now.since(latest.taken_at) < RESUME_DELAY && latest.duration <= limit
     }
 
     /// Records a sample: the current sync has been running for `pending`.
     pub fn record(&mut self, now: MonotonicTime, pending: Duration) {
         self.pending = pending;
-        self.long_samples.retain(|(at, sample)| *sample > pending && now.since(*at) < LATENCY_WINDOW);
+        self.long_samples.retain(|sample| sample.duration > pending && now.since(sample.taken_at) < LATENCY_WINDOW);
         if pending >= MIN_LATENCY {
-            self.long_samples.push_back((now, pending));
+            self.long_samples.push_back(SyncSample { taken_at: now, duration: pending });
             debug_assert!(self.latency() >= pending, "the first sample is the longest");
         }
     }
@@ -135,21 +142,22 @@ impl SlowEntry {
 impl Election {
     /// Starts, continues or ends the pause. Time spent in it is added to the deadlines of the nomination and candidacy.
     pub(super) fn update_disk_pause(&mut self, now: MonotonicTime) {
-        // `paused_at` is renewed on every call, so this adds only the time since the previous call.
-        if let Some(paused_at) = self.paused_at {
-            self.extend_nomination(now.since(paused_at));
-            self.extend_candidacy(now.since(paused_at));
+        if let Some(previous_step) = self.last_paused_step {
+            let time_paused = now.since(previous_step);
+            self.extend_nomination(time_paused);
+            self.extend_candidacy(time_paused);
         }
+
         // Ignore a disk that is more than twice as slow as the fastest quorum, because that quorum can vote without it.
         // If a quorum has fast disks, the limit is zero, and no disk causes a pause.
         let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());
         let is_syncing = self.reachable_disks().any(|disk| disk.is_syncing(now, limit));
-        self.paused_at = is_syncing.then_some(now);
+        self.last_paused_step = is_syncing.then_some(now);
     }
 
     /// Whether the election timeouts are paused, because a disk on which the quorum depends is in a long sync.
     pub(super) fn is_paused(&self) -> bool {
-        self.paused_at.is_some()
+        self.last_paused_step.is_some()
     }
 
     /// Returns the time that slow disks add to an election or a commit. Zero if a quorum has fast disks.

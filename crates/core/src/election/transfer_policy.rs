@@ -72,13 +72,13 @@ use super::slow_disks::SyncHistory;
 pub(super) struct TransferPolicy {
     targets: Targets,
     /// Extra time that an entry may wait before `StalledQuorum` applies. It lasts for the current term.
-    quorum_allowance: Duration,
+    extra_quorum_timeout: Duration,
     /// Until this time, leadership does not move to a better node.
     cooldown_until: MonotonicTime,
     /// Counts the `LessLoaded` transfers that have followed each other closely.
     repeated_load_transfers: Backoff,
     /// Until this time, another `LessLoaded` transfer counts as a repeat.
-    repeat_until: MonotonicTime,
+    repeat_window_end: MonotonicTime,
     /// Counts the `LessLoaded` transfers that have failed or are in progress. It is reset when another node becomes
     /// coordinator.
     failed_load_transfers: Backoff,
@@ -218,7 +218,7 @@ impl TransferPolicy {
     /// Returns a reason if an entry has waited too long for a quorum. That can happen with fast disks and all nodes
     /// reachable, if a link delivers heartbeats but drops large packets.
     pub fn commit_stall(&self, view: &ClusterView<'_>) -> Option<TransferReason> {
-        let quorum_timeout = view.settings.disk_stall + self.quorum_allowance;
+        let quorum_timeout = view.settings.disk_stall + self.extra_quorum_timeout;
         let replication_timeout = REPLICATION_STALL_FACTOR * view.settings.disk_stall + view.slow_disk_delay;
         let has_faster_quorum = view.peers.iter().any(|peer| peer.offers_faster_quorum(view.settings));
         if has_faster_quorum && view.unacked_time >= quorum_timeout {
@@ -313,11 +313,11 @@ impl PeerView<'_> {
     /// Returns the reason why the peer would be a better coordinator, if any.
     fn advantage(&self, view: &ClusterView<'_>) -> Option<TransferReason> {
         let settings = view.settings;
-        let is_fit = self.is_healthy(settings)
+        let is_worth_optional_transfer = self.is_healthy(settings)
             && self.state == NodeState::Active
             && self.log != LogProgress::Behind
             && !self.was_latest_sync_slow;
-        if !is_fit || settings.strategy == ElectionStrategy::Raft {
+        if !is_worth_optional_transfer || settings.strategy == ElectionStrategy::Raft {
             return None;
         }
         let peer_position = preference_rank(&settings.prefer, self.member.node);
@@ -380,14 +380,14 @@ impl TransferPolicy {
     /// Records that a term of this node as leader has begun or ended.
     pub fn reset_term(&mut self) {
         self.forget_targets();
-        self.quorum_allowance = Duration::ZERO;
+        self.extra_quorum_timeout = Duration::ZERO;
     }
 
     /// Records that this node has taken over because its predecessor could not commit. The predecessor did not know
-    /// the disks of the peers that only this node reaches, so the new quorum may be slow too. The allowance then keeps
+    /// the disks of the peers that only this node reaches, so the new quorum may be slow too. The extra time then keeps
     /// this node from returning the role at once.
     pub fn record_takeover_after_stall(&mut self, slow_disk_delay: Duration) {
-        self.quorum_allowance = slow_disk_delay;
+        self.extra_quorum_timeout = slow_disk_delay;
     }
 
     /// Starts the cooldown, because this node has been elected or its transfer attempt has ended.
@@ -404,16 +404,16 @@ impl TransferPolicy {
         let cooldown = settings.hand_over_cool_down;
 
         // Load that the role itself causes, e.g. under a tight CPU quota, would move the role after every cooldown.
-        if now >= self.repeat_until {
+        if now >= self.repeat_window_end {
             self.repeated_load_transfers.reset();
         }
-        let wait_for_repeats = cooldown.saturating_add(self.repeated_load_transfers.delay(cooldown));
+        let wait_for_repeats = self.repeated_load_transfers.extended_cooldown(cooldown);
         self.repeated_load_transfers.grow_up_to(MAX_DOUBLINGS);
-        self.repeat_until = now + wait_for_repeats.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
+        self.repeat_window_end = now + wait_for_repeats.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
 
         // A target can keep losing, e.g. if it needs the vote of a slow disk. Each loss is an outage, so there is no limit.
         // The transfer counts as failed until `record_successor` resets the count.
-        let wait_for_failures = cooldown.saturating_add(self.failed_load_transfers.delay(cooldown));
+        let wait_for_failures = self.failed_load_transfers.extended_cooldown(cooldown);
         self.failed_load_transfers.grow();
 
         let wait = wait_for_repeats.max(wait_for_failures);
@@ -448,7 +448,7 @@ impl TransferPolicy {
     }
 }
 
-/// A delay that grows with each repeat: 0, 1, 3, 7, 15, … cooldowns. Added to one cooldown, it doubles the wait.
+/// A delay that grows with each repeat: 0, 1, 3, 7, 15, … cooldowns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Backoff {
     doublings: u32,
@@ -457,6 +457,11 @@ struct Backoff {
 impl Backoff {
     fn delay(self, cooldown: Duration) -> Duration {
         cooldown.saturating_mul(2_u32.saturating_pow(self.doublings) - 1)
+    }
+
+    /// Returns the cooldown plus the delay: 1, 2, 4, 8, 16, … cooldowns.
+    fn extended_cooldown(self, cooldown: Duration) -> Duration {
+        cooldown.saturating_add(self.delay(cooldown))
     }
 
     fn grow(&mut self) {

@@ -281,11 +281,11 @@ impl FailureDetector {
     }
 
     fn handle_heartbeat(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
-        let is_raft_stalled = self.is_raft_stalled(now, node);
+        let is_append_overdue = self.is_append_overdue(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.record_heartbeat(now);
         let Some(cause) = peer.suspicion else { return };
-        if is_raft_stalled {
+        if is_append_overdue {
             // A leader without a quorum stops its appends, but still sends a heartbeat every second. It must stay
             // suspected, or it would count as the coordinator again.
             peer.suspicion = Some(ElectionCause::RaftSilence);
@@ -337,35 +337,42 @@ impl FailureDetector {
         outcome: PortProbeOutcome,
         effects: &mut Vec<FailureDetectorEffect>,
     ) {
-        let is_unresponsive = self.is_unresponsive(now, node);
+        let is_heartbeat_overdue = self.is_heartbeat_overdue(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let Some(series) = &mut peer.probe_series else { return };
         series.attempts_left = series.attempts_left.saturating_sub(1);
         let can_retry = series.attempts_left > 0;
-        match outcome {
+
+        let is_gone = match outcome {
             // A refusal proves that the process is gone, unless a newer heartbeat shows that it has restarted.
-            PortProbeOutcome::Refused if !peer.has_heartbeat_since_probe() => {
-                // A peer that has never sent a heartbeat may not have started yet, so it is not suspected.
-                if peer.last_heartbeat.is_some() && peer.suspicion.is_none() {
-                    peer.suspicion = Some(ElectionCause::ConnectionRefused);
-                    effects.push(FailureDetectorEffect::Suspected { node, cause: ElectionCause::ConnectionRefused });
-                }
-                peer.report_verdict(node, ProbeVerdict::Gone, effects);
-            }
+            PortProbeOutcome::Refused => !peer.has_heartbeat_since_probe(),
             // A connect timeout counts only if the heartbeats are overdue too.
-            PortProbeOutcome::NoAnswer if is_unresponsive => peer.report_verdict(node, ProbeVerdict::Gone, effects),
-            // A killed process closes its connections before its listening port, so the next probe may be refused.
-            PortProbeOutcome::Connected | PortProbeOutcome::Refused if can_retry => {
-                peer.start_probe();
-                effects.push(self.probe_effect(node, self.settings.probe_gap));
+            PortProbeOutcome::NoAnswer => is_heartbeat_overdue,
+            PortProbeOutcome::Connected => false,
+        };
+        if is_gone {
+            // A peer that has never sent a heartbeat may not have started yet, so it is not suspected.
+            let was_trusted = peer.last_heartbeat.is_some() && peer.suspicion.is_none();
+            if outcome == PortProbeOutcome::Refused && was_trusted {
+                peer.suspicion = Some(ElectionCause::ConnectionRefused);
+                effects.push(FailureDetectorEffect::Suspected { node, cause: ElectionCause::ConnectionRefused });
             }
-            PortProbeOutcome::Connected => {
-                peer.record_open_port(now);
-                self.report_not_gone(now, node, effects);
-            }
-            // The probe has failed, but recent heartbeats contradict it, or the first one is not overdue yet.
-            PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => self.report_not_gone(now, node, effects),
+            peer.report_verdict(node, ProbeVerdict::Gone, effects);
+            return;
         }
+
+        // A killed process closes its connections before its listening port, so the next probe may be refused.
+        let did_host_respond = outcome != PortProbeOutcome::NoAnswer;
+        if did_host_respond && can_retry {
+            peer.start_next_probe();
+            effects.push(self.probe_effect(node, self.settings.probe_gap));
+            return;
+        }
+
+        if outcome == PortProbeOutcome::Connected {
+            peer.record_open_port(now);
+        }
+        self.report_not_gone(now, node, effects);
     }
 
     /// Gives a verdict immediately if the node's heartbeats have stopped, and otherwise once its port has been probed.
@@ -376,7 +383,7 @@ impl FailureDetector {
         node: NodeId,
         effects: &mut Vec<FailureDetectorEffect>,
     ) {
-        let have_heartbeats_stopped = self.last_heard(node).is_some() && self.is_unresponsive(now, node);
+        let have_heartbeats_stopped = self.last_heard(node).is_some() && self.is_heartbeat_overdue(now, node);
         let is_gone = have_heartbeats_stopped && !self.was_paused(now);
         let Some(peer) = self.peers.get_mut(&node) else {
             // There is no evidence against a node that is not monitored.
@@ -393,12 +400,12 @@ impl FailureDetector {
             // The probes in progress will produce the verdict.
             return;
         }
-        peer.start_probe_series(self.settings.probes);
-        // A recent successful probe ends the series at once, without a new connection. Requests can come in bursts: on
-        // a busy computer, many nodes suspect the coordinator in turn, and each asks all the others.
+        // A recent successful probe is reused, because requests can come in bursts: on a busy computer, many nodes
+        // suspect the coordinator in turn, and each asks all the others.
         if peer.has_recent_probe(now, self.settings.lease) {
             self.report_not_gone(now, node, effects);
         } else {
+            peer.start_probe_series(self.settings.probes);
             effects.push(self.probe_effect(node, Duration::ZERO));
         }
     }
@@ -437,11 +444,11 @@ impl FailureDetector {
     }
 
     fn tick(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
-        let was_paused = self.is_tick_late(now);
+        let is_late = self.is_tick_late(now);
         self.last_tick = Some(now);
-        self.last_tick_was_late = was_paused;
+        self.last_tick_was_late = is_late;
         self.report_overdue_verdicts(now, effects);
-        if was_paused {
+        if is_late {
             // The pause may explain the missing heartbeats, so give the peers until the next ticks.
             self.discount_local_pause();
         } else {
@@ -510,7 +517,7 @@ impl FailureDetector {
 
     /// Whether the node's heartbeat timeout has elapsed. For a node that has never sent a heartbeat, it is measured
     /// from local startup.
-    fn is_unresponsive(&self, now: MonotonicTime, node: NodeId) -> bool {
+    fn is_heartbeat_overdue(&self, now: MonotonicTime, node: NodeId) -> bool {
         let configured = self.settings.suspicion;
         let timeout = self.peers.get(&node).map_or(configured, |peer| peer.stalls.timeout(now, configured));
         let silent_since = self.last_heard(node).or(self.started_at);
@@ -518,7 +525,7 @@ impl FailureDetector {
     }
 
     /// Whether the node is the Raft leader, and has sent no append for a lease.
-    fn is_raft_stalled(&self, now: MonotonicTime, node: NodeId) -> bool {
+    fn is_append_overdue(&self, now: MonotonicTime, node: NodeId) -> bool {
         self.append_tracker.is_some_and(|append_tracker| {
             append_tracker.leader == node && now.since(append_tracker.last_append) > self.settings.lease
         })
@@ -526,7 +533,7 @@ impl FailureDetector {
 
     /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.
     fn report_not_gone(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
-        let verdict = if self.is_raft_stalled(now, node) { ProbeVerdict::RaftSilent } else { ProbeVerdict::Alive };
+        let verdict = if self.is_append_overdue(now, node) { ProbeVerdict::RaftSilent } else { ProbeVerdict::Alive };
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report_verdict(node, verdict, effects);
         }

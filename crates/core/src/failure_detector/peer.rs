@@ -32,9 +32,15 @@ pub(super) struct PeerLivenessState {
     /// The state of the connection that carries the heartbeats.
     connection: PeerConnectionState,
     /// When a probe last connected, unless the heartbeat connection has closed since.
-    probed_at: Option<MonotonicTime>,
-    /// Rounds waiting for a verdict on this peer, with their request times. Only each initiator's latest round is kept.
-    pending_rounds: BTreeMap<NodeId, (ElectionRoundId, MonotonicTime)>,
+    port_open_at: Option<MonotonicTime>,
+    /// Rounds waiting for a verdict on this peer, by initiator. Only each initiator's latest round is kept.
+    pending_rounds: BTreeMap<NodeId, PendingRound>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct PendingRound {
+    round: ElectionRoundId,
+    requested_at: MonotonicTime,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -71,26 +77,26 @@ impl PeerLivenessState {
     /// Records that the connection closed and starts a new probe series, replacing any in progress.
     pub fn record_close(&mut self, attempts: u32) {
         self.connection = PeerConnectionState::Closed;
-        self.probed_at = None;
+        self.port_open_at = None;
         self.probe_series = Some(PortProbeSeries { attempts_left: attempts, activity: PeerActivityDuringProbe::Idle });
     }
 
-    /// Records that the last probe of a series has connected. The result is kept for reuse only if a heartbeat
-    /// connection is open, because only its closing would reveal that the result is out of date.
+    /// Records that the last probe of a series has connected. The result is kept for reuse only while a heartbeat
+    /// connection is open. Without that connection, this node would not notice if the peer exited.
     pub fn record_open_port(&mut self, now: MonotonicTime) {
         let is_connected = self.last_heartbeat.is_some() && self.connection == PeerConnectionState::Open;
-        self.probed_at = is_connected.then_some(now);
+        self.port_open_at = is_connected.then_some(now);
     }
 
     /// Whether a probe has connected within `ttl`. Its result still holds: if the port had closed since, the heartbeat
-    /// connection would have closed too, which clears `probed_at`.
+    /// connection would have closed too, which clears `port_open_at`.
     pub fn has_recent_probe(&self, now: MonotonicTime, ttl: Duration) -> bool {
-        self.probed_at.is_some_and(|probed_at| now.since(probed_at) < ttl)
+        self.port_open_at.is_some_and(|port_open_at| now.since(port_open_at) < ttl)
     }
 
     /// Registers a round as waiting for a verdict.
     pub fn add_pending_round(&mut self, now: MonotonicTime, round: ElectionRoundId) {
-        self.pending_rounds.insert(round.caller, (round, now));
+        self.pending_rounds.insert(round.caller, PendingRound { round, requested_at: now });
     }
 
     /// Starts a series of up to `attempts` probes for a verdict.
@@ -103,11 +109,11 @@ impl PeerLivenessState {
 
     /// Whether any round has waited at least `timeout` for a verdict.
     pub fn is_verdict_overdue(&self, now: MonotonicTime, timeout: Duration) -> bool {
-        self.pending_rounds.values().any(|(_, since)| now.since(*since) >= timeout)
+        self.pending_rounds.values().any(|pending| now.since(pending.requested_at) >= timeout)
     }
 
     /// Records that the next probe of the series starts, so earlier heartbeats no longer override its outcome.
-    pub fn start_probe(&mut self) {
+    pub fn start_next_probe(&mut self) {
         if let Some(probe_series) = &mut self.probe_series {
             probe_series.activity = PeerActivityDuringProbe::Idle;
         }
@@ -122,8 +128,8 @@ impl PeerLivenessState {
     /// Ends the probe series and reports the verdict to all waiting rounds.
     pub fn report_verdict(&mut self, node: NodeId, verdict: ProbeVerdict, effects: &mut Vec<FailureDetectorEffect>) {
         self.probe_series = None;
-        for &(round, _) in self.pending_rounds.values() {
-            effects.push(FailureDetectorEffect::Found { round, node, finding: verdict });
+        for pending in self.pending_rounds.values() {
+            effects.push(FailureDetectorEffect::Found { round: pending.round, node, finding: verdict });
         }
         self.pending_rounds.clear();
     }
@@ -136,7 +142,7 @@ impl PeerLivenessState {
     /// Returns the earliest time at which a pending verdict is due or the peer's heartbeat becomes overdue.
     pub fn deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
         let heartbeat_deadline = if self.is_presumed_running() { self.heartbeat_deadline(now, settings) } else { None };
-        let verdict_deadlines = self.pending_rounds.values().map(|(_, since)| *since + settings.patience);
+        let verdict_deadlines = self.pending_rounds.values().map(|pending| pending.requested_at + settings.patience);
         verdict_deadlines.chain(heartbeat_deadline).min()
     }
 

@@ -72,13 +72,14 @@ impl Ledger {
             LedgerRequest::Kv(_) => self.lookup_kv_write(write, fingerprint),
             _ => self.command_results.lookup(write.caller, write.id, fingerprint),
         };
-        let is_cached = !matches!(lookup, DedupLookup::Miss);
+        // A reused ID counts too, because such a write is rejected without changing anything.
+        let is_id_cached = matches!(lookup, DedupLookup::Hit(_) | DedupLookup::IdReused);
         if let LedgerRequest::Image(command) = &write.request
             && let CommandCaller::User(user) = write.caller
         {
-            return is_cached || self.images.is_no_op(user, write.id, command);
+            return is_id_cached || self.images.is_no_op(user, write.id, command);
         }
-        self.uses_dedup_table(write) && is_cached
+        self.uses_dedup_table(write) && is_id_cached
     }
 
     /// Whether the write's result can be in a deduplication table.
@@ -112,7 +113,8 @@ impl Ledger {
     }
 
     /// Looks for an earlier copy of a key-value write, first among the recent results and then in the write history.
-    /// The history is searched even after `IdReused`, because it may hold this write from before the ID was reused.
+    /// The history is searched even after `IdReused`, because a different write may have reused the ID after this
+    /// write's recent result expired.
     fn lookup_kv_write(&self, write: &LedgerWriteCommand, fingerprint: RequestFingerprint) -> DedupLookup {
         let recent = self.dedup.lookup(write.caller, write.id, fingerprint);
         if matches!(recent, DedupLookup::Hit(_)) {
@@ -259,7 +261,8 @@ impl Ledger {
             Ok(applied) => self.image_result(&applied),
             Err(reason) => self.result(commit, Err(reason)),
         };
-        Evaluation { result, needs_caching: !is_id_recorded && !command.action.is_reevaluated_on_retry() }
+        let needs_caching = !is_id_recorded && !command.action.is_reevaluated_on_retry();
+        Evaluation { result, needs_caching }
     }
 
     /// Applies an inbox command, and tracks which blobs it withdraws or offers again.
@@ -284,14 +287,14 @@ impl Ledger {
             self.uploads.check_not_discarded(caller, [blob.file])?;
         }
         // Closing an offer removes its blob from the inbox table, so the blob is looked up beforehand.
-        let closed_offer = match command.action {
+        let offer_to_close = match command.action {
             InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
             _ => None,
         };
 
         let output = self.inbox.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
 
-        if let Some((owner, blob)) = closed_offer {
+        if let Some((owner, blob)) = offer_to_close {
             self.record_withdrawal(owner, blob);
         }
         // Offering a withdrawn blob again cancels its deletion. A retry of an offer that has since been closed succeeds

@@ -200,11 +200,10 @@ impl ImageTable {
             return Ok(AppliedCommandOutput { commit, output, is_recorded: false });
         }
 
-        let new_record = match existing {
-            Some(_) => None,
-            None => {
-                Some(LedgerImageRecord::from_wrap(command.image, terms, caller, latest_timestamp, &self.tombstones)?)
-            }
+        let new_record = if existing.is_none() {
+            Some(LedgerImageRecord::from_wrap(command.image, terms, caller, latest_timestamp, &self.tombstones)?)
+        } else {
+            None
         };
         self.change_rights(context, new_record, &can_hold_rights)
     }
@@ -237,17 +236,17 @@ impl ImageTable {
             ImageRightsAction::Return { lease: lease_id, .. } => record.returnable_lease(context.caller, lease_id),
             _ => None,
         };
-        let mut updated = record.state.clone();
-        let right = updated.perform(context, owner, lease)?;
-        let output = build_output(context.entry_timestamp, action, right, updated.expires);
-        if updated == record.state {
+        let mut new_state = record.state.clone();
+        let right = new_state.perform(context, owner, lease)?;
+        let output = build_output(context.entry_timestamp, action, right, new_state.expires);
+        if new_state == record.state {
             // No-op commands are never recorded, no matter how often they are repeated.
             return Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: false });
         }
 
-        self.check_owner_quota(owner, new_record.as_ref(), action)?;
+        self.check_owner_has_space(owner, new_record.as_ref(), action)?;
         self.update(image, owner, new_record, |record| {
-            record.state = updated;
+            record.state = new_state;
             if let ImageRightsAction::Return { lease: lease_id, views } = *action {
                 let returned = record.returned.entry((context.caller, lease_id)).or_default();
                 returned.views += views;
@@ -259,7 +258,7 @@ impl ImageTable {
     }
 
     /// Checks that the owner has space to record the action. Reducing rights in an existing record is always allowed.
-    fn check_owner_quota(
+    fn check_owner_has_space(
         &self,
         owner: UserId,
         new_record: Option<&LedgerImageRecord>,
@@ -274,8 +273,8 @@ impl ImageTable {
 
     /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without checking [`MAX_VIEWS`].
     ///
-    /// Up to cluster version 9, that limit applies to the total of views ever granted. A share link with unlimited
-    /// views starts at the limit, so [`ImageTable::apply`] would never let its remaining views rise again.
+    /// Share links need this. Up to cluster version 9, [`MAX_VIEWS`] limits the total of views ever granted, and a link
+    /// with unlimited views is granted that many at the start. [`ImageTable::apply`] would reject every refill.
     pub fn reset_quota(&mut self, context: &ImageCommandContext<'_>) -> Result<(), LedgerError> {
         let ImageRightsAction::SetQuota { user, left } = context.command.action else {
             return Err(LedgerError::NoRight);
@@ -472,7 +471,9 @@ impl LedgerImageRecord {
         latest_timestamp: UnixMillis,
         tombstones: &ImageTombstoneTable,
     ) -> Result<LedgerImageRecord, LedgerError> {
-        if terms.expires.is_some_and(|expires| expires <= latest_timestamp || tombstones.covers(image, expires)) {
+        let has_wrap_expired =
+            terms.expires.is_some_and(|expires| expires <= latest_timestamp || tombstones.covers(image, expires));
+        if has_wrap_expired {
             let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
             return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
         }
@@ -533,9 +534,9 @@ impl LedgerImageRecord {
             id,
             action: command.action,
             right,
+            // This is a placeholder for the entry's own hash, which is computed below from the other fields.
             link: self.audit_hash,
         };
-        // So far, `link` is only a placeholder, which `compute_hash` ignores.
         entry.link = entry.compute_hash(self.audit_hash);
         self.audit_hash = entry.link;
         self.audit.push_back(entry);
@@ -581,10 +582,14 @@ impl ImageRightsState {
         match *action {
             ImageRightsAction::View => {
                 let views = 1;
-                self.spend(caller, context.latest_timestamp, views, |right| right.spent += views).map(Some)
+                let right = self.deduct_views(caller, context.latest_timestamp, views)?;
+                right.spent += views;
+                Ok(Some(*right))
             }
             ImageRightsAction::Lease { views, .. } => {
-                self.spend(caller, context.latest_timestamp, views, |right| right.leased += views).map(Some)
+                let right = self.deduct_views(caller, context.latest_timestamp, views)?;
+                right.leased += views;
+                Ok(Some(*right))
             }
             ImageRightsAction::Burn => {
                 // The caller gives up their remaining views.
@@ -599,9 +604,9 @@ impl ImageRightsState {
             ImageRightsAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
                 let new_left = left.checked_add(views).ok_or(LedgerError::TooManyViews)?;
-                self.set_left(user, new_left, context.version).map(Some)
+                self.set_views_left(user, new_left, context.version).map(Some)
             }
-            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left, context.version).map(Some),
+            ImageRightsAction::SetQuota { user, left } => self.set_views_left(user, left, context.version).map(Some),
             ImageRightsAction::Revoke { user } => {
                 let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
                 right.revoked += right.left;
@@ -620,14 +625,14 @@ impl ImageRightsState {
         }
     }
 
-    /// Deducts `views` from the remaining views. `record_usage` records them as spent or leased.
-    fn spend(
+    /// Deducts `views` from the user's remaining views. Returns the balance, in which the deducted views must then be
+    /// counted as spent or leased.
+    fn deduct_views(
         &mut self,
         caller: UserId,
         latest_timestamp: UnixMillis,
         views: u64,
-        record_usage: impl FnOnce(&mut ViewBalance),
-    ) -> Result<ViewBalance, LedgerError> {
+    ) -> Result<&mut ViewBalance, LedgerError> {
         let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
         if self.expires.is_some_and(|expires| expires <= latest_timestamp) {
             return Err(LedgerError::Expired);
@@ -639,8 +644,7 @@ impl ImageRightsState {
             return Err(LedgerError::NotSoMany { left: right.left });
         }
         right.left -= views;
-        record_usage(right);
-        Ok(*right)
+        Ok(right)
     }
 
     fn return_views(
@@ -670,7 +674,7 @@ impl ImageRightsState {
     }
 
     /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
-    fn set_left(&mut self, user: UserId, left: u64, version: ClusterVersion) -> Result<ViewBalance, LedgerError> {
+    fn set_views_left(&mut self, user: UserId, left: u64, version: ClusterVersion) -> Result<ViewBalance, LedgerError> {
         let existing = self.rights.get(&user).copied();
         if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
             return Err(LedgerError::TooManyRights);

@@ -177,10 +177,10 @@ impl InboxTable {
         can_hold_rights: impl Fn(UserId) -> bool,
     ) -> Result<InboxOutcome, LedgerError> {
         let number = match &context.command.action {
-            InboxAction::Write(item) => self.create_item(context, item, images, &can_hold_rights)?,
+            InboxAction::Write(item) => self.create_or_reuse_item(context, item, images, &can_hold_rights)?,
             InboxAction::OfferKept { letter: item, kept: blob, most_bytes: max_bytes } => {
                 self.check_storage_quota(context, blob, *max_bytes)?;
-                let number = self.create_item(context, item, images, &can_hold_rights)?;
+                let number = self.create_or_reuse_item(context, item, images, &can_hold_rights)?;
                 // A retry may find its offer already closed, and must not attach the blob again.
                 if self.items.get(&number).is_some_and(|record| is_fetchable(record.state)) {
                     self.blobs.insert(number, context.caller, blob.clone());
@@ -272,10 +272,12 @@ impl InboxTable {
         let record = self.get_for_user(context.caller, number).ok_or(LedgerError::NoSuchLetter)?;
         let is_sender = record.from == context.caller;
         let closed_state = if is_sender { InboxItemState::Withdrawn } else { InboxItemState::Refused };
+        if record.state == closed_state {
+            // The caller has already closed the item.
+            return Ok(());
+        }
         match record.state {
             InboxItemState::Open | InboxItemState::Fetched => self.set_state(number, closed_state, context.id),
-            // The caller has already closed the item.
-            state if state == closed_state => {}
             state => return Err(LedgerError::LetterAnswered { state }),
         }
         Ok(())
@@ -314,7 +316,7 @@ impl InboxTable {
     }
 
     /// Creates an item, unless the command is a retry or an identical item is open. Returns the item's number.
-    fn create_item(
+    fn create_or_reuse_item(
         &mut self,
         context: &InboxCommandContext<'_>,
         item: &NewInboxItem,
@@ -335,22 +337,20 @@ impl InboxTable {
             return Err(LedgerError::NoSuchUser);
         }
 
-        let open_items: Vec<(u64, ImageId)> =
-            self.open_between(caller, item.to, new_record.is_view_request()).collect();
-        let open_for_image = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
-        if let Some(number) = open_for_image
+        let open_items: Vec<(u64, ImageId)> = self.similar_open_items(&new_record).collect();
+        let same_image_item = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
+        if let Some(number) = same_image_item
             && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
         {
             // An identical item is open, so reuse it, and give it this command's ID. A retry of this command then finds
             // the item by that ID, even if the item has been closed in the meantime.
-            if let Some(record) = self.remove(number) {
-                self.insert(number, InboxRecord { id, ..record });
-            }
+            self.set_request_id(number, id);
             return Ok(number);
         }
 
         let max_open = if new_record.is_view_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS };
-        if open_for_image.is_none() && open_items.len() >= max_open {
+        let adds_open_item = same_image_item.is_none();
+        if adds_open_item && open_items.len() >= max_open {
             return Err(LedgerError::TooManyLetters);
         }
         let used_bytes = self.sender_bytes(caller) + images.owner_bytes(caller);
@@ -358,7 +358,7 @@ impl InboxTable {
             return Err(LedgerError::OwnerIsFull);
         }
 
-        if let Some(number) = open_for_image {
+        if let Some(number) = same_image_item {
             // The changed item replaces the old one under a new number. Otherwise the recipient, having seen only the
             // old item, could approve more views than intended.
             self.set_state(number, InboxItemState::Withdrawn, id);
@@ -368,19 +368,26 @@ impl InboxTable {
         Ok(self.last_number)
     }
 
-    /// Returns the open items from one user to another, with their images: view requests if `want_requests` is `true`,
-    /// otherwise offers.
-    fn open_between(&self, from: UserId, to: UserId, want_requests: bool) -> impl Iterator<Item = (u64, ImageId)> {
+    /// Returns the number and image of each open item that has the same sender, recipient and kind (view request or
+    /// offer) as `item`.
+    fn similar_open_items(&self, item: &InboxRecord) -> impl Iterator<Item = (u64, ImageId)> {
+        let (from, to) = (item.from, item.letter.to);
         let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
         let records = numbers.filter_map(|number| Some((number, self.items.get(&number)?)));
         records
-            .filter(move |(_, record)| record.is_view_request() == want_requests)
+            .filter(move |(_, record)| record.is_view_request() == item.is_view_request())
             .map(|(number, record)| (number, record.letter.image))
     }
 
     /// Approximate size of the items that the user sent, in bytes.
     fn sender_bytes(&self, sender: UserId) -> u64 {
         self.bytes.get(&sender).copied().unwrap_or_default()
+    }
+
+    fn set_request_id(&mut self, number: u64, id: RequestId) {
+        if let Some(record) = self.remove(number) {
+            self.insert(number, InboxRecord { id, ..record });
+        }
     }
 
     /// Sets an item's state and records the ID of the command that changed it.

@@ -164,8 +164,8 @@ impl KvTable {
         let version = current.map_or(1, |current| current.version + 1);
         self.size_bytes += (key.len() + value.len()) as u64;
         let value = VersionedValue { value, create_revision, mod_revision: revision, version, expires };
-        let old = self.values.insert(key.clone(), value);
-        self.account_for_removal(key, old);
+        let replaced = self.values.insert(key.clone(), value);
+        self.account_for_removal(key, replaced);
         if let Some(expires) = expires {
             self.by_expiry.insert((expires, key.clone()));
             self.expiry_index_bytes += key.len() as u64;
@@ -210,6 +210,7 @@ impl KvTable {
         value.is_live(now).then(|| value.to_key_value(key))
     }
 
+    /// Lists up to `limit` keys with `prefix`, starting after the key `after`.
     pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize, now: LedgerTime) -> KvPage {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = match after {
@@ -217,7 +218,7 @@ impl KvTable {
             _ => Included(Bytes::copy_from_slice(prefix)),
         };
         let mut page = KvPage::default();
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         let range = self.values.range::<_, Bytes>((start, Unbounded));
         for (key, value) in range {
             if !key.starts_with(prefix) {
@@ -227,12 +228,13 @@ impl KvTable {
                 continue;
             }
             let size = key.len() + value.value.len();
-            let fits = page.items.is_empty() || bytes + size <= MAX_PAGE_BYTES;
-            if page.items.len() == limit || !fits {
+            // The first key is exempt from the size limit, so that a listing can get past a large value.
+            let exceeds_size_limit = !page.items.is_empty() && page_bytes + size > MAX_PAGE_BYTES;
+            if page.items.len() == limit || exceeds_size_limit {
                 page.more = true;
                 break;
             }
-            bytes += size;
+            page_bytes += size;
             page.items.push(value.to_key_value(key));
         }
         page

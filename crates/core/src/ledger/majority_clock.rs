@@ -79,14 +79,14 @@ impl MajorityClock {
     ) -> Option<UnixMillis> {
         self.readings.retain(|_, reading| now.since(reading.received_at) < READING_TTL);
 
-        // The cluster time has already reached `floor`. If no clock was adjusted, it should be at `expected` by now.
-        let floor = self.last_returned.max(last_applied_timestamp);
+        // `expected` is what the cluster time should be by now if no clock was adjusted.
+        let previous_time = self.last_returned.max(last_applied_timestamp);
         let expected = match self.last_quorum_reading {
-            Some(reading) => reading.extrapolate(now).max(floor),
-            None => floor,
+            Some(reading) => reading.extrapolate(now).max(previous_time),
+            None => previous_time,
         };
 
-        let mut clocks = self.voter_clocks_latest_first(now, voters);
+        let clocks = self.voter_clocks_latest_first(now, voters);
         let quorum = majority(voters.len());
         if clocks.len() < quorum {
             let has_had_quorum = self.last_quorum_reading.is_some();
@@ -97,20 +97,11 @@ impl MajorityClock {
             return Some(expected);
         }
 
-        // Clocks that are far behind are excluded as faulty, unless they are the majority.
-        let lagging = clocks.iter().filter(|wall_time| is_far_behind(**wall_time, expected)).count();
-        if lagging < quorum {
-            // The lagging clocks are at the end of the list.
-            clocks.truncate(clocks.len() - lagging);
-        }
-
-        // Take the latest time that a majority has reached, or the earliest clock if fewer than a majority remain.
-        let counted_clocks = quorum.min(clocks.len());
-        let quorum_time = clocks[counted_clocks - 1];
+        let quorum_time = time_reached_by_quorum(&clocks, quorum, expected);
 
         // A small step back is ignored. A large one means that the earlier cluster time was wrong.
-        let must_move_back = is_far_behind(quorum_time, floor);
-        let time = if must_move_back { quorum_time } else { quorum_time.max(floor) };
+        let must_move_back = is_far_behind(quorum_time, previous_time);
+        let time = if must_move_back { quorum_time } else { quorum_time.max(previous_time) };
 
         self.last_quorum_reading = Some(PeerClockReading { wall_time: time, received_at: now });
         self.last_returned = time;
@@ -125,9 +116,10 @@ impl MajorityClock {
         clocks
     }
 
-    /// Returns the members whose clocks have been skewed relative to `time` for a second. Must be called regularly. For
-    /// hysteresis, a skewed clock clears only at half the threshold, so that a borderline clock is not reported
-    /// repeatedly.
+    /// Updates which clocks are skewed relative to the cluster time `time`, and returns those that have been skewed for
+    /// a second. Must be called regularly.
+    ///
+    /// A skewed clock clears only at half the threshold, so that a borderline clock is not reported repeatedly.
     pub fn skewed_clocks(&mut self, now: MonotonicTime, time: UnixMillis) -> Vec<ClockSkew> {
         let previously_skewed = std::mem::take(&mut self.skewed_since);
         let mut reported = Vec::new();
@@ -148,6 +140,21 @@ impl MajorityClock {
         }
         reported
     }
+}
+
+/// Returns the latest time that `quorum` clocks have reached. `clocks` holds at least that many, latest first.
+///
+/// Clocks that are far behind `expected` are excluded as faulty, unless they form a quorum themselves. If too few
+/// clocks remain, the earliest remaining one is used.
+fn time_reached_by_quorum(clocks: &[UnixMillis], quorum: usize, expected: UnixMillis) -> UnixMillis {
+    let lagging_count = clocks.iter().filter(|clock| is_far_behind(**clock, expected)).count();
+    let trusted = if lagging_count >= quorum {
+        clocks
+    } else {
+        // The lagging clocks are at the end of the list.
+        &clocks[..clocks.len() - lagging_count]
+    };
+    if trusted.len() >= quorum { trusted[quorum - 1] } else { trusted[trusted.len() - 1] }
 }
 
 pub(super) fn is_far_behind(clock: UnixMillis, time: UnixMillis) -> bool {

@@ -129,8 +129,8 @@ impl Ledger {
             self.withdrawals = WithdrawnBlobTable::default();
         }
         if newly_enables(ClusterVersion::IMAGE_TOMBSTONES) {
-            // The records removed so far left no tombstones. The floor stands in for those: no image that has expired
-            // by now can get a new record.
+            // The records removed so far left no tombstones. The table's floor protects those images instead: an image
+            // whose expiry is at or before the floor cannot get a new record.
             self.images.tombstones = ImageTombstoneTable::with_floor(self.latest_timestamp);
         }
         self.version = self.version.max(version);
@@ -184,8 +184,8 @@ impl Ledger {
         self.version >= ClusterVersion::IMAGE_TOMBSTONES
     }
 
-    /// Whether an entry with this timestamp moves `latest_timestamp` back. That makes expired images valid again, so it
-    /// requires tombstones, which keep their spent views from being restored.
+    /// Whether an entry with this timestamp moves `latest_timestamp` back. Moving back makes expired images valid
+    /// again, and is therefore allowed only once tombstones keep their spent views from being restored.
     fn is_clock_correction(&self, timestamp: UnixMillis) -> bool {
         self.has_tombstones() && is_far_behind(timestamp, self.latest_timestamp)
     }
@@ -205,9 +205,13 @@ impl Ledger {
     /// revision. `unix_ms`, the Unix time in milliseconds, gives distinct revisions to ledgers restored from the same
     /// state at different times.
     pub fn skip_lost_revisions(&mut self, unix_ms: u64) {
-        // With a correct clock, this exceeds every revision so far. If it does not, the clock must be wrong.
-        let time_based = unix_ms * MAX_REVISIONS_PER_MS;
-        self.revision = if time_based > self.revision { time_based } else { self.revision + FALLBACK_REVISION_SKIP };
+        let time_based_revision = unix_ms * MAX_REVISIONS_PER_MS;
+        if time_based_revision > self.revision {
+            self.revision = time_based_revision;
+        } else {
+            // The clock must be wrong, because a correct clock gives a revision above all earlier ones.
+            self.revision += FALLBACK_REVISION_SKIP;
+        }
     }
 
     /// The ledger time of the last entry, used to measure durations.

@@ -4,7 +4,7 @@
 //! offered, and blobs that were replaced or have expired, all of which would otherwise stay on disk for a week.
 //!
 //! A *blob* is an encrypted file. It is *shared* while an offer or a share link references it, and *withdrawn* once the
-//! last of those is closed. A client first uploads a batch of blobs, called a *share*, and then shares them. The ledger
+//! last of those is closed. A client first uploads a *batch* of blobs, and then shares them. The ledger
 //! *discards* an upload by marking it for deletion. An upload's *charge* is the size that counts against its owner.
 //!
 //! | An owner's | Limit | At the limit |
@@ -13,10 +13,10 @@
 //! | uploads of the last 8 days, unless withdrawn | 2 × the quota | Unshared uploads are discarded. |
 //! | the same, plus uploads awaiting deletion | 3 × the quota | The upload is rejected for up to 5 minutes. |
 //!
-//! The limit of 2 × the quota lets a full-size share follow an interrupted one. At that limit, abandoned uploads are
-//! discarded, and the upload proceeds if that frees enough space. Otherwise the share in progress is probably too
+//! The limit of 2 × the quota lets a full-size batch follow an interrupted one. At that limit, abandoned uploads are
+//! discarded, and the upload proceeds if that frees enough space. Otherwise the batch in progress is probably too
 //! large, so the upload is rejected and all unshared uploads are discarded. The limit of 3 × the quota lets the next
-//! share start while the nodes are still deleting them.
+//! batch start while the nodes are still deleting them.
 //!
 //! All durations are in ledger time (`leader_clock.rs`), so a clock jump does not affect them.
 
@@ -120,43 +120,61 @@ impl UploadTable {
         // A retry replaces the blob's earlier record, so that it is not charged twice.
         let previous = self.remove(owner, blob);
         let charge = blob.bytes.max(quota / MIN_CHARGE_DIVISOR);
-        let reserved = self.reserved_with(owner, charge);
-        let total = reserved.saturating_add(self.charge(owner, UploadState::Discarded));
+        let reserved = self.reserved_charge_plus(owner, charge);
+        let total = reserved.saturating_add(self.total_charge(owner, UploadState::Discarded));
         // Only a new upload is checked against the total, because a retried one was already part of it.
         if previous.is_none() && total > max_total {
             return UploadDecision { result: Err(LedgerError::UploadsAwaitDeletion), discarded: Vec::new() };
         }
 
-        // If space is short, discard abandoned uploads until one quota's worth is left. That spares the share in
-        // progress, which fits in one quota and consists of the newest uploads.
-        let candidates =
-            if reserved > max_reserved { self.unshared_oldest_first(owner, is_shared) } else { Vec::new() };
-        let mut discarded = Vec::new();
-        for &(since, candidate) in &candidates {
-            let is_recent = since.0.saturating_add(MIN_ABANDONED_AGE_MS) > now.0;
-            if self.reserved_with(owner, charge) <= quota || is_recent {
-                break;
-            }
-            self.discard(now, owner, candidate);
-            discarded.push(candidate);
+        let record = UploadRecord { state: UploadState::Reserved, since: now, charge };
+        if reserved <= max_reserved {
+            self.insert(owner, blob, record);
+            return UploadDecision { result: Ok(()), discarded: Vec::new() };
         }
-        if self.reserved_with(owner, charge) <= max_reserved {
-            self.insert(owner, blob, UploadRecord { state: UploadState::Reserved, since: now, charge });
+
+        let unshared = self.unshared_oldest_first(owner, is_shared);
+        let mut discarded = self.discard_abandoned(now, owner, &unshared, charge, quota);
+        if self.reserved_charge_plus(owner, charge) <= max_reserved {
+            self.insert(owner, blob, record);
             return UploadDecision { result: Ok(()), discarded };
         }
 
-        // The upload still does not fit, so reject it and discard the other candidates too.
-        // The loop above has discarded the first candidates, in order.
-        let remaining = &candidates[discarded.len()..];
-        for &(_, candidate) in remaining {
-            self.discard(now, owner, candidate);
-            discarded.push(candidate);
+        // The upload still does not fit, so reject it and discard the remaining unshared uploads too.
+        for &(_, upload) in &unshared {
+            if self.is_reserved(owner, upload) {
+                self.discard(now, owner, upload);
+                discarded.push(upload);
+            }
         }
         // A rejected retry keeps the record that was removed at the start.
         if let Some(previous) = previous {
             self.insert(owner, blob, previous);
         }
         UploadDecision { result: Err(LedgerError::UploadsDiscarded), discarded }
+    }
+
+    /// Discards abandoned uploads until the rest and `new_charge` fit in one quota, and returns the discarded ones.
+    /// Stopping there spares the batch in progress, which fits in one quota and consists of the newest uploads.
+    fn discard_abandoned(
+        &mut self,
+        now: LedgerTime,
+        owner: UserId,
+        unshared_oldest_first: &[(LedgerTime, BlobRef)],
+        new_charge: u64,
+        quota: u64,
+    ) -> Vec<BlobRef> {
+        let mut discarded = Vec::new();
+        for &(reserved_at, upload) in unshared_oldest_first {
+            let is_too_recent = reserved_at.0.saturating_add(MIN_ABANDONED_AGE_MS) > now.0;
+            let has_freed_enough = self.reserved_charge_plus(owner, new_charge) <= quota;
+            if has_freed_enough || is_too_recent {
+                break;
+            }
+            self.discard(now, owner, upload);
+            discarded.push(upload);
+        }
+        discarded
     }
 
     /// Whether the upload was reserved, and has not been discarded or withdrawn since.
@@ -205,13 +223,13 @@ impl UploadTable {
         RECORD_BYTES * self.uploads.len() as u64
     }
 
-    fn charge(&self, owner: UserId, state: UploadState) -> u64 {
+    fn total_charge(&self, owner: UserId, state: UploadState) -> u64 {
         self.charges.get(&(owner, state)).copied().unwrap_or_default()
     }
 
     /// Returns the total charge of the owner's reserved uploads if one with `new_charge` were added.
-    fn reserved_with(&self, owner: UserId, new_charge: u64) -> u64 {
-        self.charge(owner, UploadState::Reserved).saturating_add(new_charge)
+    fn reserved_charge_plus(&self, owner: UserId, new_charge: u64) -> u64 {
+        self.total_charge(owner, UploadState::Reserved).saturating_add(new_charge)
     }
 
     /// Returns the owner's reserved uploads that are not shared, each with the time of its reservation.
@@ -233,8 +251,8 @@ impl UploadTable {
     }
 
     fn insert(&mut self, owner: UserId, blob: BlobRef, record: UploadRecord) {
-        let total = self.charge(owner, record.state).saturating_add(record.charge);
-        self.set_charge(owner, record.state, total);
+        let total = self.total_charge(owner, record.state).saturating_add(record.charge);
+        self.set_total_charge(owner, record.state, total);
         self.by_expiry.insert((record.expires_at(), owner, blob));
         self.uploads.insert((owner, blob), record);
     }
@@ -242,12 +260,12 @@ impl UploadTable {
     fn remove(&mut self, owner: UserId, blob: BlobRef) -> Option<UploadRecord> {
         let record = self.uploads.remove(&(owner, blob))?;
         self.by_expiry.remove(&(record.expires_at(), owner, blob));
-        let total = self.charge(owner, record.state).saturating_sub(record.charge);
-        self.set_charge(owner, record.state, total);
+        let total = self.total_charge(owner, record.state).saturating_sub(record.charge);
+        self.set_total_charge(owner, record.state, total);
         Some(record)
     }
 
-    fn set_charge(&mut self, owner: UserId, state: UploadState, charge: u64) {
+    fn set_total_charge(&mut self, owner: UserId, state: UploadState, charge: u64) {
         if charge == 0 {
             self.charges.remove(&(owner, state));
         } else {
@@ -320,7 +338,7 @@ mod tests {
     fn empty_uploads_are_charged_and_records_expire() {
         let mut table = UploadTable::default();
         table.reserve(LedgerTime(0), ALICE, blob(0, 0), 4 << 30, |_| false).result.unwrap();
-        assert_eq!(table.charge(ALICE, UploadState::Reserved), 64 << 10);
+        assert_eq!(table.total_charge(ALICE, UploadState::Reserved), 64 << 10);
         table.expire(LedgerTime(UPLOAD_TTL_MS));
         assert_eq!(table, UploadTable::default());
     }

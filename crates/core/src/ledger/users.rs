@@ -156,29 +156,32 @@ impl UserTable {
                 self.replace_keys(user, *new_keys);
                 Ok(())
             }
-            // The remaining commands require an administrator. The node that received the request has checked the admin
-            // token.
-            _ if caller != CommandCaller::Administrator => Err(LedgerError::NotAnAdministrator),
-            UserAccountCommand::Invite { invitation, until } => self.invite(&[*invitation], *until, entry_timestamp),
+            UserAccountCommand::Invite { invitation, until } => {
+                require_administrator(caller)?;
+                self.invite(&[*invitation], *until, entry_timestamp)
+            }
             UserAccountCommand::InviteOnce { invitation, receipt, until } => {
+                require_administrator(caller)?;
                 if self.has_receipt(*receipt, entry_timestamp) {
                     return Ok(());
                 }
                 self.invite(&[*invitation, *receipt], *until, entry_timestamp)
             }
             UserAccountCommand::Expel { user } => {
+                require_administrator(caller)?;
                 let record = self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?;
                 record.is_expelled = true;
                 Ok(())
             }
             UserAccountCommand::Reset { user, until } => {
-                self.allow_key_reset(write.id, *user, *until, entry_timestamp, version)
+                require_administrator(caller)?;
+                self.start_key_reset(write.id, *user, *until, entry_timestamp, version)
             }
         }
     }
 
     /// Lets the user register new keys before `until`. From cluster version 9, also revokes the current keys.
-    fn allow_key_reset(
+    fn start_key_reset(
         &mut self,
         request: RequestId,
         user: UserId,
@@ -217,24 +220,27 @@ impl UserTable {
         admission: RegistrationAuthorization,
         entry_timestamp: UnixMillis,
     ) -> Result<(), LedgerError> {
-        let user = keys.user();
+        let id_from_keys = keys.user();
         let folded_name = fold_case(name);
         let name_owner = self.names.get(&folded_name).copied();
         if let Some(owner) = name_owner
             && let Some(record) = self.users.get(&owner)
         {
-            let are_original_keys = owner == user;
+            let are_original_keys = owner == id_from_keys;
 
             // After a key reset, the user cannot register the revoked keys or the original ones again.
-            let are_known_keys = record.keys == keys || are_original_keys;
-            if record.key == REVOKED_KEY && are_known_keys {
+            let are_keys_revoked = record.key == REVOKED_KEY;
+            let were_keys_used_before = record.keys == keys || are_original_keys;
+            if are_keys_revoked && were_keys_used_before {
                 return Err(LedgerError::KeysReset);
             }
 
-            // A retry succeeds without effect. It normally has the user's current keys. The original keys also count,
-            // because the user may have replaced them before the retry arrived, but not once the user is expelled.
-            let repeats_first_registration = are_original_keys && !record.is_expelled;
-            if repeats_first_registration || record.key == keys.id() {
+            // A retry of the first registration succeeds without effect, even if the user has changed keys since.
+            if are_original_keys && !record.is_expelled {
+                return Ok(());
+            }
+            // Registering the user's current keys again also succeeds without effect.
+            if record.key == keys.id() {
                 return Ok(());
             }
         }
@@ -245,7 +251,7 @@ impl UserTable {
         {
             return Err(LedgerError::NotInvited);
         }
-        if self.users.contains_key(&user) {
+        if self.users.contains_key(&id_from_keys) {
             return Err(LedgerError::KeysTaken);
         }
         if let Some(owner) = name_owner
@@ -258,16 +264,21 @@ impl UserTable {
             self.invitations.remove(&invitation);
         }
         if let Some(owner) = name_owner {
-            // This completes a key reset. The user keeps their ID and all rights.
-            self.replace_keys(owner, keys);
-            let completed = UserKeyResetRecord { until: ELAPSED_DEADLINE, reset_at: Some(entry_timestamp) };
-            self.resets.0.insert(owner, completed);
-            return Ok(());
+            self.complete_key_reset(owner, keys, entry_timestamp);
+        } else {
+            self.name_bytes += name.len() as u64;
+            self.names.insert(folded_name, id_from_keys);
+            let record = UserRecord { name: name.to_owned(), keys, key: keys.id(), is_expelled: false };
+            self.users.insert(id_from_keys, record);
         }
-        self.name_bytes += name.len() as u64;
-        self.names.insert(folded_name, user);
-        self.users.insert(user, UserRecord { name: name.to_owned(), keys, key: keys.id(), is_expelled: false });
         Ok(())
+    }
+
+    /// Gives the user new keys, and marks the reset as used. The user keeps their ID and all rights.
+    fn complete_key_reset(&mut self, user: UserId, keys: UserPublicKeys, entry_timestamp: UnixMillis) {
+        self.replace_keys(user, keys);
+        let completed = UserKeyResetRecord { until: ELAPSED_DEADLINE, reset_at: Some(entry_timestamp) };
+        self.resets.0.insert(user, completed);
     }
 
     fn replace_keys(&mut self, user: UserId, keys: UserPublicKeys) {
@@ -357,6 +368,11 @@ impl UserTable {
         // Each name is stored twice: in the user's record and in the index.
         2 * self.name_bytes + USER_BYTES * self.users.len() as u64 + INVITATION_BYTES * self.invitations.len() as u64
     }
+}
+
+/// Rejects any caller but an administrator. The node that received the request has already checked the admin token.
+fn require_administrator(caller: CommandCaller) -> Result<(), LedgerError> {
+    if caller == CommandCaller::Administrator { Ok(()) } else { Err(LedgerError::NotAnAdministrator) }
 }
 
 fn fold_case(name: &str) -> String {

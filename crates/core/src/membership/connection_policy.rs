@@ -66,21 +66,39 @@ pub struct AdmissionContext<'a> {
 impl AdmissionContext<'_> {
     /// Returns the reason to reject a caller whose certificate belongs to node `certified_node`, or `None` to admit it.
     pub fn check_handshake(&self, hello: &PeerHandshakeRequest, certified_node: NodeId) -> Option<HandshakeRejection> {
+        if let Some(rejection) = self.check_caller_identity(hello, certified_node) {
+            return Some(rejection);
+        }
+        if let Some(rejection) = self.check_receiver(hello) {
+            return Some(rejection);
+        }
+        if lacks_required_membership(self.membership, hello) {
+            return Some(HandshakeRejection::NotAMember { caller: hello.member });
+        }
+        self.confirmed.check_stale_data(hello.member, hello.term, hello.last_log)
+    }
+
+    /// Returns the reason, if any, to reject the identity that the caller claims.
+    fn check_caller_identity(
+        &self,
+        hello: &PeerHandshakeRequest,
+        certified_node: NodeId,
+    ) -> Option<HandshakeRejection> {
         let AdmissionContext { me, nodes, membership, .. } = *self;
         let caller = hello.member;
-        let is_for_members_only = !allows_non_members(hello.purpose);
-        // Until this node knows a membership, it can check the caller only against its configuration.
-        let must_be_configured_peer = is_for_members_only && membership.is_empty();
-        let must_be_member = is_for_members_only && !membership.is_empty();
-
-        // Check the caller's identity.
         if caller.node != certified_node {
             return Some(HandshakeRejection::NotCertified { claimed: caller.node, certified: certified_node });
         }
-        // A member must not connect to itself. Another incarnation of this node may connect, because both are members
-        // during a replacement. The configuration has no incarnations, so a configured peer needs a different node ID.
-        let has_conflicting_node_id = must_be_configured_peer && caller.node == me.node;
-        if caller == me || has_conflicting_node_id {
+        // A member must not connect to itself. Another incarnation of this node passes this check, because both are
+        // members during a replacement.
+        if caller == me {
+            return Some(HandshakeRejection::SameNode { node: me.node });
+        }
+
+        // Until this node knows a membership, the configured nodes stand in for the members. The configuration has no
+        // incarnations, so the caller then needs a different node ID.
+        let must_be_configured_peer = requires_membership(hello.purpose) && membership.is_empty();
+        if must_be_configured_peer && caller.node == me.node {
             return Some(HandshakeRejection::SameNode { node: me.node });
         }
         if membership.removed.contains(&caller) {
@@ -91,8 +109,12 @@ impl AdmissionContext<'_> {
         if must_be_configured_peer && !is_configured {
             return Some(HandshakeRejection::UnknownNode { here: me.node, caller: caller.node });
         }
+        None
+    }
 
-        // Check that the caller has reached the member that it wanted, and that this node's data is current.
+    /// Returns a rejection if this node is not the member that the caller wanted, or if this node's data is stale.
+    fn check_receiver(&self, hello: &PeerHandshakeRequest) -> Option<HandshakeRejection> {
+        let me = self.me;
         if hello.to != me.node {
             return Some(HandshakeRejection::WrongNode { asked: hello.to, here: me.node });
         }
@@ -108,27 +130,30 @@ impl AdmissionContext<'_> {
             // In this rejection, `caller` names the member with the stale data, which here is this node.
             return Some(HandshakeRejection::OldCopy { caller: me, has, had });
         }
-
-        // Check the caller's membership and data.
-        if must_be_member && !membership.places.contains_key(&caller) {
-            return Some(HandshakeRejection::NotAMember { caller });
-        }
-        self.confirmed.check_stale_data(caller, hello.term, hello.last_log)
+        None
     }
 }
 
 /// Whether an admitted connection must be closed after a membership change.
 pub fn should_disconnect(membership: &Membership, hello: &PeerHandshakeRequest) -> bool {
-    let caller = hello.member;
-    let is_unknown = !membership.is_empty() && !membership.places.contains_key(&caller);
-    membership.removed.contains(&caller) || (is_unknown && !allows_non_members(hello.purpose))
+    membership.removed.contains(&hello.member) || lacks_required_membership(membership, hello)
 }
 
-/// Whether callers not known as members may connect for this purpose. A lagging or newly joined node learns the
-/// membership through Raft, so it may not know the sender yet. The leader also asks a new node to identify itself
-/// (`Admission`) before that node has joined and knows any members.
-const fn allows_non_members(purpose: PeerTrafficClass) -> bool {
-    matches!(purpose, PeerTrafficClass::Raft(_) | PeerTrafficClass::Admission)
+/// Whether the connection is only for members, and the caller is missing from the known membership.
+fn lacks_required_membership(membership: &Membership, hello: &PeerHandshakeRequest) -> bool {
+    if membership.is_empty() {
+        // This node does not know the members yet.
+        return false;
+    }
+    requires_membership(hello.purpose) && !membership.places.contains_key(&hello.member)
+}
+
+/// Whether only members may connect for this purpose. There are two exceptions:
+///
+/// - `Raft`: a lagging or newly joined node learns the membership through Raft, so it may not know the sender yet.
+/// - `Admission`: the leader asks a new node to identify itself before that node knows any members.
+const fn requires_membership(purpose: PeerTrafficClass) -> bool {
+    !matches!(purpose, PeerTrafficClass::Raft(_) | PeerTrafficClass::Admission)
 }
 
 /// A caller's membership status as known locally. A lagging node may not know the caller's current incarnation yet.

@@ -37,6 +37,15 @@ struct DedupRunGroup {
     filter: BloomFilter,
 }
 
+/// How far back a merge reaches, starting from the last group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MergeScope {
+    /// Stops at a group with more runs than have been merged so far. This works like the carry in a binary counter, so
+    /// the number of groups grows only logarithmically.
+    UntilLargerGroup,
+    AllGroups,
+}
+
 impl DedupRunGroup {
     fn new(runs: Vec<Arc<SortedDedupRun>>) -> Arc<DedupRunGroup> {
         let ids = || runs.iter().flat_map(|run| run.ids());
@@ -67,16 +76,14 @@ impl DedupResultStore {
         self.memtable.insert(id, result);
         if self.memtable.len() >= RUN_LENGTH {
             self.flush_memtable();
-            // Absorb each preceding group that is no larger, like a carry in a binary counter. The number of groups
-            // therefore grows only logarithmically.
-            self.merge_groups(|merged_runs, previous_runs| previous_runs <= merged_runs);
+            self.merge_groups(MergeScope::UntilLargerGroup);
         }
     }
 
     /// Merges all results into one group. Called after the last insert.
     pub fn close(&mut self) {
         self.flush_memtable();
-        self.merge_groups(|_, _| true);
+        self.merge_groups(MergeScope::AllGroups);
     }
 
     /// Flushes the memtable into a new run.
@@ -89,13 +96,16 @@ impl DedupResultStore {
         }
     }
 
-    /// Merges the last group with its predecessors while `should_merge` returns `true`. The predicate receives the
-    /// number of runs merged so far and the number of runs in the preceding group.
-    fn merge_groups(&mut self, should_merge: impl Fn(usize, usize) -> bool) {
+    /// Merges the last group with the groups before it.
+    fn merge_groups(&mut self, scope: MergeScope) {
         let Some(last) = self.groups.pop() else { return };
         let mut runs = last.runs.clone();
-        while let Some(previous) = self.groups.pop_if(|previous| should_merge(runs.len(), previous.runs.len())) {
+        while let Some(previous) = self.groups.last() {
+            if scope == MergeScope::UntilLargerGroup && previous.runs.len() > runs.len() {
+                break;
+            }
             runs.extend(previous.runs.iter().cloned());
+            self.groups.pop();
         }
         // If nothing was merged, the last group is reused, which saves rebuilding its filter.
         let has_merged = runs.len() > last.runs.len();
@@ -186,7 +196,7 @@ impl<'de> Deserialize<'de> for DedupResultStore {
 
             fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<DedupResultStore, A::Error> {
                 let mut runs = Vec::new();
-                let mut entries = Vec::new();
+                let mut next_run = Vec::new();
                 let mut last_id = None;
                 let mut size_bytes = 0;
                 while let Some((id, result)) = access.next_entry::<DedupId, CachedWriteResult>()? {
@@ -195,14 +205,14 @@ impl<'de> Deserialize<'de> for DedupResultStore {
                     }
                     last_id = Some(id);
                     size_bytes += result.size_bytes();
-                    entries.push((id, result));
-                    if entries.len() >= RUN_LENGTH {
-                        runs.push(Arc::new(SortedDedupRun::from_sorted(&entries)));
-                        entries.clear();
+                    next_run.push((id, result));
+                    if next_run.len() >= RUN_LENGTH {
+                        runs.push(Arc::new(SortedDedupRun::from_sorted(&next_run)));
+                        next_run.clear();
                     }
                 }
-                if !entries.is_empty() {
-                    runs.push(Arc::new(SortedDedupRun::from_sorted(&entries)));
+                if !next_run.is_empty() {
+                    runs.push(Arc::new(SortedDedupRun::from_sorted(&next_run)));
                 }
                 let groups = if runs.is_empty() { Vec::new() } else { vec![DedupRunGroup::new(runs)] };
                 Ok(DedupResultStore { groups, memtable: OrdMap::new(), size_bytes })

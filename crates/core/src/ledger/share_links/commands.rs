@@ -5,7 +5,7 @@
 //!
 //! `Make` creates a link or adds images (`pictures`) to one. `Put`, from cluster version 9, can also remove images and
 //! change the expiry. A link references one *blob* (encrypted file) per image, and one for its `list` of images.
-//! A blob that is no longer shared is *withdrawn*: marked for prompt deletion.
+//! A blob whose last use is explicitly removed is *withdrawn*: marked for prompt deletion.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::blobs::BlobRef;
@@ -62,7 +62,8 @@ impl Ledger {
         let command = ImageRightsCommand { image, terms: None, node, signed, action: ImageRightsAction::View };
         let context = self.image_context(commit, link_id, write.id, &command);
         // A view grants no rights, so the predicate for who can receive them is never called.
-        self.images.apply(&context, |_| false)
+        let can_hold_rights = |_| false;
+        self.images.apply(&context, can_hold_rights)
     }
 
     /// Applies an owner's command. Returns the link's number and state.
@@ -83,7 +84,7 @@ impl Ledger {
         match &command.action {
             ShareLinkAction::Make { link, most_bytes } => {
                 let context = PutLinkContext { commit, caller, id, node, signed, max_bytes: *most_bytes };
-                let number = self.make_link(&context, link)?;
+                let number = self.create_or_extend_link(&context, link)?;
                 Ok((number, InboxItemState::Open))
             }
             ShareLinkAction::Put { link, change, max_bytes } => {
@@ -101,7 +102,7 @@ impl Ledger {
     }
 
     /// Creates a link or adds images to one. Returns the link's number.
-    fn make_link(&mut self, context: &PutLinkContext, link: &NewShareLink) -> Result<u64, LedgerError> {
+    fn create_or_extend_link(&mut self, context: &PutLinkContext, link: &NewShareLink) -> Result<u64, LedgerError> {
         let PutLinkContext { caller, id, .. } = *context;
         let now = self.latest_timestamp;
         let existing = self.share_links.get(link.id);
@@ -113,7 +114,9 @@ impl Ledger {
             if is_retry {
                 return Ok(existing.number);
             }
-        } else if self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS {
+        }
+        let is_new_link = existing.is_none();
+        if is_new_link && self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS {
             return Err(LedgerError::TooManyLetters);
         }
         // `Expired` is also the error for an expiry that is too far in the future.
@@ -134,7 +137,7 @@ impl Ledger {
 
         self.images = self.images_with_link_views(context, link)?;
         let number = updated.number;
-        if existing.is_none() {
+        if is_new_link {
             self.inbox.reserve_number(number);
         }
         // Sharing a withdrawn blob again cancels its deletion.
@@ -168,8 +171,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Grants the link its views of each new image. Works on a cheap copy of the image table, so that a rejection
-    /// changes nothing.
+    /// Returns a cheap copy of the image table in which the link has its views of each new image. Using a copy ensures
+    /// that a rejection changes nothing.
     fn images_with_link_views(&self, context: &PutLinkContext, link: &NewShareLink) -> Result<ImageTable, LedgerError> {
         let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
         let mut images = self.images.clone();

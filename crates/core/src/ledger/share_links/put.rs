@@ -3,8 +3,9 @@
 //! An edit changes both the link table and the image table, where the link holds its views like a user. It is made on
 //! cheap copies of the two tables, which replace the originals only after every check has passed.
 //!
-//! An edit has two parts. `link` holds the link's ID, its new settings, and the images to add (`pictures`). `change`
-//! says what happens to the images that the link already has.
+//! An edit has two parts. `requested` holds the link's ID, its new settings, and the images to add (`pictures`).
+//! `change` says what happens to the images that the link already has. The link's record is called `existing` before
+//! the edit, and `updated` after it.
 //!
 //! A link's ID serves as its user ID. Links share their numbers and errors with inbox items, which the protocol calls
 //! letters. An image's `terms` are its initial rights, which a command needs only if the image has no record yet.
@@ -39,12 +40,12 @@ impl Ledger {
     pub(super) fn put_link(
         &mut self,
         context: &PutLinkContext,
-        link: &NewShareLink,
+        requested: &NewShareLink,
         change: &ShareLinkChange,
     ) -> Result<u64, LedgerError> {
         let owner = context.caller;
         let now = self.latest_timestamp;
-        let existing = self.share_links.get(link.id);
+        let existing = self.share_links.get(requested.id);
         if let Some(existing) = existing {
             if existing.owner != owner {
                 return Err(LedgerError::IdReused);
@@ -54,11 +55,11 @@ impl Ledger {
                 return Ok(existing.number);
             }
         }
-        self.check_link_edit(owner, existing, link, change)?;
+        self.check_link_edit(owner, existing, requested, change)?;
 
         let mut updated = match existing {
-            None => ShareLinkRecord::new(self.inbox.next_number(), owner, now, context.id, link),
-            Some(existing) => ShareLinkRecord { until: link.until, ..existing.extended(context.id, link) },
+            None => ShareLinkRecord::new(self.inbox.next_number(), owner, now, context.id, requested),
+            Some(existing) => ShareLinkRecord { until: requested.until, ..existing.extended(context.id, requested) },
         };
         let mut removed_blobs = Vec::new();
         for image in &change.removed {
@@ -69,9 +70,10 @@ impl Ledger {
         if updated.pictures.len() > MAX_IMAGES_PER_EDITABLE_LINK {
             return Err(LedgerError::TooManyLinkImages { max: MAX_IMAGES_PER_EDITABLE_LINK as u64 });
         }
-        let images = self.updated_link_rights(context, link, change, &updated)?;
-        let links = self.updated_link_table(context, link.id, &updated)?;
+        let images = self.image_table_after_edit(context, requested, change, &updated)?;
+        let links = self.link_table_after_edit(context, requested.id, &updated)?;
 
+        // All checks have passed, so the edit takes effect.
         if existing.is_none() {
             self.inbox.reserve_number(updated.number);
         }
@@ -92,7 +94,7 @@ impl Ledger {
         &self,
         owner: UserId,
         existing: Option<&ShareLinkRecord>,
-        link: &NewShareLink,
+        requested: &NewShareLink,
         change: &ShareLinkChange,
     ) -> Result<(), LedgerError> {
         let now = self.latest_timestamp;
@@ -114,15 +116,15 @@ impl Ledger {
             }
         }
         // `Expired` is also the error for an expiry that is too far in the future.
-        let exceeds_max_ttl = link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS);
-        if link.until <= now || exceeds_max_ttl {
+        let exceeds_max_ttl = requested.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS);
+        if requested.until <= now || exceeds_max_ttl {
             return Err(LedgerError::Expired);
         }
         Ok(())
     }
 
     /// Returns a cheap copy of the link table that holds the updated link, if the owner's storage quota allows it.
-    fn updated_link_table(
+    fn link_table_after_edit(
         &self,
         context: &PutLinkContext,
         link_id: UserId,
@@ -144,40 +146,41 @@ impl Ledger {
     }
 
     /// Returns a cheap copy of the image table in which the link's rights match the edit.
-    fn updated_link_rights(
+    fn image_table_after_edit(
         &self,
         context: &PutLinkContext,
-        link: &NewShareLink,
+        requested: &NewShareLink,
         change: &ShareLinkChange,
         updated: &ShareLinkRecord,
     ) -> Result<ImageTable, LedgerError> {
         let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
-        let existing = self.share_links.get(link.id);
-        let set_views = ImageRightsAction::SetQuota { user: link.id, left: link.views };
-        let can_hold_rights = |user| user == link.id;
+        let existing = self.share_links.get(requested.id);
+        let set_views = ImageRightsAction::SetQuota { user: requested.id, left: requested.views };
+        let can_hold_rights = |user| user == requested.id;
         let mut images = self.images.clone();
 
-        // Revoke the views of the removed images. If requested, reset the views of the images that stay.
         if let Some(existing) = existing {
             for &image in existing.pictures.keys() {
+                // An image whose record has expired and been removed has no views to revoke or reset.
                 if !self.images.contains(image) {
-                    // The image has expired, and its record has been removed.
                     continue;
                 }
-                if !updated.pictures.contains_key(&image) {
-                    let revoke = ImageRightsAction::Revoke { user: link.id };
+                let is_removed_from_link = !updated.pictures.contains_key(&image);
+                if is_removed_from_link {
+                    let revoke = ImageRightsAction::Revoke { user: requested.id };
                     let command = ImageRightsCommand { image, terms: None, node, signed, action: revoke };
                     images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
                 } else if change.resets_views {
                     let command = ImageRightsCommand { image, terms: None, node, signed, action: set_views };
-                    // Unlike `apply`, this skips the limit that older cluster versions put on the views ever granted.
+                    // Unlike `apply`, `reset_quota` skips the limit that older cluster versions put on the total of
+                    // views ever granted.
                     images.reset_quota(&self.image_context(commit, caller, id, &command))?;
                 }
             }
         }
 
         // Grant views of the added images, except for those that the same edit removes.
-        for (_, image, terms) in &link.pictures {
+        for (_, image, terms) in &requested.pictures {
             if updated.pictures.contains_key(image) {
                 let command =
                     ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action: set_views };
@@ -186,20 +189,21 @@ impl Ledger {
         }
 
         if let Some(existing) = existing
-            && existing.until != link.until
+            && existing.until != requested.until
         {
-            self.move_image_expiries(&mut images, context, link, updated, existing.until)?;
+            self.move_image_expiries(&mut images, context, requested, updated, existing.until)?;
         }
         Ok(images)
     }
 
     /// Gives the link's images the link's new expiry. An image's expiry applies to all of its recipients, so an image
-    /// that has other recipients is skipped. From cluster version 10, an image with its own expiry is skipped too.
+    /// that has other recipients is skipped. From cluster version 10, an image that has its own, earlier expiry is
+    /// skipped too.
     fn move_image_expiries(
         &self,
         images: &mut ImageTable,
         context: &PutLinkContext,
-        link: &NewShareLink,
+        requested: &NewShareLink,
         updated: &ShareLinkRecord,
         previous_expiry: UnixMillis,
     ) -> Result<(), LedgerError> {
@@ -207,9 +211,9 @@ impl Ledger {
         // An image's record holds one action per request ID, and the edit's ID may already have set the views.
         // Inverting its bits gives this second action an ID of its own.
         let id = RequestId(context.id.0.map(|byte| !byte));
-        let can_hold_rights = |user| user == link.id;
+        let can_hold_rights = |user| user == requested.id;
         // An image's expiry counts as its own if it precedes both the link's old expiry and its new one.
-        let earlier_link_expiry = previous_expiry.min(link.until);
+        let earlier_link_expiry = previous_expiry.min(requested.until);
 
         for &image in updated.pictures.keys() {
             let Some(record) = images.get(image) else { continue };
@@ -219,7 +223,7 @@ impl Ledger {
             }
             let is_only_recipient = record.rights.len() == 1;
             if is_only_recipient {
-                let action = ImageRightsAction::Expire { at: Some(link.until) };
+                let action = ImageRightsAction::Expire { at: Some(requested.until) };
                 let command = ImageRightsCommand { image, terms: None, node, signed, action };
                 images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
             }
