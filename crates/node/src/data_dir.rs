@@ -45,6 +45,9 @@ const STALE_MARKER_FILE: &str = "old-copy.toml";
 /// How much of the lock file is read to get the PID.
 const MAX_PID_BYTES: u64 = 16;
 
+/// Stands for a PID that cannot be read from the lock file.
+const UNKNOWN_PID: &str = "?";
+
 /// Every entry that a node creates in its directory.
 const KNOWN_ENTRIES: [&str; 7] =
     [LOCK_FILE, IDENTITY_FILE, "node.toml.new", RAFT_DIRECTORY, "raft.begun", STALE_MARKER_FILE, "old-copy.toml.new"];
@@ -55,7 +58,7 @@ pub struct DataDir {
     path: PathBuf,
     member: MemberId,
     version: AtomicU16,
-    /// The open lock file, or `None` once [`DataDir::prepare_rename`] has closed it.
+    /// The open lock file, or `None` once [`DataDir::unlock_for_rename`] has closed it.
     ///
     /// Not `parking_lot`'s mutex, which would remove `RefUnwindSafe` from this public type.
     lock: Mutex<Option<File>>,
@@ -234,13 +237,13 @@ impl DataDir {
         DataDir::open(&temp_path, node)
     }
 
-    /// Swaps the two directories on disk. Both values keep their paths, which then lead to the other directory.
+    /// Swaps the two directories on disk. Afterwards, `self.path()` holds the files of `other`, and vice versa.
     ///
     /// If the file system supports atomic exchange, both paths are valid at all times.
     /// Otherwise a crash can leave `other` under the name of `self` plus `.aside`. On Windows, both locks are released.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
-        self.prepare_rename();
-        other.prepare_rename();
+        self.unlock_for_rename();
+        other.unlock_for_rename();
         let was_exchanged =
             exchange(&self.path, &other.path).map_err(|error| failed_to("swap in", &self.path, error))?;
         if !was_exchanged {
@@ -251,7 +254,7 @@ impl DataDir {
 
     /// Renames the directory and syncs its parent. `to` must hold no data. On Windows, the lock is released.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
-        self.prepare_rename();
+        self.unlock_for_rename();
         // Remove what an interrupted start left at the target. If that fails, the rename reports the error.
         if !to.is_symlink() && is_unfinished(to) {
             let _ = remove_dir_all(to);
@@ -262,7 +265,7 @@ impl DataDir {
 
     /// Closes the lock file on systems where an open file prevents renaming its directory. Giving up the lock is safe
     /// there: if a node starts in the meantime, its own open lock file makes the rename fail.
-    fn prepare_rename(&self) {
+    fn unlock_for_rename(&self) {
         if OPEN_FILES_PREVENT_DIRECTORY_RENAME {
             *self.lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
@@ -270,7 +273,7 @@ impl DataDir {
 
     /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
     pub fn delete(self) -> Result<(), DataDirError> {
-        self.prepare_rename();
+        self.unlock_for_rename();
         delete_directory(&self.path)
     }
 
@@ -346,7 +349,7 @@ fn failed_to(what: &'static str, path: &Path, error: io::Error) -> DataDirError 
 
 /// Describes the holder of a lock from the `pid` of [`DataDirError::AlreadyRunning`].
 pub(crate) fn describe_process(pid: &str) -> String {
-    if pid == "?" { "another process".to_owned() } else { format!("process {pid}") }
+    if pid == UNKNOWN_PID { "another process".to_owned() } else { format!("process {pid}") }
 }
 
 /// Whether the directory's creation was interrupted: it holds only files that [`DataDir::open`] writes before the
@@ -365,12 +368,13 @@ pub(crate) const TRASH_EXTENSION: &str = "deleted";
 pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
     let trash = path.with_added_extension(TRASH_EXTENSION);
     remove_dir_if_exists(&trash)?;
-    match rename(path, &trash).and_then(|()| sync_parent_directory(path)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(DataDirError::Io { what: "delete", path: path.to_owned(), error })
-        }
-        _ => remove_dir_if_exists(&trash),
+    let renamed = rename(path, &trash).and_then(|()| sync_parent_directory(path));
+    if let Err(error) = renamed
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(failed_to("delete", path, error));
     }
+    remove_dir_if_exists(&trash)
 }
 
 fn swap_by_renaming(first: &Path, second: &Path) -> io::Result<()> {
@@ -417,7 +421,7 @@ fn acquire_lock(path: &Path) -> Result<File, DataDirError> {
             let mut pid = String::new();
             // The PID is only used in the error message, so ignore read errors.
             let _ = Read::by_ref(&mut file).take(MAX_PID_BYTES).read_to_string(&mut pid);
-            let pid = if pid.trim().is_empty() { "?".to_owned() } else { pid.trim().to_owned() };
+            let pid = if pid.trim().is_empty() { UNKNOWN_PID.to_owned() } else { pid.trim().to_owned() };
             return Err(DataDirError::AlreadyRunning { path: path.to_owned(), pid });
         }
         Err(TryLockError::Error(error)) => return Err(failed_to("lock", &file_path, error)),

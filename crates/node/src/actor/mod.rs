@@ -113,7 +113,7 @@ impl NodeActor {
     /// Creates the actor without starting it.
     pub fn new(components: NodeActorComponents) -> Self {
         let mut memberships = components.raft.memberships();
-        // The first call of `sync_membership` must apply the membership that Raft already has.
+        // The first call of `apply_membership_change` must apply the membership that Raft already has.
         memberships.mark_changed();
         NodeActor {
             core: components.cores,
@@ -172,7 +172,7 @@ impl NodeActor {
             self.report(effect, previous_coordinator);
         }
 
-        self.record_election(context);
+        self.propose_election_record(context);
         if let Some(due) = self.core.schedule_tick(time::now()) {
             self.set_timer(due, context);
         }
@@ -218,7 +218,7 @@ impl NodeActor {
 
     /// Proposes the next record of the replicated election history, if one is due. The first record marks a new
     /// cluster, so it also starts raising the cluster version.
-    fn record_election(&mut self, context: &Context<Self>) {
+    fn propose_election_record(&mut self, context: &Context<Self>) {
         let last_recorded = || self.raft.group().machine().last_recorded_election();
         let Some(result) = self.core.election_to_record(time::now(), last_recorded) else { return };
 
@@ -244,7 +244,7 @@ impl NodeActor {
     }
 
     /// Passes the cluster ID to the image workers once Raft knows it. The workers cannot encrypt images without it.
-    fn sync_cluster_id(&self) {
+    fn share_cluster_id_with_workers(&self) {
         let workers_have_id = self.worker_context.cluster_id.get().is_some();
         let Some(id) = self.raft.cluster_id() else { return };
         if !workers_have_id {
@@ -255,7 +255,7 @@ impl NodeActor {
     }
 
     /// Passes a changed membership first to the peer connections and then to the core.
-    fn sync_membership(&mut self, now: MonotonicTime, context: &mut Context<Self>) {
+    fn apply_membership_change(&mut self, now: MonotonicTime, context: &mut Context<Self>) {
         let Some(membership) = self.take_membership_change() else { return };
         self.peers.update_membership(&membership);
 
@@ -308,8 +308,8 @@ impl Handler<RaftChanged> for NodeActor {
 
     fn handle(&mut self, RaftChanged(view): RaftChanged, context: &mut Self::Context) {
         let now = time::now();
-        self.sync_cluster_id();
-        self.sync_membership(now, context);
+        self.share_cluster_id_with_workers();
+        self.apply_membership_change(now, context);
         let effects = self.core.on_raft_state(now, view, self.raft.group().overwritten_entries());
         self.apply_effects(effects, context);
     }

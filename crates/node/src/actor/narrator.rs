@@ -24,8 +24,8 @@ const SETTLE_DELAY: Duration = Duration::from_millis(300);
 pub struct Narrator {
     /// The latest term whose election has been shown.
     shown_term: Term,
-    /// The current situation. Empty if there is nothing to show.
-    situation: String,
+    /// The current situation. `None` if there is nothing to show.
+    situation: Option<String>,
     /// When to show the situation. `None` once it has been shown.
     show_at: Option<MonotonicTime>,
 }
@@ -65,15 +65,7 @@ impl Narrator {
 
     /// Describes the situation once, after it has lasted for [`SETTLE_DELAY`].
     pub fn on_tick(&mut self, now: MonotonicTime, core: &NodeCore) -> Option<String> {
-        let situation = match core.election.coordinator() {
-            // The text about the election has already named this coordinator.
-            Some(elected) if elected.term <= self.shown_term => String::new(),
-            // After a restart, the log names a coordinator that may be gone, so wait for its first heartbeat.
-            Some(elected) if core.liveness.last_heard(elected.node).is_some() => {
-                format!("node {} is the coordinator in term {}", elected.node, elected.term)
-            }
-            _ => describe_wait(now, core).unwrap_or_default(),
-        };
+        let situation = self.describe_situation(now, core);
         if situation != self.situation {
             self.situation = situation;
             self.show_at = Some(now + SETTLE_DELAY);
@@ -84,7 +76,21 @@ impl Narrator {
             return None;
         }
         self.show_at = None;
-        if self.situation.is_empty() { None } else { Some(self.situation.clone()) }
+        self.situation.clone()
+    }
+
+    fn describe_situation(&self, now: MonotonicTime, core: &NodeCore) -> Option<String> {
+        if let Some(elected) = core.election.coordinator() {
+            if elected.term <= self.shown_term {
+                // The text about the election has already named this coordinator.
+                return None;
+            }
+            // After a restart, the log names a coordinator that may be gone, so wait for its first heartbeat.
+            if core.liveness.last_heard(elected.node).is_some() {
+                return Some(format!("node {} is the coordinator in term {}", elected.node, elected.term));
+            }
+        }
+        describe_wait(now, core)
     }
 }
 

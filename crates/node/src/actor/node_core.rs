@@ -259,7 +259,7 @@ impl NodeCore {
         // The election must learn the new term first. A new leader can make the failure detector trust the old
         // coordinator again, and an election that is still in the old term would then restore that coordinator.
         let mut effects = self.step(now, ElectionInput::Raft(view));
-        self.dispatch(now, self.expected_appends(), &mut effects);
+        self.dispatch(now, self.followed_leader_input(), &mut effects);
         self.dispatch(now, applied, &mut effects);
         effects
     }
@@ -268,7 +268,7 @@ impl NodeCore {
     ///
     /// This node may know its coordinator only from the reports of peers. Such a coordinator may have lost its
     /// leadership and still send heartbeats, so only the missing appends reveal the loss.
-    fn expected_appends(&self) -> NodeCoreInput {
+    fn followed_leader_input(&self) -> NodeCoreInput {
         let is_voter = self.raft.voters.contains(&self.member);
         let leader = match self.last_coordinator {
             Some(coordinator) if is_voter && coordinator.term >= self.raft.term => Some(coordinator.node),
@@ -307,7 +307,7 @@ impl NodeCore {
         self.election.coordinator().map(|coordinator| self.peers.followers_of(coordinator)).unwrap_or_default()
     }
 
-    /// Handles the load report that supplements a peer's heartbeat or this node's tick. Must be called after them.
+    /// Handles the load report that supplements a peer's heartbeat or this node's tick. Call it after that event.
     pub fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
         if !self.has_failed() && self.peers.is_current_incarnation(member) {
             self.load_parts.insert(member.node, report.parts);
@@ -378,18 +378,18 @@ impl NodeCore {
     }
 
     /// Replaces the watched peers, and makes the state machines forget each incarnation that has left.
-    fn replace_watched(&mut self, now: MonotonicTime, watched: BTreeMap<NodeId, Option<MemberId>>) {
-        let all_peers: BTreeSet<NodeId> = watched.keys().copied().collect();
+    fn replace_watched(&mut self, now: MonotonicTime, new_watched: BTreeMap<NodeId, Option<MemberId>>) {
+        let all_peers: BTreeSet<NodeId> = new_watched.keys().copied().collect();
         let mut peers_except_replaced = all_peers.clone();
-        for (node, incarnation) in &self.watched {
-            let has_left = watched.get(node) != Some(incarnation);
-            if has_left {
+        for (node, old_incarnation) in &self.watched {
+            let is_removed_or_replaced = new_watched.get(node) != Some(old_incarnation);
+            if is_removed_or_replaced {
                 peers_except_replaced.remove(node);
                 self.election.forget_peer(*node);
                 self.load_parts.remove(node);
             }
         }
-        self.watched = watched;
+        self.watched = new_watched;
 
         // Remove the replaced nodes and add them again, so that a new incarnation inherits no state from the old one.
         self.set_peers(now, peers_except_replaced);
@@ -409,12 +409,14 @@ impl NodeCore {
         while let Some(input) = inputs.pop_front() {
             for effect in self.deliver(now, input) {
                 self.propagate(now, &effect, &mut inputs);
-                let mut announcement = None;
-                if let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = &effect {
-                    // This node has won an election.
-                    self.unrecorded.on_decided(now, result.clone());
-                    announcement = Self::announcement_for_successor(result);
-                }
+                let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = &effect else {
+                    effects.push(effect);
+                    continue;
+                };
+
+                // This node has won an election, whose result must reach the election history.
+                self.unrecorded.on_decided(now, result.clone());
+                let announcement = Self::announcement_for_successor(result);
                 effects.push(effect);
                 if let Some(announcement) = announcement {
                     effects.push(announcement);
@@ -460,7 +462,7 @@ impl NodeCore {
             NodeCoreEffect::Election(ElectionEffect::CoordinatorConfirmed(coordinator)) => {
                 self.last_coordinator = Some(*coordinator);
                 self.watch_peers(now);
-                inputs.push_back(self.expected_appends());
+                inputs.push_back(self.followed_leader_input());
                 inputs.push_back(NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(ElectionEffect::CoordinatorLost) => {

@@ -26,12 +26,11 @@ impl NodeActor {
         let shared = &self.shared;
         let node_id = self.node_id();
         match effect {
-            // A leader without a quorum pauses its heartbeats, and resumes them every few seconds to try again. These
-            // retries are not logged. They are recognized by the lack of a coordinator both before and after the input.
-            // A retry that succeeds is recorded as a `CoordinatorKnown` event.
-            NodeCoreEffect::Election(ElectionEffect::FallSilent | ElectionEffect::SpeakAgain)
-                if previous_coordinator.is_none() && shared.view().coordinator.is_none() => {}
-            NodeCoreEffect::Election(effect) => self.report_election(effect),
+            NodeCoreEffect::Election(effect) => {
+                if !self.is_quorum_retry(&effect, previous_coordinator) {
+                    self.report_election(effect);
+                }
+            }
             NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => match previous_coordinator {
                 Some(coordinator) if coordinator.node == node => {
                     shared.record(Level::Warn, NodeEventKind::Suspected { coordinator, why: cause.to_string() });
@@ -50,6 +49,15 @@ impl NodeActor {
             }
             NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
         }
+    }
+
+    /// Whether `effect` is a retry of a leader without a quorum, which pauses its heartbeats and resumes them every few
+    /// seconds. During those retries, there is no coordinator before or after the input.
+    ///
+    /// Retries are not logged. A retry that succeeds is recorded as a `CoordinatorKnown` event.
+    fn is_quorum_retry(&self, effect: &ElectionEffect, previous_coordinator: Option<ElectedCoordinator>) -> bool {
+        let pauses_or_resumes = matches!(effect, ElectionEffect::FallSilent | ElectionEffect::SpeakAgain);
+        pauses_or_resumes && previous_coordinator.is_none() && self.shared.view().coordinator.is_none()
     }
 
     fn report_election(&self, effect: ElectionEffect) {

@@ -53,12 +53,12 @@ impl BackupFile {
     /// Opens a backup file, or stdin if the path is `-`.
     pub fn open(path: &Path) -> Result<BackupFile, DisasterRecoveryError> {
         let invalid = |why| DisasterRecoveryError::NoBackup { path: path.to_owned(), why };
-        let (bytes, input) = match open_input(path).and_then(read_state) {
-            Ok(parts) => parts,
+        let StateSection { bytes, rest_of_archive } = match open_input(path).and_then(read_state) {
+            Ok(section) => section,
             Err(error) if is_damage(&error) => return Err(invalid(BackupError::Damaged)),
             Err(source) => return Err(DisasterRecoveryError::Unreadable { path: path.to_owned(), source }),
         };
-        let is_archive = input.is_some();
+        let is_archive = rest_of_archive.is_some();
         let (metadata, encoded_state) = match backup::read(&bytes) {
             Ok(parts) => parts,
             // The archive's magic bytes prove that the file is a backup, so any error means damage.
@@ -71,7 +71,7 @@ impl BackupFile {
         let state = ExportedState::read(metadata.position, members, encoded_state)
             .map_err(|_| invalid(BackupError::OtherRelease))?;
         let referenced = state.ledger().referenced_blobs();
-        let blobs = BackupBlobReader { path: path.to_owned(), referenced, input, blobs_read: 0 };
+        let blobs = BackupBlobReader { path: path.to_owned(), referenced, input: rest_of_archive, blobs_read: 0 };
         Ok(BackupFile { metadata, state, blobs })
     }
 }
@@ -86,14 +86,20 @@ fn open_input(path: &Path) -> io::Result<Input> {
     Ok(BufReader::with_capacity(BUFFER_BYTES, input))
 }
 
-/// Returns the backup of the state, and the rest of the input if it is an archive.
-fn read_state(mut input: Input) -> io::Result<(Vec<u8>, Option<Input>)> {
+/// The first section of a backup file, before decoding.
+struct StateSection {
+    bytes: Vec<u8>,
+    /// The unread input, which holds the blobs. `None` for a plain backup.
+    rest_of_archive: Option<Input>,
+}
+
+fn read_state(mut input: Input) -> io::Result<StateSection> {
     let mut state = Vec::new();
     input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut state)?;
     if state != MAGIC {
         // This is a plain backup, so the bytes just read already belong to the state.
         input.take(MAX_BACKUP_BYTES as u64).read_to_end(&mut state)?;
-        return Ok((state, None));
+        return Ok(StateSection { bytes: state, rest_of_archive: None });
     }
 
     // An archive holds the state in chunks, the last of which is empty.
@@ -101,7 +107,9 @@ fn read_state(mut input: Input) -> io::Result<(Vec<u8>, Option<Input>)> {
     loop {
         let remaining_limit = (MAX_BACKUP_BYTES - state.len()) as u64;
         match ArchiveRecord::read(&mut input)? {
-            ArchiveRecord::State { bytes: 0 } => return Ok((state, Some(input))),
+            ArchiveRecord::State { bytes: 0 } => {
+                return Ok(StateSection { bytes: state, rest_of_archive: Some(input) });
+            }
             ArchiveRecord::State { bytes } if bytes <= remaining_limit => {
                 input.by_ref().take(bytes).read_to_end(&mut state)?;
             }

@@ -43,7 +43,8 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let mut text = format!(
         "Created cluster key {key_id}, which will be used to encrypt new images. Existing images can still be opened.\n"
     );
-    text += &publish_keys(location)?;
+    let next_steps = publish_keys(location)?;
+    text += &next_steps;
     // `run_key_sync_loop` spreads new keys to the other members, but not retirements.
     text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
              rejects images encrypted with that key. If the cluster version is still 0.1.0, members do not fetch keys, \
@@ -66,7 +67,8 @@ pub fn import(location: &ClusterKeyLocation, source: &Path) -> Result<String, No
             let _ = writeln!(text, "Key {} stays retired here. To undo that, see docs/security.md.", key.id);
         }
     }
-    text += &publish_keys(location)?;
+    let next_steps = publish_keys(location)?;
+    text += &next_steps;
     Ok(text)
 }
 
@@ -87,7 +89,8 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
     // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
     match location {
         ClusterKeyLocation::Directory(path) => {
-            text += &wait_for_key_caches(path);
+            wait_for_key_caches();
+            text += &format_pickup_note(path);
             text += &format!(
                 "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
             );
@@ -155,15 +158,20 @@ fn is_retired(key: &key_ring::ClusterKeyMetadata) -> bool {
 /// Makes changed keys available to the nodes, and returns the operator's next steps.
 fn publish_keys(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     match location {
-        ClusterKeyLocation::Directory(path) => Ok(wait_for_key_caches(path)),
+        ClusterKeyLocation::Directory(path) => {
+            wait_for_key_caches();
+            Ok(format_pickup_note(path))
+        }
         ClusterKeyLocation::Bundles(out) => update_bundles(out),
     }
 }
 
-/// Waits until the nodes that use the keys in `path` have dropped their cached copy. Returns a message for the
-/// operator.
-fn wait_for_key_caches(path: &Path) -> String {
+/// Waits until the running nodes' cached copies of the keys have expired.
+fn wait_for_key_caches() {
     std::thread::sleep(KEY_CACHE_TTL);
+}
+
+fn format_pickup_note(path: &Path) -> String {
     format!("Nodes that use the secrets in {} will pick up the change on their next image job.\n", path.display())
 }
 

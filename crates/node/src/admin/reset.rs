@@ -140,16 +140,18 @@ fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
 
     let mut plan = ResetPlan::default();
     // In reverse alphabetical order, the secrets in `cluster` are deleted last.
-    for entry in names.iter().rev() {
+    for entry_name in names.iter().rev() {
         // `delete_directory` takes the original name, and also deletes the trash of an interrupted attempt.
-        let name = entry.strip_suffix(&format!(".{TRASH_EXTENSION}")).unwrap_or(entry);
-        let is_node = name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
-        if is_node || ["cluster", "cluster.new", "run"].contains(&name) {
-            plan.link_notes += &describe_links(&data.join(entry));
-            plan.to_delete.push(data.join(name));
-        } else if name.starts_with("node-") || name.starts_with("old-") {
+        let original_name = entry_name.strip_suffix(&format!(".{TRASH_EXTENSION}")).unwrap_or(entry_name);
+        let is_node = original_name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
+        let is_secrets = original_name == "cluster" || original_name == "cluster.new";
+        let is_state_of_up_command = original_name == "run";
+        if is_node || is_secrets || is_state_of_up_command {
+            plan.link_notes += &describe_links(&data.join(entry_name));
+            plan.to_delete.push(data.join(original_name));
+        } else if original_name.starts_with("node-") || original_name.starts_with("old-") {
             // `rescue` leaves `node-N.old-INCARNATION`, and `create` and `join` leave `old-N`.
-            plan.preserved.push(data.join(entry).display().to_string());
+            plan.preserved.push(data.join(entry_name).display().to_string());
         }
     }
     plan.preserved.reverse();

@@ -152,12 +152,7 @@ impl DisasterRecoveryPlan {
         let has_local_secrets = local_secrets.join(CLUSTER_KEY_FILE).exists();
         let has_unrelated_secrets = has_local_secrets && known_keys(secrets)?.is_disjoint(&known_keys(&local_secrets)?);
         if has_unrelated_secrets {
-            check_keys(&metadata.keys, &local_secrets).map_err(|error| match error {
-                NodeError::SoleMember(DisasterRecoveryError::MissingKey { path, key }) => {
-                    DisasterRecoveryError::ForeignSecrets { path, key }.into()
-                }
-                error => error,
-            })?;
+            check_unrelated_secrets(&metadata.keys, &local_secrets)?;
         }
 
         let path = config.node_directory(id);
@@ -216,8 +211,8 @@ impl DisasterRecoveryPlan {
         match &self.source {
             DisasterRecoverySource::Backup { .. } => self.check_backup_is_newest(peers)?,
             DisasterRecoverySource::Disk(directory) => {
-                let is_current = directory.stale_data()?.is_none();
-                self.check_rescue_is_safe(directory.member(), is_current, peers)?;
+                let is_stale = directory.stale_data()?.is_some();
+                self.check_rescue_is_safe(directory.member(), is_stale, peers)?;
             }
         }
         Ok(())
@@ -277,28 +272,27 @@ impl DisasterRecoveryPlan {
         peer.replica.position >= self.replica.position
     }
 
-    /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_current` is false
-    /// if this node's data is stale.
+    /// Rejects a rescue if a majority is still available or a local node has a more recent log.
     fn check_rescue_is_safe(
         &self,
-        local_member: MemberId,
-        is_current: bool,
+        own_member: MemberId,
+        is_own_data_stale: bool,
         mut peers: Vec<LocalPeer>,
     ) -> Result<(), DisasterRecoveryError> {
         let id = self.node;
         let voters = &self.replica.voters;
         // A peer that has removed this member already continues the cluster without it.
-        if let Some(successor) = peers.iter().find(|peer| has_removed(&peer.replica, local_member)) {
+        if let Some(successor) = peers.iter().find(|peer| has_removed(&peer.replica, own_member)) {
             return Err(DisasterRecoveryError::WentOn { heir: successor.member.node, id });
         }
         // The only voter can simply be started.
-        if *voters == BTreeSet::from([local_member]) {
+        if *voters == BTreeSet::from([own_member]) {
             return Err(DisasterRecoveryError::IsAlone { id });
         }
 
         peers.retain(|peer| voters.contains(&peer.member));
         let mut available_voters = peers.len();
-        if is_current && voters.contains(&local_member) {
+        if !is_own_data_stale && voters.contains(&own_member) {
             available_voters += 1;
         }
         if available_voters >= majority(voters.len()) {
@@ -416,6 +410,16 @@ fn check_keys(required: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
     }
 }
 
+/// Like [`check_keys`], but a missing key is blamed on outdated or foreign secrets.
+fn check_unrelated_secrets(required: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
+    check_keys(required, secrets).map_err(|error| match error {
+        NodeError::SoleMember(DisasterRecoveryError::MissingKey { path, key }) => {
+            DisasterRecoveryError::ForeignSecrets { path, key }.into()
+        }
+        error => error,
+    })
+}
+
 fn known_keys(secrets: &Path) -> Result<BTreeSet<KeyId>, NodeError> {
     let file = secrets.join(CLUSTER_KEY_FILE);
     if !file.exists() {
@@ -425,8 +429,8 @@ fn known_keys(secrets: &Path) -> Result<BTreeSet<KeyId>, NodeError> {
     Ok(keys.old.iter().chain([&keys.current]).map(ClusterKeyBytes::id).chain(keys.retired).collect())
 }
 
-/// Returns the node's advertised addresses: the configured ones, falling back to its previous ones. The previous
-/// addresses take precedence if the configuration does not list any nodes.
+/// Chooses the node's advertised addresses. A former member keeps its previous addresses, unless the configuration
+/// explicitly lists usable ones. Any other node needs configured addresses.
 fn resolve_addresses(
     id: NodeId,
     config: &ClusterConfig,
@@ -439,9 +443,14 @@ fn resolve_addresses(
         Ok(addresses) => Ok(addresses),
         Err(error) => Err(NodeError::Config(error)),
     };
-    let Some(previous) = previous else { return usable_configured };
-    if !config.has_explicit_nodes() {
-        return Ok(previous);
+    match previous {
+        None => usable_configured,
+        Some(previous) => {
+            if config.has_explicit_nodes() && usable_configured.is_ok() {
+                usable_configured
+            } else {
+                Ok(previous)
+            }
+        }
     }
-    Ok(usable_configured.unwrap_or(previous))
 }

@@ -103,7 +103,7 @@ pub(super) struct BackupImages {
 impl BackupImages {
     /// Verifies the blobs without writing anything.
     pub fn verify(self, options: &ImageRestoreOptions<'_>) -> Result<BackupImageReport, NodeError> {
-        self.read_all(options, |reader, blob| reader.copy_content(blob, &mut io::sink()))
+        self.copy_all(options, |reader, blob| reader.copy_content(blob, &mut io::sink()))
     }
 
     /// Durably writes the blobs to the directory or bucket. After an error, the intact blobs written so far remain.
@@ -114,11 +114,11 @@ impl BackupImages {
         }
         if let Some(url) = &self.bucket {
             let bucket = Bucket::connect(url)?;
-            // Claiming makes sure that the bucket belongs to this cluster. Blobs that it references serve as evidence.
+            // Claiming makes sure that the bucket belongs to this cluster. The referenced blobs serve as evidence.
             let referenced = self.reader.referenced.clone();
             let claim = bucket.claim(self.cluster, move || referenced);
             bucket.block_on(claim).map_err(|error| bucket_error(url, &error))?;
-            return self.read_all(options, |reader, blob| {
+            return self.copy_all(options, |reader, blob| {
                 let mut writer = bucket.start_write(blob);
                 reader.copy_content(blob, &mut writer)?;
                 bucket.block_on(writer.finish()).map_err(BlobCopyError::Write)
@@ -129,47 +129,27 @@ impl BackupImages {
         let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: path.clone(), source };
         let directory = claim_blob_directory(&self.root, self.cluster, self.version, &self.reader.referenced)
             .map_err(write_error)?;
-        let report = self.read_all(options, |reader, blob| write_blob(reader, blob, &directory))?;
+        let report = self.copy_all(options, |reader, blob| write_blob(reader, blob, &directory))?;
         sync_directory(&directory).map_err(write_error)?;
         Ok(report)
     }
 
     /// Calls `copy` for each blob in the backup, then looks for other referenced blobs in the directory or bucket.
-    fn read_all(
+    fn copy_all(
         self,
         options: &ImageRestoreOptions<'_>,
         copy: impl Fn(&mut BackupBlobReader, BlobRef) -> Result<(), BlobCopyError>,
     ) -> Result<BackupImageReport, NodeError> {
         let BackupImages { mut reader, root, bucket, cluster, .. } = self;
-        // The referenced blobs that have not been found intact in the backup.
-        let mut absent = std::mem::take(&mut reader.referenced);
-        let total_bytes = absent.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add);
-        let mut counts = BlobCounts { referenced: absent.len() as u64, intact: 0, corrupt: 0 };
-        let mut bytes_read = 0;
-        let read_error = loop {
-            let blob = match reader.next_blob() {
-                Ok(Some(blob)) => blob,
-                Ok(None) => break None,
-                Err(error) => break Some(error),
-            };
-            match copy(&mut reader, blob) {
-                Ok(()) => {
-                    let was_needed = absent.remove(&blob);
-                    if was_needed {
-                        counts.intact += 1;
-                    }
-                }
-                Err(BlobCopyError::Corrupt) => counts.corrupt += 1,
-                Err(BlobCopyError::Read(error)) => break Some(error),
-                Err(BlobCopyError::Write(source)) => {
-                    return Err(match &bucket {
-                        Some(url) => bucket_error(url, &source),
-                        None => DisasterRecoveryError::ImagesUnwritable { path: root, source }.into(),
-                    });
-                }
+        let referenced = std::mem::take(&mut reader.referenced);
+        let CopyOutcome { counts, absent, read_error } = match copy_blobs(&mut reader, referenced, options, &copy) {
+            Ok(outcome) => outcome,
+            Err(write_error) => {
+                return Err(match &bucket {
+                    Some(url) => bucket_error(url, &write_error),
+                    None => DisasterRecoveryError::ImagesUnwritable { path: root, source: write_error }.into(),
+                });
             }
-            bytes_read += blob.bytes;
-            (options.on_progress)(bytes_read, total_bytes);
         };
 
         let damage = check_damage(reader.path, &counts, read_error, options)?;
@@ -186,11 +166,53 @@ impl BackupImages {
     }
 }
 
+/// What [`copy_blobs`] found in the backup.
+struct CopyOutcome {
+    counts: BlobCounts,
+    /// The referenced blobs that were not found intact.
+    absent: BTreeSet<BlobRef>,
+    /// Why the backup could not be read to its end.
+    read_error: Option<io::Error>,
+}
+
 /// How many blobs a backup references, and how many were read from it.
 struct BlobCounts {
     referenced: u64,
     intact: u64,
     corrupt: u64,
+}
+
+/// Calls `copy` for each blob, until the backup ends or becomes unreadable. Fails only if a blob cannot be written.
+fn copy_blobs(
+    reader: &mut BackupBlobReader,
+    referenced: BTreeSet<BlobRef>,
+    options: &ImageRestoreOptions<'_>,
+    copy: &dyn Fn(&mut BackupBlobReader, BlobRef) -> Result<(), BlobCopyError>,
+) -> io::Result<CopyOutcome> {
+    let total_bytes = referenced.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add);
+    let mut counts = BlobCounts { referenced: referenced.len() as u64, intact: 0, corrupt: 0 };
+    let mut absent = referenced;
+    let mut bytes_read = 0;
+    loop {
+        let blob = match reader.next_blob() {
+            Ok(Some(blob)) => blob,
+            Ok(None) => return Ok(CopyOutcome { counts, absent, read_error: None }),
+            Err(error) => return Ok(CopyOutcome { counts, absent, read_error: Some(error) }),
+        };
+        match copy(reader, blob) {
+            Ok(()) => {
+                let was_needed = absent.remove(&blob);
+                if was_needed {
+                    counts.intact += 1;
+                }
+            }
+            Err(BlobCopyError::Corrupt) => counts.corrupt += 1,
+            Err(BlobCopyError::Read(error)) => return Ok(CopyOutcome { counts, absent, read_error: Some(error) }),
+            Err(BlobCopyError::Write(error)) => return Err(error),
+        }
+        bytes_read += blob.bytes;
+        (options.on_progress)(bytes_read, total_bytes);
+    }
 }
 
 /// Describes the damage to the backup at `path`, if any. Damage is an error unless `options` allow skipping it.

@@ -27,9 +27,9 @@ const DECLINED_DELAY: Duration = Duration::from_secs(5);
 /// Periodically reports moved members, and tells the peer pool at which hosts to search for unreachable ones.
 ///
 /// `via` lists hosts at which to look for peers until this node is back in the cluster.
-pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAddr>) {
-    let shared = &members.ledger.shared;
-    let memberships = members.ledger.raft.memberships();
+pub async fn track_address_changes(service: MembershipService, mut via: Vec<IpAddr>) {
+    let shared = &service.ledger.shared;
+    let memberships = service.ledger.raft.memberships();
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
         let recorded = memberships.borrow().places.get(&shared.member).map(|recorded| recorded.peer.clone());
@@ -38,14 +38,14 @@ pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAd
         if is_back_in_cluster {
             via.clear();
         }
-        members.links.set_search_hosts(search_hosts(&via, moved_from.as_ref(), &shared.place.peer));
+        service.links.set_search_hosts(search_hosts(&via, moved_from.as_ref(), &shared.place.peer));
         ticker.tick().await;
 
-        let moved = find_moved_members(&members);
-        let reports = moved.into_iter().map(|(member, advertised)| report_move(&members, member, advertised));
-        let results = join_all(reports).await;
-        let declined = Ok(false);
-        let were_all_declined = !results.is_empty() && results.iter().all(|result| *result == declined);
+        let moved = find_moved_members(&service);
+        let reports = moved.into_iter().map(|(member, advertised)| report_move(&service, member, advertised));
+        let outcomes = join_all(reports).await;
+        let were_all_declined =
+            !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == MoveOutcome::Declined);
         if were_all_declined {
             tokio::time::sleep(DECLINED_DELAY).await;
         }
@@ -70,33 +70,40 @@ fn is_coordinator_reachable(shared: &SharedNodeState) -> bool {
     shared.reachable_members(CONTACT_WINDOW).iter().any(|member| member.node == coordinator.node)
 }
 
-/// Reports a move to the leader, and logs a failure. Returns `Ok(false)` if the leader declines the move.
-async fn report_move(
-    members: &MembershipService,
-    member: MemberId,
-    advertised: MemberAddresses,
-) -> Result<bool, String> {
-    let result = members.report_move(member, advertised).await;
-    if let Err(error) = &result {
-        verbose!("node {}: cannot record the move of {member}: {error}", members.ledger.shared.node());
+/// The result of reporting a move to the leader.
+#[derive(PartialEq)]
+enum MoveOutcome {
+    Recorded,
+    Declined,
+    /// The membership cannot be changed at the moment.
+    Failed,
+}
+
+async fn report_move(service: &MembershipService, member: MemberId, advertised: MemberAddresses) -> MoveOutcome {
+    match service.report_move(member, advertised).await {
+        Ok(true) => MoveOutcome::Recorded,
+        Ok(false) => MoveOutcome::Declined,
+        Err(error) => {
+            verbose!("node {}: cannot record the move of {member}: {error}", service.ledger.shared.node());
+            MoveOutcome::Failed
+        }
     }
-    result
 }
 
 /// Resolves with an error if this node turns out to run on a copy of another node's data directory.
 ///
 /// While the original node is unreachable, a copy looks like a node that has moved. The copy is detected once the
 /// original responds at the recorded address.
-pub async fn wait_for_original(members: &MembershipService) -> NodeError {
-    let shared = &members.ledger.shared;
-    let memberships = members.ledger.raft.memberships();
+pub async fn wait_for_original(service: &MembershipService) -> NodeError {
+    let shared = &service.ledger.shared;
+    let memberships = service.ledger.raft.memberships();
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
         ticker.tick().await;
         let recorded = memberships.borrow().places.get(&shared.member).cloned();
         if let Some(recorded) = recorded
             && is_on_other_computer(&recorded, &shared.place)
-            && members.links.is_at(shared.member, &recorded.peer).await
+            && service.links.is_at(shared.member, &recorded.peer).await
         {
             return copy_error(shared.node(), &recorded);
         }
@@ -122,13 +129,13 @@ pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
 }
 
 /// Returns each member whose advertised addresses differ from the membership, with those addresses.
-fn find_moved_members(members: &MembershipService) -> Vec<(MemberId, MemberAddresses)> {
-    let shared = &members.ledger.shared;
-    let places = members.ledger.raft.memberships().borrow().places.clone();
+fn find_moved_members(service: &MembershipService) -> Vec<(MemberId, MemberAddresses)> {
+    let shared = &service.ledger.shared;
+    let places = service.ledger.raft.memberships().borrow().places.clone();
     let mut moved = Vec::new();
     for (member, recorded) in places {
         let advertised =
-            if member == shared.member { Some(shared.place.clone()) } else { members.links.verified_addresses(member) };
+            if member == shared.member { Some(shared.place.clone()) } else { service.links.verified_addresses(member) };
         let Some(advertised) = advertised else { continue };
         // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
         // the new address.

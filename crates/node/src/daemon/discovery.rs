@@ -52,6 +52,13 @@ pub struct Discovery {
     for_peers: BTreeMap<IpAddr, JoinSet<()>>,
 }
 
+/// Whom the additional listeners serve.
+#[derive(Clone, Copy, PartialEq)]
+enum Audience {
+    Clients,
+    ClientsAndPeers,
+}
+
 impl Discovery {
     pub fn new(node: Arc<Node>, http: &HttpServerSettings, mut peer_server: PeerServer) -> Discovery {
         node.shared.reachability.is_discoverable.store(true, Ordering::Relaxed);
@@ -85,7 +92,8 @@ impl Discovery {
                 hosts = spawn_blocking(plausible_addresses).await.unwrap_or_default();
             }
             hosts.retain(|host| *host != shared.address.ip());
-            self.listen_on(&hosts, is_isolated).await;
+            let audience = if is_isolated { Audience::ClientsAndPeers } else { Audience::Clients };
+            self.listen_only_on(&hosts, audience).await;
         }
     }
 
@@ -105,24 +113,26 @@ impl Discovery {
     /// Closes all listeners.
     pub async fn close(mut self) {
         let no_hosts = [];
-        let is_for_peers = false;
-        self.listen_on(&no_hosts, is_for_peers).await;
+        self.listen_only_on(&no_hosts, Audience::Clients).await;
     }
 
-    /// Listens on `hosts` for clients, and also for peers if `is_for_peers` is set. Closes all other listeners.
-    async fn listen_on(&mut self, hosts: &[IpAddr], is_for_peers: bool) {
-        self.for_peers.retain(|host, _| is_for_peers && hosts.contains(host));
+    /// Listens on `hosts` for `audience`, and closes all other listeners.
+    async fn listen_only_on(&mut self, hosts: &[IpAddr], audience: Audience) {
+        match audience {
+            Audience::Clients => self.for_peers.clear(),
+            Audience::ClientsAndPeers => self.for_peers.retain(|host, _| hosts.contains(host)),
+        }
         let obsolete = self.for_clients.extract_if(.., |host, _| !hosts.contains(host));
         join_all(obsolete.flat_map(|(_, servers)| servers).map(RunningHttpServer::stop)).await;
         for host in hosts {
-            if let Err(error) = self.open(*host, is_for_peers).await {
+            if let Err(error) = self.open(*host, audience).await {
                 verbose!("node {}: cannot also listen on {host}: {error}", self.node.shared.node());
             }
         }
     }
 
     /// Opens the listeners on `host` that are not open yet.
-    async fn open(&mut self, host: IpAddr, is_for_peers: bool) -> io::Result<()> {
+    async fn open(&mut self, host: IpAddr, audience: Audience) -> io::Result<()> {
         let bind = |port| spawn_blocking(move || net::listen(SocketAddr::new(host, port), MAX_CONNECTIONS.into()));
         let own = &self.node.shared.place;
         if let Entry::Vacant(entry) = self.for_clients.entry(host) {
@@ -135,7 +145,9 @@ impl Discovery {
                 self.node.shared.node()
             );
         }
-        if is_for_peers && let Entry::Vacant(entry) = self.for_peers.entry(host) {
+        if audience == Audience::ClientsAndPeers
+            && let Entry::Vacant(entry) = self.for_peers.entry(host)
+        {
             let socket = bind(own.peer.port()).await??;
             let server = self.peer_server.serve(socket, Some(host))?;
             let mut task = JoinSet::new();

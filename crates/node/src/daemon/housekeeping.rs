@@ -148,9 +148,11 @@ async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateRel
     let options = options.clone();
     let lan_addresses = reloader.lan_addresses.clone();
     let node = options.id;
-    let result =
-        spawn_blocking(move || reload_secrets(&options, &lan_addresses).map_err(|error| error.to_string())).await;
-    let credentials = result.map_err(|error| error.to_string())??.credentials;
+    let credentials = match spawn_blocking(move || reload_secrets(&options, &lan_addresses)).await {
+        Ok(Ok(secrets)) => secrets.credentials,
+        Ok(Err(load_error)) => return Err(load_error.to_string()),
+        Err(task_error) => return Err(task_error.to_string()),
+    };
     if credentials.certificate == reloader.credentials.certificate {
         return Ok(());
     }
@@ -218,11 +220,13 @@ fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
 
     let mut current = Vec::new();
     for (kind, text) in warnings {
-        let since = previous.iter().find(|old| is_same_problem(old, kind, &text)).map(|old| old.since_unix_ms);
-        if since.is_none() {
+        let since_unix_ms = if let Some(ongoing) = previous.iter().find(|old| is_same_problem(old, kind, &text)) {
+            ongoing.since_unix_ms
+        } else {
             node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
-        }
-        current.push(NodeHealthWarning { about: kind, text, since_unix_ms: since.unwrap_or(now) });
+            now
+        };
+        current.push(NodeHealthWarning { about: kind, text, since_unix_ms });
     }
     *node.shared.signs.lock() = (usage, current);
 }

@@ -118,17 +118,17 @@ fn set_initial_level(level: Option<LevelFilter>) {
     let level = env_level().or(level);
     if !has_module_filters() {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
-        IS_LEVEL_OVERRIDDEN.store(level.is_some(), Ordering::Relaxed);
+        USES_CONFIGURED_LEVEL.store(level.is_none(), Ordering::Relaxed);
     }
 }
 
-/// Whether `RUST_LOG` or the `level` passed at initialization overrides the configured log level. It starts as `true`,
-/// so that [`set_log_level`] also leaves module filters, and loggers that were set up elsewhere, unchanged.
-static IS_LEVEL_OVERRIDDEN: AtomicBool = AtomicBool::new(true);
+/// Whether the configuration file controls the log level. This is true only if this module has set up the logger, with
+/// neither `RUST_LOG` nor an explicit `level`.
+static USES_CONFIGURED_LEVEL: AtomicBool = AtomicBool::new(false);
 
 /// Applies the configured log level, unless an environment variable overrides it.
 pub fn set_log_level(level: Option<LevelFilter>) {
-    if !IS_LEVEL_OVERRIDDEN.load(Ordering::Relaxed) {
+    if USES_CONFIGURED_LEVEL.load(Ordering::Relaxed) {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
     }
 }

@@ -81,7 +81,7 @@ impl NodeNetworkStack {
 
         // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
-        if let Err(error) = check_move(&membership, member, place, &peers).await {
+        if let Err(error) = check_not_a_copy(&membership, member, place, &peers).await {
             raft.shutdown().await;
             return Err(error);
         }
@@ -100,8 +100,10 @@ impl NodeNetworkStack {
     }
 }
 
-/// Scales the timeout for connecting, which takes 3 round trips, to a slow network. There, the maximum election timeout
-/// should be 12 round trips (docs/configuration.md), so a quarter of it is enough.
+/// Returns the timeout for connecting to a peer, which grows on a slow network.
+///
+/// Connecting takes 3 round trips. On a slow network, the maximum election timeout should be set to 12 round trips
+/// (docs/configuration.md), so a quarter of the election timeout is enough.
 fn connect_timeout(election: &ElectionConfig) -> Duration {
     CONNECT_TIMEOUT.max(Duration::from_millis(election.raft_election_max_ms) / 4)
 }
@@ -126,7 +128,7 @@ fn log_how_to_join(options: &NodeOptions) -> Result<(), NodeError> {
 
 /// If this node's addresses differ from the membership, checks that it has moved and does not run on a copy of a
 /// running node's data directory. Two processes with the same identity could vote twice in a term.
-async fn check_move(
+async fn check_not_a_copy(
     membership: &Membership,
     member: MemberId,
     advertised: &MemberAddresses,

@@ -43,7 +43,7 @@ pub(super) struct AddressChooser {
     /// Whether the node waits for `configured` instead of moving.
     is_restricted: bool,
     /// The hosts of the other nodes, as known at startup.
-    peers: Vec<IpAddr>,
+    startup_hosts: Vec<IpAddr>,
 }
 
 impl AddressChooser {
@@ -69,7 +69,7 @@ impl AddressChooser {
             configured,
             is_discoverable: has_one_address == Some(false),
             is_restricted: has_one_address == Some(true),
-            peers: peers.collect(),
+            startup_hosts: peers.collect(),
         })
     }
 
@@ -79,9 +79,9 @@ impl AddressChooser {
     /// 2. The configured address, while the computer has it.
     /// 3. The address that leads toward the peers, unless the node is restricted.
     ///
-    /// `members` lists the members' current hosts. It is empty if they are unknown.
-    pub fn choose(&self, current: Option<IpAddr>, members: &[IpAddr]) -> Option<IpAddr> {
-        let peers = if members.is_empty() { &self.peers } else { members };
+    /// `member_hosts` lists the members' current hosts. It is empty if they are unknown.
+    pub fn choose(&self, current: Option<IpAddr>, member_hosts: &[IpAddr]) -> Option<IpAddr> {
+        let peers = if member_hosts.is_empty() { &self.startup_hosts } else { member_hosts };
         if let Some(current) = current
             && current != self.configured
             && routes_to_any(current, peers)
@@ -94,24 +94,31 @@ impl AddressChooser {
         if self.is_restricted {
             return None;
         }
-        let remote_hosts: Vec<IpAddr> = members.iter().chain(&self.peers).copied().filter(is_remote_ipv4).collect();
+        let remote_hosts: Vec<IpAddr> =
+            member_hosts.iter().chain(&self.startup_hosts).copied().filter(is_remote_ipv4).collect();
         address_toward(&remote_hosts)
     }
 
-    /// Resolves with the best address once it differs from `current`. `members` returns the members' hosts, if known.
-    pub async fn wait_for_change(&self, current: Option<IpAddr>, members: impl Fn() -> Vec<IpAddr>) -> IpAddr {
-        let mut was_offline = false;
+    /// Resolves with the best address once it differs from `current`. `member_hosts` returns the members' hosts, if known.
+    pub async fn wait_for_change(&self, current: Option<IpAddr>, member_hosts: impl Fn() -> Vec<IpAddr>) -> IpAddr {
+        let mut has_warned = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let chooser = self.clone();
-            let hosts = members();
+            let hosts = member_hosts();
             let Ok(best) = spawn_blocking(move || chooser.choose(current, &hosts)).await else { continue };
-            match best {
-                Some(best) if Some(best) != current => return best,
-                None if !was_offline => self.warn_offline(),
-                _ => {}
+            let Some(best) = best else {
+                if !has_warned {
+                    self.warn_offline();
+                    has_warned = true;
+                }
+                continue;
+            };
+            if current != Some(best) {
+                return best;
             }
-            was_offline = best.is_none();
+            // The computer is online, so the next outage gets its own warning.
+            has_warned = false;
         }
     }
 

@@ -24,7 +24,7 @@ pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
     let views = raft.views();
     let mut interval = Ticker::new(POLL_INTERVAL);
     let mut last_line = String::new();
-    let mut last_logged: Option<LoggedStatus> = None;
+    let mut last_info_status: Option<LoggedStatus> = None;
     // `has_changed` fails once Raft has stopped.
     while views.has_changed().is_ok() {
         interval.tick().await;
@@ -40,11 +40,18 @@ pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
             continue;
         }
 
-        let last_with_same_leader = last_logged.as_ref().filter(|last| last.leadership == leadership);
-        if last_with_same_leader.is_none_or(LoggedStatus::is_next_line_due) {
-            let backoff = last_with_same_leader.map_or(MIN_LOG_INTERVAL, LoggedStatus::doubled_backoff);
+        // A change of leadership resets the backoff.
+        if last_info_status.as_ref().is_some_and(|last| last.leadership != leadership) {
+            last_info_status = None;
+        }
+        let is_due = last_info_status.as_ref().is_none_or(LoggedStatus::is_next_line_due);
+        if is_due {
+            let backoff = match &last_info_status {
+                Some(last) => last.doubled_backoff(),
+                None => MIN_LOG_INTERVAL,
+            };
             detail!(Info, "{line}");
-            last_logged = Some(LoggedStatus { leadership, logged_at: now(), backoff });
+            last_info_status = Some(LoggedStatus { leadership, logged_at: now(), backoff });
         } else {
             verbose!("{line}");
         }

@@ -78,7 +78,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     let is_first_start = joined.is_none() && existing.is_none();
     if !is_first_start && let Some(chooser) = &chooser {
         let preferred_host = None;
-        let Some(host) = choose_host(chooser, preferred_host, parent.as_ref())? else { return Ok(()) };
+        let Some(host) = wait_for_host(chooser, preferred_host, parent.as_ref())? else { return Ok(()) };
         move_to(&mut options, host);
     }
     let mut http_sockets = bind_http_sockets(&options)?;
@@ -106,8 +106,8 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
         let outcome = run_in_system(run_member(process, worker_context, listeners))?;
 
         match wait_for_next_period(outcome, &mut options, &mut chooser, &directory, &http, parent.as_ref())? {
-            Some(sockets) => http_sockets = sockets,
-            None => return Ok(()),
+            NextStep::RunWith(sockets) => http_sockets = sockets,
+            NextStep::Exit => return Ok(()),
         }
         peer_sockets = bind_peer_sockets(&options)?;
     }
@@ -148,8 +148,15 @@ fn prepare_active_period(
     Ok((worker_context, NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader }))
 }
 
-/// Handles standby and address changes after an active period ended with `outcome`. Returns the HTTP sockets for the
-/// next period, or `None` if the process must exit.
+/// What the process does once standby and address changes are over.
+enum NextStep {
+    /// Starts another active period with these HTTP sockets.
+    RunWith(Vec<TcpListener>),
+    Exit,
+}
+
+/// Handles standby and address changes after an active period ended with `outcome`. One outcome can lead to another,
+/// e.g. a node in standby may move and then return to standby.
 fn wait_for_next_period(
     mut outcome: NodeRunOutcome,
     options: &mut NodeOptions,
@@ -157,11 +164,11 @@ fn wait_for_next_period(
     directory: &Arc<DataDir>,
     http: &http::HttpServerSettings,
     parent: Option<&ParentProcess>,
-) -> Result<Option<Vec<TcpListener>>, NodeError> {
+) -> Result<NextStep, NodeError> {
     loop {
         match outcome {
-            NodeRunOutcome::Stopped => return Ok(None),
-            NodeRunOutcome::Restart(sockets) => return Ok(Some(sockets)),
+            NodeRunOutcome::Stopped => return Ok(NextStep::Exit),
+            NodeRunOutcome::Restart(sockets) => return Ok(NextStep::RunWith(sockets)),
             NodeRunOutcome::Standby(standby, sockets) => {
                 let wait = standby::wait_for_restart(
                     standby,
@@ -184,13 +191,13 @@ fn wait_for_next_period(
             }
             NodeRunOutcome::Moved { host, standby } => {
                 if let Some(chooser) = chooser {
-                    let Some(chosen) = choose_host(chooser, Some(host), parent)? else { return Ok(None) };
+                    let Some(chosen) = wait_for_host(chooser, Some(host), parent)? else { return Ok(NextStep::Exit) };
                     move_to(options, chosen);
                 }
                 let sockets = bind_http_sockets(options)?;
                 match standby {
                     Some(standby) => outcome = NodeRunOutcome::Standby(standby, sockets),
-                    None => return Ok(Some(sockets)),
+                    None => return Ok(NextStep::RunWith(sockets)),
                 }
             }
         }
@@ -199,7 +206,7 @@ fn wait_for_next_period(
 
 /// Returns `preferred` if this computer has that address, and otherwise its best one. Waits while the computer is
 /// offline, and returns `None` if the process must exit in the meantime.
-fn choose_host(
+fn wait_for_host(
     chooser: &AddressChooser,
     preferred: Option<IpAddr>,
     parent: Option<&ParentProcess>,
@@ -251,17 +258,17 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
     let runtime = Arc::new(runtime.expect("failed to build the tokio runtime"));
     install_panic_hook();
     let supervisor = Supervisor::default();
-    let observer = supervisor.clone();
+    let task_supervisor = supervisor.clone();
 
     // After a failure, `task` has a limited time to stop. It is then abandoned, and has no result.
     let bounded_task = async move {
-        let overdue_failure = async {
-            observer.wait_for_failure().await;
+        let stop_deadline = async {
+            task_supervisor.wait_for_failure().await;
             tokio::time::sleep(FAILURE_STOP_TIMEOUT).await;
         };
         tokio::select! {
             result = task => Some(result),
-            () = overdue_failure => None,
+            () = stop_deadline => None,
         }
     };
     let result = supervisor.run_thread(|| {

@@ -124,7 +124,7 @@ pub async fn run_member(
 
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, worker_context, &http_sockets[0])?);
-    let peer_server = peer_server(&network, &node, tls);
+    let peer_server = build_peer_server(&network, &node, tls);
     let peer_listener = serve_peers(&peer_server, peer_sockets)?;
     let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
     let is_discoverable = process.chooser.as_ref().is_some_and(|chooser| chooser.is_discoverable);
@@ -315,7 +315,7 @@ fn build_blob_service(
         max_blob_bytes,
         max_user_bytes,
     );
-    // The guard detects an unmounted blob disk, with a marker file that records that the blob directory was in use.
+    // The guard detects an unmounted blob disk, using a marker file as proof that the blob directory was in use.
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
     let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
     check_blob_directory(guard.clone(), config)?;
@@ -332,15 +332,15 @@ fn serve_peers(server: &PeerServer, sockets: Vec<TcpListener>) -> Result<BoxFutu
     Ok(futures::future::select_all(listeners).map(drop).boxed())
 }
 
-fn peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig) -> PeerServer {
-    let NodeNetworkStack { configured, gate, peers, weak_raft: logs, raft, .. } = network;
+fn build_peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig) -> PeerServer {
+    let NodeNetworkStack { configured, gate, peers, weak_raft, raft, .. } = network;
     let config = PeerListenerConfig {
         me: node.shared.member,
         place: node.shared.place.clone(),
         nodes: configured.iter().map(|node| node.id).collect(),
         membership: raft.memberships(),
         own_status: peers.membership_status(),
-        logs: logs.clone(),
+        logs: weak_raft.clone(),
         connections: MAX_PEER_CONNECTIONS,
         greeting_timeout: crate::transport::HANDSHAKE_TIMEOUT,
         tls,
@@ -366,19 +366,19 @@ fn start_tasks(
     let blobs_for_key_sync = node.kept.clone();
 
     let heartbeats = heartbeats::send_heartbeats(node.clone(), interval, suspicion, worker_count(config));
-    let version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
-    let chores = housekeeping::run_housekeeping(options.clone(), directory.clone(), node.clone(), reloader);
+    let persist_version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
+    let housekeeping = housekeeping::run_housekeeping(options.clone(), directory.clone(), node.clone(), reloader);
     let tasks = [
         ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
         ("status log", raft_status_log::log_progress(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
-        ("cluster version", version.boxed()),
+        ("cluster version", persist_version.boxed()),
         ("address tracking", address_changes::track_address_changes(node.membership.clone(), via.clone()).boxed()),
         ("member list", joined_node::save_memberships(options.clone(), local_member, raft.memberships()).boxed()),
         ("blob repair", async move { blobs_for_repair.run_resync_loop().await }.boxed()),
         ("key sync", async move { blobs_for_key_sync.run_key_sync_loop().await }.boxed()),
-        ("housekeeping", chores.boxed()),
+        ("housekeeping", housekeeping.boxed()),
     ];
     tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect()
 }
@@ -451,10 +451,14 @@ async fn run_until_stopped(
     let should_exit = shutdown::shut_down(node, description, finish_timeout, drain_delay, signals, is_exiting).await;
     match reason {
         StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
-        StopReason::ShutdownCommand if !should_exit => {
+        StopReason::ProcessExit(_) => Ok(NodeRunOutcome::Stopped),
+        StopReason::ShutdownCommand => {
+            if should_exit {
+                // A signal arrived during the shutdown.
+                return Ok(NodeRunOutcome::Stopped);
+            }
             Ok(NodeRunOutcome::Standby(standby::standby_status(node).await?, standby_sockets))
         }
-        _ => Ok(NodeRunOutcome::Stopped),
     }
 }
 

@@ -108,41 +108,42 @@ impl HttpAccessPolicy {
     /// Rejects a request that lacks a valid token.
     pub(super) fn check(&self, request: &HttpRequest, required: RequiredAuth) -> Result<(), ApiError> {
         let file = &self.token_file;
-        match extract_token(request) {
-            Some(PresentedToken { token, .. }) if self.is_valid_token(token.trim(), required) => Ok(()),
-            Some(PresentedToken { code_if_invalid, .. }) => {
-                if let Some(node) = request.app_data::<web::Data<Node>>() {
-                    node.shared.record_auth_failure(peer_ip(request));
-                }
-                let detail = format!(
-                    "invalid admin token for this cluster; hint: pass --admin-token-file with a copy of this server's \
-                     {file}; after `cloud-node key new-token`, copy the new file to every server and run `client \
-                     join` with a new code on the other computers"
-                );
-                Err(ApiError::new(code_if_invalid, detail))
-            }
-            None if required.accepts_signature() => {
-                let detail = format!(
-                    "this request requires a user's signature or the admin token; hint: sign it as a registered \
-                     user, as `client encrypt --owner NAME` and `client label --user NAME` do, or pass \
-                     --admin-token-file {file}"
-                );
-                Err(ApiError::new(ProblemCode::Unauthorized, detail))
-            }
-            None if required == RequiredAuth::ReadTokenIfRemote => {
-                let detail = format!(
-                    "this request requires a token; hint: get a read-only token with `client invite --read-only`, or \
-                     pass --admin-token-file {file}"
-                );
-                Err(ApiError::new(ProblemCode::Unauthorized, detail))
-            }
-            None => {
-                let detail = format!(
-                    "this request requires the admin token; hint: pass --admin-token-file {file}, or with curl, -H \
-                     \"Authorization: Bearer $(cat {file})\""
-                );
-                Err(ApiError::new(ProblemCode::Unauthorized, detail))
-            }
+        let Some(presented) = extract_token(request) else {
+            return Err(ApiError::new(ProblemCode::Unauthorized, self.describe_missing_credentials(required)));
+        };
+        if self.is_valid_token(presented.token.trim(), required) {
+            return Ok(());
+        }
+
+        if let Some(node) = request.app_data::<web::Data<Node>>() {
+            node.shared.record_auth_failure(peer_ip(request));
+        }
+        let detail = format!(
+            "invalid admin token for this cluster; hint: pass --admin-token-file with a copy of this server's \
+             {file}; after `cloud-node key new-token`, copy the new file to every server and run `client \
+             join` with a new code on the other computers"
+        );
+        Err(ApiError::new(presented.code_if_invalid, detail))
+    }
+
+    fn describe_missing_credentials(&self, required: RequiredAuth) -> String {
+        let file = &self.token_file;
+        if required.accepts_signature() {
+            format!(
+                "this request requires a user's signature or the admin token; hint: sign it as a registered \
+                 user, as `client encrypt --owner NAME` and `client label --user NAME` do, or pass \
+                 --admin-token-file {file}"
+            )
+        } else if required == RequiredAuth::ReadTokenIfRemote {
+            format!(
+                "this request requires a token; hint: get a read-only token with `client invite --read-only`, or \
+                 pass --admin-token-file {file}"
+            )
+        } else {
+            format!(
+                "this request requires the admin token; hint: pass --admin-token-file {file}, or with curl, -H \
+                 \"Authorization: Bearer $(cat {file})\""
+            )
         }
     }
 }

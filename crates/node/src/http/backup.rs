@@ -68,17 +68,17 @@ pub async fn backup(
         return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
 
-    let (state, referenced) = backup::start_backup_with_references(&node).await?;
+    let (state_chunks, referenced) = backup::start_backup_with_references(&node).await?;
     let blob_count = HeaderValue::from(referenced.len());
     let listed = if query.blobs { referenced } else { BTreeSet::new() };
-    let chunks = encode_blob_list(listed).chain(state).boxed();
+    let chunks = encode_blob_list(listed).chain(state_chunks).boxed();
 
     // The stream holds the permit until the last chunk is sent or the client disconnects.
-    let chunks = stream::unfold((chunks, permit), |(mut chunks, permit)| async {
+    let body = stream::unfold((chunks, permit), |(mut chunks, permit)| async {
         let chunk = chunks.next().await?;
         Some((chunk, (chunks, permit)))
     });
-    let mut response = chunked_body::stream("application/octet-stream", chunks, &request);
+    let mut response = chunked_body::stream("application/octet-stream", body, &request);
     response.headers_mut().insert(HeaderName::from_static(BLOB_COUNT), blob_count);
     Ok(response)
 }

@@ -63,7 +63,7 @@ fn content_length(request: &HttpRequest) -> Option<u64> {
     header.to_str().ok()?.parse().ok()
 }
 
-/// Writes the body to `writer`. `None` means that the node already has the blob, so the body is discarded.
+/// Writes the body to `writer`. If the node already has the blob, there is no writer and the body is discarded.
 async fn receive_body(writer: &mut Option<BlobWriter>, mut body: impl UploadBody) -> Result<(), ApiError> {
     loop {
         let chunk = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await.map_err(|_| {
@@ -127,9 +127,9 @@ pub(super) fn download_response(
         let detail = format!("from={offset} is beyond the end of the file ({bytes} bytes)");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     };
-    let chunks = download.into_stream(offset);
-    let chunks =
-        chunks.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
+    let chunks = download
+        .into_stream(offset)
+        .map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
 
     let failures_at_start = node.shared.failures();
     let chunks = chunks.map(move |chunk| {

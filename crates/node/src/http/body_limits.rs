@@ -143,9 +143,10 @@ impl<T: DeserializeOwned + 'static> FromRequest for LargeJsonBody<T> {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let read = read_large_body::<web::Json<T>>(request, payload, RequestLimits::json_bytes);
+        let reservation = reserve_large_body::<web::Json<T>>(request, payload, RequestLimits::json_bytes);
         async move {
-            let json = read?.await?;
+            let pending_read = reservation?;
+            let json = pending_read.await?;
             Ok(LargeJsonBody(json.into_inner()))
         }
         .boxed_local()
@@ -157,9 +158,10 @@ impl FromRequest for LargeRawBody {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let read = read_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
+        let reservation = reserve_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
         async move {
-            let body = read?.await?;
+            let pending_read = reservation?;
+            let body = pending_read.await?;
             // The body is a slice of a receive buffer of at least 8 KiB. Copying the body lets that buffer be freed.
             Ok(LargeRawBody(bytes::Bytes::copy_from_slice(&body)))
         }
@@ -183,7 +185,7 @@ pub async fn drain(mut body: web::Payload) {
 }
 
 /// Reserves memory for a body, or fails immediately. The returned future reads the body and releases the reservation.
-fn read_large_body<T>(
+fn reserve_large_body<T>(
     request: &HttpRequest,
     payload: &mut Payload,
     select_limit: fn(&RequestLimits) -> usize,

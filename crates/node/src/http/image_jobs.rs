@@ -117,16 +117,16 @@ pub async fn seal(
         }
         None => ImageAccessTerms::default(),
         Some(claim) => {
-            let (owner, rights) = resolve_rights(&node, &request, claim, to.as_deref()).await?;
+            let (owner, rights) = authenticate_and_resolve_quotas(&node, &request, claim, to.as_deref()).await?;
             ImageAccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
         }
     };
     let task = ImageTask::Seal { form: encoding, name, terms: access_terms };
-    run_job(&node, &request, task, claim.as_ref(), body).await
+    run_cancellable_job(&node, &request, task, claim.as_ref(), body).await
 }
 
 /// Authenticates the owner and resolves the recipients' view quotas.
-async fn resolve_rights(
+async fn authenticate_and_resolve_quotas(
     node: &web::Data<Node>,
     request: &HttpRequest,
     claim: &UnverifiedSignature,
@@ -180,14 +180,14 @@ pub async fn label(
     let claim = signature_auth::parse_claim(&request)?;
     // A labeled image has no owner, so unlike `seal`, this handler does not need to authenticate the signer.
     let task = ImageTask::Label { label: ImageLabel { usernames, quota }, form: encoding };
-    run_job(&node, &request, task, claim.as_ref(), body).await
+    run_cancellable_job(&node, &request, task, claim.as_ref(), body).await
 }
 
 /// Runs a job. With the `x-cancel-on-close` header, closing the connection cancels the job.
 ///
 /// A cancelled job that has not started is skipped. If a retry with the same request ID is waiting for that job, the
 /// retry is admitted in its place. A job that has already started completes, and its result is cached.
-async fn run_job(
+async fn run_cancellable_job(
     node: &web::Data<Node>,
     request: &HttpRequest,
     task: ImageTask,
@@ -221,7 +221,7 @@ async fn admit_and_run(
     let admission = match node.admit(JobAdmissionRequest { id, work: task, bytes: length }, sender_and_deadline).await {
         Ok(admission) => admission,
         Err(problem) => {
-            // Drain only small bodies. A large upload is rejected immediately.
+            // Read and discard a small body, so that the connection stays usable. A large one is not worth the wait.
             if length <= body_limits::MAX_DRAIN_BYTES as u64 {
                 body_limits::drain(body).await;
             }
@@ -232,28 +232,36 @@ async fn admit_and_run(
     // Count the received bytes, so that the client can query the progress of its upload.
     let counter = UploadCounter::new(request);
     let body = counter.count(body);
-    let (output, times) = match admission {
+    let (output, source) = match admission {
         Admission::Repeated { output, checksum } => {
             // The cached response is valid only if the retry contains the same image.
             if body_checksum(node, body, length, claim).await? != checksum {
                 return Err(ProblemDetails::reused_id(id).into());
             }
-            (output, None)
+            (output, OutputSource::Cache)
         }
         Admission::Admitted(job) => {
-            let (output, times) = job.run(read_body(node, body, length, claim)).await?;
-            (output, Some(times))
+            let upload = read_body(node, body, length, claim);
+            let (output, times) = job.run(upload).await?;
+            (output, OutputSource::Worker(times))
         }
     };
-    Ok(job_response(node, request, output, times))
+    Ok(job_response(node, request, output, source))
 }
 
-/// Builds the response for a completed job. `times` is `None` for a cached response.
+enum OutputSource {
+    /// A worker ran the job for this request.
+    Worker(JobStageTimes),
+    /// An earlier request with the same ID produced the output.
+    Cache,
+}
+
+/// Builds the response for a completed job.
 fn job_response(
     node: &web::Data<Node>,
     request: &HttpRequest,
     output: CompletedJob,
-    times: Option<JobStageTimes>,
+    source: OutputSource,
 ) -> HttpResponse {
     // Some clients that are generated from the OpenAPI document accept binary data only as `application/octet-stream`.
     let accepts_only_bytes = request.headers().get(ACCEPT).is_some_and(|accept| accept == "application/octet-stream");
@@ -262,11 +270,14 @@ fn job_response(
         .content_type(if accepts_only_bytes { "application/octet-stream" } else { "image/png" })
         .insert_header((route::NODE, node.shared.node().to_string()))
         .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
-    if let Some(times) = times {
-        response.insert_header((route::QUEUE_MICROS, times.queue.as_micros() as u64));
-        response.insert_header((route::WORK_MICROS, times.work.as_micros() as u64));
-    } else {
-        response.insert_header((route::REPEATED, "true"));
+    match source {
+        OutputSource::Worker(times) => {
+            response.insert_header((route::QUEUE_MICROS, times.queue.as_micros() as u64));
+            response.insert_header((route::WORK_MICROS, times.work.as_micros() as u64));
+        }
+        OutputSource::Cache => {
+            response.insert_header((route::REPEATED, "true"));
+        }
     }
     job_clients::add_node_report(&mut response, node, request);
 
@@ -311,7 +322,7 @@ async fn read_body(
     claim: Option<&UnverifiedSignature>,
 ) -> Result<Bytes, ApiError> {
     let mut image = buffers::with_capacity(length as usize);
-    for_each_chunk(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
+    receive_and_verify(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
     Ok(buffers::freeze(image))
 }
 
@@ -323,13 +334,13 @@ async fn body_checksum(
     claim: Option<&UnverifiedSignature>,
 ) -> Result<u32, ApiError> {
     let mut hasher = crc32fast::Hasher::new();
-    for_each_chunk(node, body, length, claim, |chunk| hasher.update(chunk)).await?;
+    receive_and_verify(node, body, length, claim, |chunk| hasher.update(chunk)).await?;
     Ok(hasher.finalize())
 }
 
 /// Passes each chunk of the body to `on_chunk`. Enforces the upload timeout, the declared length and, for a signed
 /// request, the signed hash.
-async fn for_each_chunk(
+async fn receive_and_verify(
     node: &web::Data<Node>,
     mut body: impl UploadBody,
     length: u64,

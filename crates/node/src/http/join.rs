@@ -22,6 +22,7 @@ use image_cloud_base::protocol::join::{
     JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, MAX_CODE_TTL_MS, route,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
@@ -37,18 +38,21 @@ use crate::transport::lan_addresses::plausible_addresses;
 /// Minimum interval between checks of codes that this node does not know.
 const GUESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time of the last check of an unknown code. The valid code is exempt, so guesses cannot block it.
+/// Limits the rate of guesses, which are unknown codes. The valid code is exempt, so guesses cannot block it.
 #[derive(Default)]
-pub struct GuessLimiter(Mutex<Option<MonotonicTime>>);
+pub struct GuessLimiter {
+    last_guess_at: Mutex<Option<MonotonicTime>>,
+}
 
 impl GuessLimiter {
-    fn admit(&self) -> Result<(), ProblemDetails> {
-        let mut last = self.0.lock();
-        if last.is_some_and(|last| now().since(last) < GUESS_INTERVAL) {
+    /// Records a guess, or rejects it if the previous one was too recent.
+    fn try_record_guess(&self) -> Result<(), ProblemDetails> {
+        let mut last_guess_at = self.last_guess_at.lock();
+        if last_guess_at.is_some_and(|guessed_at| now().since(guessed_at) < GUESS_INTERVAL) {
             let problem = ProblemDetails::new(ProblemCode::Overloaded, "too many invalid join codes; hint: try again");
             return Err(problem.retry_after(GUESS_INTERVAL.as_millis() as u64));
         }
-        *last = Some(now());
+        *last_guess_at = Some(now());
         Ok(())
     }
 }
@@ -71,14 +75,14 @@ pub async fn create_code(
         return Err(ApiError::new(ProblemCode::BadRequest, "the lifetime of a join code must be between 1ms and 7d"));
     }
     node.ledger.read_barrier().await?;
-    let mut nodes = member_addresses(&node, &access)?;
+    let mut addresses = member_addresses(&node, &access)?;
     if node.shared.reachability.is_discoverable.load(Ordering::Relaxed) {
         // The joining computer may be on the network of another of this machine's interfaces.
         let local_ips = spawn_blocking(plausible_addresses).await.unwrap_or_default();
         let own_address = node.shared.address;
         for ip in local_ips {
             if ip != own_address.ip() {
-                nodes.push(HostAndPort::from(SocketAddr::new(ip, own_address.port())));
+                addresses.push(HostAndPort::from(SocketAddr::new(ip, own_address.port())));
             }
         }
     }
@@ -88,7 +92,7 @@ pub async fn create_code(
     let token = access.token.reload();
     access.check(&http_request, RequiredAuth::Token)?;
     let (secret, until) = node.create_join_code(&token, lifetime_ms).await?;
-    let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
+    let code = JoinCode { secret, until, authority: access.authority, nodes: addresses }.to_string();
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(AdminAction("join code created".to_owned()));
     Ok(response.json(JoinCodeResponse { code }))
@@ -96,12 +100,12 @@ pub async fn create_code(
 
 /// Returns the members' addresses for a join code, starting with this node's.
 fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAndPort>, ApiError> {
-    let mut nodes = lan_addresses::external_addresses(node, access);
-    if nodes.is_empty() {
+    let mut addresses = lan_addresses::external_addresses(node, access);
+    if addresses.is_empty() {
         // No member has a TLS address for other machines, so fall back to the TLS addresses on loopback.
-        nodes.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.rules.is_tls(address)));
+        addresses.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.rules.is_tls(address)));
     }
-    if nodes.is_empty() {
+    if addresses.is_empty() {
         let detail = "the nodes have no TLS address for other computers to join; hint: run `cloud-node create` in a \
                       new directory";
         return Err(ApiError::new(ProblemCode::Conflict, detail));
@@ -110,14 +114,14 @@ fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAn
     // If this node's address has just changed, the membership may still list the old one.
     let own_address = &node.shared.place.http;
     let is_routable = !own_address.is_loopback() && !own_address.is_unspecified();
-    if is_routable && !nodes.contains(own_address) {
-        nodes.push(own_address.clone());
+    if is_routable && !addresses.contains(own_address) {
+        addresses.push(own_address.clone());
     }
 
     // A code lists only the first few addresses. This node is known to be running, so it goes first (`false` sorts
     // before `true`).
-    nodes.sort_by_key(|address| address != own_address);
-    Ok(nodes)
+    addresses.sort_by_key(|address| address != own_address);
+    Ok(addresses)
 }
 
 /// Revoke the join code
@@ -145,13 +149,13 @@ pub async fn join(
     request: HttpRequest,
     body: SmallJsonBody<JoinRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let JoinRequest { secret, until, node: joining } = body.0;
+    let JoinRequest { secret, until: expires_at, node: joining } = body.0;
     // An unknown secret is only rate-limited here. The code may be so new that this node learns it in the read barrier.
     if !node.is_join_secret(&secret) {
-        guesses.admit()?;
+        guesses.try_record_guess()?;
     }
     // Check the token before the read barrier, so that a mismatch is reported even without a quorum.
-    check_issued_under_current_token(&node, &access, &secret)?;
+    reject_code_of_other_token(&node, &access, &secret)?;
     node.ledger.read_barrier().await.map_err(|mut problem| {
         problem.detail += "; hint: start the stopped nodes with `cloud-node N` on their computers, and try again";
         problem
@@ -160,9 +164,7 @@ pub async fn join(
     // The ledger is now up to date, so a secret that is still unknown is invalid.
     if !node.is_join_secret(&secret) {
         let cluster_time = node.rights.date();
-        let cause = if until <= cluster_time { "has expired" } else { "was revoked or replaced by a newer one" };
-        let detail = format!("the join code {cause}; hint: run `cloud-node code` on a server for a new one");
-        return Err(ApiError::new(ProblemCode::Denied, detail));
+        return Err(invalid_code_error(expires_at, cluster_time));
     }
 
     let directory = access.token.directory();
@@ -172,7 +174,7 @@ pub async fn join(
         Err(error) => return Err(ApiError::new(ProblemCode::Internal, error.to_string())),
     };
     // Check again: the token may have been replaced meanwhile, or the code may only now have reached this node.
-    check_issued_under_current_token(&node, &access, &secret)?;
+    reject_code_of_other_token(&node, &access, &secret)?;
 
     let id = match &joining {
         Some(joining) => Some(node.admit_joining_node(joining).await?),
@@ -191,9 +193,15 @@ pub async fn join(
     Ok(HttpResponse::Ok().json(JoinResponse { node: id, secrets, members }))
 }
 
-/// Rejects a code that was issued under another admin token. This reads the token file instead of the cache, because
-/// the caller would receive the file.
-fn check_issued_under_current_token(node: &Node, access: &HttpAccessPolicy, secret: &str) -> Result<(), ApiError> {
+fn invalid_code_error(expires_at: UnixMillis, cluster_time: UnixMillis) -> ApiError {
+    let cause = if expires_at <= cluster_time { "has expired" } else { "was revoked or replaced by a newer one" };
+    let detail = format!("the join code {cause}; hint: run `cloud-node code` on a server for a new one");
+    ApiError::new(ProblemCode::Denied, detail)
+}
+
+/// Rejects a code that was issued under another admin token. The code is compared with the token file, not with the
+/// cached token, because the file is what the joining computer would receive.
+fn reject_code_of_other_token(node: &Node, access: &HttpAccessPolicy, secret: &str) -> Result<(), ApiError> {
     if node.is_code_of_other_token(secret, &access.token.reload()) {
         let detail = format!(
             "the join code was issued under a different admin token than that of node {}; hint: copy the current \

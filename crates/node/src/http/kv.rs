@@ -145,16 +145,18 @@ pub async fn list(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let kv_query = KvQuery::Prefix { prefix: prefix.into(), after: after.map(Bytes::from), limit };
-    let KvQueryResult { commit, revision, mut items, more } = node.ledger.read(kv_query, stale).await?;
-    let page_length = page_length(&items);
-    let more = more || page_length < items.len();
+    let KvQueryResult { commit, revision, mut items, more: exceeds_key_limit } =
+        node.ledger.read(kv_query, stale).await?;
+    let page_length = count_fitting_in_page(&items);
+    let exceeds_byte_limit = page_length < items.len();
+    let more = exceeds_key_limit || exceeds_byte_limit;
     items.truncate(page_length);
     let items = items.into_iter().map(KvItem::from).collect();
     chunked_body::json(&KvListResponse { commit, revision, items, more }, &request)
 }
 
 /// Returns the number of items that fit in [`MAX_PAGE_BYTES`], but at least one.
-fn page_length(items: &[VersionedKeyValue]) -> usize {
+fn count_fitting_in_page(items: &[VersionedKeyValue]) -> usize {
     let mut bytes = 0;
     for (index, item) in items.iter().enumerate() {
         bytes += item.key.len() + item.value.len();
@@ -348,7 +350,7 @@ pub(super) fn check_operations(operations: &[KvOperation], limits: &RequestLimit
         check_key(operation.key(), limits)?;
         let value_bytes = operation.size_bytes() - operation.key().len();
         if value_bytes > limits.value_bytes {
-            return Err(too_large("the value", value_bytes, limits.value_bytes, " (limits.value_kib)"));
+            return Err(too_large("the value", value_bytes, limits.value_bytes, Some("limits.value_kib")));
         }
         if let KvOperation::Put { expires_in_ms: Some(0), .. } = operation {
             let detail = "expires_in_ms must be at least 1; hint: omit it for a key that never expires";
@@ -361,7 +363,11 @@ pub(super) fn check_operations(operations: &[KvOperation], limits: &RequestLimit
 /// Rejects a request that does not fit in one log entry.
 pub(super) fn check_size(bytes: usize, limits: &RequestLimits) -> Result<(), ApiError> {
     let max_bytes = limits.request_bytes();
-    if bytes > max_bytes { Err(too_large("the request", bytes, max_bytes, "")) } else { Ok(()) }
+    if bytes > max_bytes {
+        let setting = None;
+        return Err(too_large("the request", bytes, max_bytes, setting));
+    }
+    Ok(())
 }
 
 pub(super) fn check_key(key: &[u8], limits: &RequestLimits) -> Result<(), ApiError> {
@@ -372,14 +378,17 @@ pub(super) fn check_key(key: &[u8], limits: &RequestLimits) -> Result<(), ApiErr
         ));
     }
     if key.len() > limits.key_bytes {
-        return Err(too_large("the key", key.len(), limits.key_bytes, " (limits.key_bytes)"));
+        return Err(too_large("the key", key.len(), limits.key_bytes, Some("limits.key_bytes")));
     }
     Ok(())
 }
 
-/// Builds a size error. `limit_source` is appended to the message to name the setting behind the limit, or is empty.
-fn too_large(subject: &str, size: usize, limit: usize, limit_source: &str) -> ApiError {
-    let detail = format!("{subject} is {size} bytes, which exceeds the limit of {limit}{limit_source}");
+/// Builds a size error. `setting` is the configuration key that sets the limit, if there is one.
+fn too_large(subject: &str, size: usize, limit: usize, setting: Option<&str>) -> ApiError {
+    let mut detail = format!("{subject} is {size} bytes, which exceeds the limit of {limit}");
+    if let Some(setting) = setting {
+        detail += &format!(" ({setting})");
+    }
     let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
     // In a size error, `need` is the size that was requested, and `have` is the limit.
     problem.need = Some(size as u64);

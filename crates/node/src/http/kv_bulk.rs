@@ -71,18 +71,27 @@ pub async fn bulk(
                 let response = result.and_then(|result| kv::to_write_response(&result, id));
                 (RequestMetricLabel::Write, response.map(KvBulkItemResult::Written))
             }
-            ValidatedBulkItem::Read { key, stale } => match &barrier_result {
-                Err(problem) if !stale => (RequestMetricLabel::Read, Err(problem.clone())),
-                _ => (RequestMetricLabel::Read, read_key(&node, key, &mut remaining_bytes).await),
-            },
+            ValidatedBulkItem::Read { key, stale } => {
+                // A failed barrier affects only the reads that must not be stale.
+                let result = if !stale && let Err(problem) = &barrier_result {
+                    Err(problem.clone())
+                } else {
+                    read_key(&node, key, &mut remaining_bytes).await
+                };
+                (RequestMetricLabel::Read, result)
+            }
         };
         metrics.record(label, now().since(start), http_status(&result));
-        responses.push(result.unwrap_or_else(KvBulkItemResult::Refused));
+        match result {
+            Ok(response) => responses.push(response),
+            Err(problem) => responses.push(KvBulkItemResult::Refused(problem)),
+        }
     }
 
-    if let Some(problem) = find_retryable_error(&responses) {
+    if let Some(problem) = retryable_error_if_all_failed(&responses) {
         return Err(problem.clone().into());
     }
+    // Building a large response fails if the memory budget for responses is exhausted.
     match chunked_body::json(&KvBulkResponse { answers: responses }, &request) {
         Err(ApiError(problem)) if has_writes => Err(lost_write_results_error(&problem)),
         response => response,
@@ -133,17 +142,26 @@ fn lost_write_results_error(cause: &ProblemDetails) -> ApiError {
 
 /// Returns an error for the whole bulk request if every item failed and a retry may help, so that the client fails over
 /// to another node.
-fn find_retryable_error(responses: &[KvBulkItemResult]) -> Option<&ProblemDetails> {
-    let mut retryable = None;
+fn retryable_error_if_all_failed(responses: &[KvBulkItemResult]) -> Option<&ProblemDetails> {
+    let mut first_retryable = None;
+    let mut last_unknown_outcome = None;
     for response in responses {
-        let KvBulkItemResult::Refused(problem) = response else { return None };
-        // Report the first retryable error, but prefer `OutcomeUnknown`, which warns that a write may have been
-        // applied.
-        if problem.code.is_retryable() && (retryable.is_none() || problem.code == ProblemCode::OutcomeUnknown) {
-            retryable = Some(problem);
+        let KvBulkItemResult::Refused(problem) = response else {
+            // This item succeeded, so the client needs the individual results.
+            return None;
+        };
+        if !problem.code.is_retryable() {
+            continue;
+        }
+        if first_retryable.is_none() {
+            first_retryable = Some(problem);
+        }
+        if problem.code == ProblemCode::OutcomeUnknown {
+            last_unknown_outcome = Some(problem);
         }
     }
-    retryable
+    // An unknown outcome takes precedence, because it warns that a write may have been applied.
+    last_unknown_outcome.or(first_retryable)
 }
 
 fn build_write(

@@ -163,10 +163,12 @@ impl KvWatcher {
             let (changes, scanned_up_to) =
                 self.node.ledger.changes_after(self.cursor, &self.prefix, MAX_CHUNK_CHANGES).ok()?;
             if !changes.is_empty() {
-                let (chunk, resume_after) = encode_chunk(changes)?;
-                // `resume_after` is set if only some of the changes fit in the chunk.
-                self.cursor = resume_after.unwrap_or(scanned_up_to);
-                return Some(Bytes::from(chunk));
+                let chunk = encode_chunk(changes).ok()?;
+                self.cursor = match chunk.truncated_after {
+                    Some(last_encoded_revision) => last_encoded_revision,
+                    None => scanned_up_to,
+                };
+                return Some(Bytes::from(chunk.text));
             }
 
             // No watched key has changed. Skip the revisions of other keys, and wait.
@@ -174,45 +176,60 @@ impl KvWatcher {
             tokio::select! {
                 () = self.node.ledger.wait_for_revision_after(scanned_up_to) => {}
                 () = self.node.shared.until_stopping() => return None,
-                result = wait_until_keep_alive_is_due(&self.node) => {
-                    if result.is_err() {
-                        self.has_ended = true;
-                        return Some(Bytes::from(format!("id: {scanned_up_to}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM)));
-                    }
-                    return Some(Bytes::from(format!("id: {scanned_up_to}\n: still here\n\n")));
-                }
+                outcome = monitor_quorum_while_idle(&self.node) => return Some(self.finish_idle_period(outcome)),
+            }
+        }
+    }
+
+    /// Returns the comment to send after an idle period. If the quorum is lost, also ends the stream.
+    fn finish_idle_period(&mut self, outcome: IdleOutcome) -> Bytes {
+        let cursor = self.cursor;
+        match outcome {
+            IdleOutcome::KeepAliveDue => Bytes::from(format!("id: {cursor}\n: still here\n\n")),
+            IdleOutcome::QuorumLost => {
+                self.has_ended = true;
+                Bytes::from(format!("id: {cursor}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM))
             }
         }
     }
 }
 
-/// Waits until a keep-alive is due, and fails if a quorum does not confirm that the node is up to date.
-async fn wait_until_keep_alive_is_due(node: &Node) -> Result<(), ProblemDetails> {
+/// How a period without changes ends.
+enum IdleOutcome {
+    KeepAliveDue,
+    QuorumLost,
+}
+
+/// Repeatedly asks a quorum to confirm that the node is up to date, until a keep-alive is due or too many checks fail.
+async fn monitor_quorum_while_idle(node: &Node) -> IdleOutcome {
     let start = now();
     let mut failed_checks = 0;
-    // After a failed check, the keep-alive is delayed until a check succeeds.
-    while failed_checks > 0 || now().since(start) < KEEP_ALIVE_INTERVAL {
+    while failed_checks < MAX_FAILED_QUORUM_CHECKS {
+        // A keep-alive tells the client that the stream is healthy, so none is sent after a failed check.
+        if failed_checks == 0 && now().since(start) >= KEEP_ALIVE_INTERVAL {
+            return IdleOutcome::KeepAliveDue;
+        }
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
         match node.ledger.read_barrier().await {
             Ok(()) => failed_checks = 0,
-            Err(problem) => {
-                failed_checks += 1;
-                if failed_checks == MAX_FAILED_QUORUM_CHECKS {
-                    return Err(problem);
-                }
-            }
+            Err(_) => failed_checks += 1,
         }
     }
-    Ok(())
+    IdleOutcome::QuorumLost
 }
 
-/// Encodes as many complete revisions as fit in a chunk, but at least one. If changes remain, also returns the last
-/// revision encoded. Returns `None` if a change cannot be serialized.
+struct EncodedChunk {
+    text: String,
+    /// The last revision in `text`, if later revisions did not fit.
+    truncated_after: Option<u64>,
+}
+
+/// Encodes as many complete revisions as fit in a chunk, but at least one.
 ///
 /// Only the last change of a revision carries an `id`, so a client that disconnects mid-revision receives the entire
 /// revision again.
-fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
-    let mut chunk = String::new();
+fn encode_chunk(changes: Vec<KvChange>) -> serde_json::Result<EncodedChunk> {
+    let mut text = String::new();
     let mut changes = changes.into_iter().peekable();
     while let Some(change) = changes.next() {
         let revision = change.revision();
@@ -224,14 +241,17 @@ fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
         let event = KvWatchEvent { revision, key, item };
         let ends_revision = changes.peek().is_none_or(|next| next.revision() != revision);
         if ends_revision {
-            chunk += &format!("id: {revision}\n");
+            text += &format!("id: {revision}\n");
         }
-        chunk += &format!("data: {}\n\n", serde_json::to_string(&event).ok()?);
-        if ends_revision && chunk.len() >= TARGET_CHUNK_BYTES && changes.peek().is_some() {
-            return Some((chunk, Some(revision)));
+        text += &format!("data: {}\n\n", serde_json::to_string(&event)?);
+
+        let is_full = text.len() >= TARGET_CHUNK_BYTES;
+        let has_more_changes = changes.peek().is_some();
+        if is_full && ends_revision && has_more_changes {
+            return Ok(EncodedChunk { text, truncated_after: Some(revision) });
         }
     }
-    Some((chunk, None))
+    Ok(EncodedChunk { text, truncated_after: None })
 }
 
 #[cfg(test)]
@@ -254,16 +274,17 @@ mod tests {
 
     #[test]
     fn only_last_change_of_revision_has_id() {
-        let (text, resume_after) = encode_chunk(vec![change(7, "a", 1), change(7, "b", 1), change(9, "c", 1)]).unwrap();
+        let EncodedChunk { text, truncated_after } =
+            encode_chunk(vec![change(7, "a", 1), change(7, "b", 1), change(9, "c", 1)]).unwrap();
         let ids: Vec<bool> = text.split_terminator("\n\n").map(|event| event.starts_with("id: ")).collect();
-        assert_eq!((ids, resume_after), (vec![false, true, true], None));
+        assert_eq!((ids, truncated_after), (vec![false, true, true], None));
     }
 
     #[test]
     fn chunk_ends_on_revision_boundary() {
         let half = TARGET_CHUNK_BYTES / 2 + 1;
         let changes = vec![change(7, "a", half), change(7, "b", half), change(7, "c", half), change(9, "d", 1)];
-        let (text, resume_after) = encode_chunk(changes).unwrap();
-        assert_eq!((text.matches("data: ").count(), resume_after), (3, Some(7)));
+        let EncodedChunk { text, truncated_after } = encode_chunk(changes).unwrap();
+        assert_eq!((text.matches("data: ").count(), truncated_after), (3, Some(7)));
     }
 }

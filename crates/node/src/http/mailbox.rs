@@ -23,7 +23,9 @@ const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 
 /// The stored messages, by key.
 #[derive(Default)]
-pub struct Mailbox(BTreeMap<String, StoredMessage>);
+pub struct Mailbox {
+    messages: BTreeMap<String, StoredMessage>,
+}
 
 struct StoredMessage {
     text: String,
@@ -35,29 +37,29 @@ impl Mailbox {
     /// that match `take` are removed.
     fn exchange(&mut self, now: MonotonicTime, request: MailboxRequest) -> Result<Vec<MailboxMessage>, ProblemDetails> {
         let MailboxRequest { put, read, take } = request;
-        self.0.retain(|_, message| now.since(message.stored_at) < MESSAGE_LIFETIME);
+        self.messages.retain(|_, message| now.since(message.stored_at) < MESSAGE_LIFETIME);
 
         if self.size_after_storing(&put) > MAX_BYTES {
             return Err(ProblemDetails::new(ProblemCode::Overloaded, "the mailbox is full; hint: retry later"));
         }
         for (key, text) in put {
-            self.0.insert(key, StoredMessage { text, stored_at: now });
+            self.messages.insert(key, StoredMessage { text, stored_at: now });
         }
 
         let mut fetched = Vec::new();
-        for (key, message) in &self.0 {
+        for (key, message) in &self.messages {
             if has_prefix(key, take.as_deref()) || has_prefix(key, read.as_deref()) {
                 let age_ms = now.since(message.stored_at).as_millis() as u64;
                 fetched.push(MailboxMessage { key: key.clone(), text: message.text.clone(), age_ms });
             }
         }
-        self.0.retain(|key, _| !has_prefix(key, take.as_deref()));
+        self.messages.retain(|key, _| !has_prefix(key, take.as_deref()));
         Ok(fetched)
     }
 
     fn size_after_storing(&self, new_texts: &BTreeMap<String, String>) -> usize {
         let mut bytes = new_texts.iter().map(|(key, text)| message_size(key, text)).sum();
-        for (key, message) in &self.0 {
+        for (key, message) in &self.messages {
             let is_replaced = new_texts.contains_key(key);
             if !is_replaced {
                 bytes += message_size(key, &message.text);

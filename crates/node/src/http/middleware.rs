@@ -71,6 +71,7 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     // The command that starts a simulated failure is in flight when the failure starts, but must still get its
     // response.
     let is_fail_command = request.match_info().as_str() == route::FAIL;
+
     let local_addr = request.app_config().local_addr();
     // The arrival lets the handler reject a write that waited through a pause of this process (`pause.rs`).
     let arrival = server::request_arrival(request.request());
@@ -132,10 +133,10 @@ pub(super) fn check_host_and_origin(
     }
 
     let host = header(HOST).unwrap_or_default();
-    let is_known_name =
+    let is_node_or_configured_name =
         |name: &str| is_node_name(name) || access.hosts.iter().any(|allowed| allowed.eq_ignore_ascii_case(name));
     // HTTP/1.0 requests may omit `Host`. DNS rebinding requires a browser, which always sends it.
-    if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_known_name) {
+    if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_node_or_configured_name) {
         let detail = format!(
             "unknown host \"{host}\"; hint: connect to {local_addr}, or add \"{}\" to hosts in the [http] section of \
              the configuration",
@@ -156,7 +157,7 @@ pub(super) fn check_host_and_origin(
 
 /// Backpressure: rejects key-value writes while too many are queued.
 ///
-/// Runs before any other processing, because time spent on rejected writes reduces throughput. Bulk requests may
+/// Runs before the body is parsed, because time spent on rejected writes reduces throughput. Bulk requests may
 /// include reads, so their writes are rejected individually at a later stage.
 pub async fn shed_writes(
     node: web::Data<Node>,

@@ -33,7 +33,7 @@ use utoipa::IntoParams;
 use super::error::ApiError;
 use super::openapi_errors::RelayErrors;
 use super::{server, signature_auth};
-use crate::services::Node;
+use crate::services::{AuthenticatedUser, Node};
 
 /// The upgrade protocol. It is the only one for which actix-web passes raw bytes through, and proxies support it. No
 /// WebSocket framing is used.
@@ -86,13 +86,13 @@ impl WaitingRelayConnection {
 }
 
 impl RelayState {
-    fn table(&self) -> MutexGuard<'_, RelayConnectionTable> {
+    fn lock_table(&self) -> MutexGuard<'_, RelayConnectionTable> {
         self.table.lock()
     }
 
     /// Registers a waiting owner connection, replacing any earlier one of the same user.
     fn register_owner(&self, user: UserId, connection: WaitingRelayConnection) -> Result<(), ApiError> {
-        let waiting = &mut self.table().waiting;
+        let waiting = &mut self.lock_table().waiting;
         // A waiting owner reconnects after `RELAY_WAIT_TIMEOUT_MS`, so a connection of twice that age is abandoned.
         let max_age = 2 * Duration::from_millis(RELAY_WAIT_TIMEOUT_MS);
         waiting.retain(|_, connection| connection.is_open() && now().since(connection.since) < max_age);
@@ -110,7 +110,7 @@ impl RelayState {
             loop {
                 // Subscribe before checking the table, so that an owner who connects in between is not missed.
                 let owner_connected = self.owner_connected.notified();
-                let connection = self.table().waiting.remove(&user);
+                let connection = self.lock_table().waiting.remove(&user);
                 match connection.filter(WaitingRelayConnection::is_open) {
                     Some(connection) => return connection,
                     None => owner_connected.await,
@@ -122,7 +122,7 @@ impl RelayState {
 
     /// Reserves a relay slot for a recipient, or fails if a limit is reached.
     fn reserve_slot(self: &Arc<Self>, user: UserId) -> Result<RelaySlot, ApiError> {
-        let active = &mut self.table().active;
+        let active = &mut self.lock_table().active;
         let count = active.get(&user).copied().unwrap_or_default();
         if count >= MAX_RELAYS_PER_RECIPIENT || active.values().sum::<usize>() >= MAX_RELAYS {
             return Err(overloaded_error());
@@ -145,7 +145,7 @@ struct RelaySlot {
 
 impl Drop for RelaySlot {
     fn drop(&mut self) {
-        let active = &mut self.relays.table().active;
+        let active = &mut self.relays.lock_table().active;
         match active.get_mut(&self.user) {
             Some(count) if *count > 1 => *count -= 1,
             _ => {
@@ -187,6 +187,7 @@ pub async fn joint(
 ) -> Result<HttpResponse, ApiError> {
     let relays = relays.into_inner();
     let response = open_relay(&node, &relays, &request, query.offer, payload).await?;
+    // A transfer may take longer than the maximum age of an ordinary connection.
     server::exempt_from_deadline(&request);
     Ok(response)
 }
@@ -210,20 +211,17 @@ async fn open_relay(
         response.insert_header((SEC_WEBSOCKET_ACCEPT, websocket_accept(key.as_bytes())));
     }
 
-    let Some(number) = offer_number else {
+    let Some(offer_number) = offer_number else {
+        // The caller is an owner.
         let from_recipient = connect_owner(relays, signer.user, payload)?;
         return Ok(response.streaming(from_recipient));
     };
 
-    // The caller is a recipient. Look up the offer by listing a page of one inbox item.
-    let after_number = number.saturating_sub(1);
-    let page_size = 1;
-    let page = node.rights.list_inbox(signer, after_number, page_size).await?;
-    let offer = page.letters.into_iter().find(|item| item.number == number && is_active_offer_to(item, signer.user));
-    let not_found = |detail: String| ApiError::new(ProblemCode::NotFound, detail);
-    let offer = offer.ok_or_else(|| not_found(format!("offer {number} not found among your offers")))?;
+    // The caller is a recipient.
+    let offer = find_offer(node, signer, offer_number).await?;
     let owner = offer.from;
-    let owner_not_connected = || not_found(format!("{} is not connected to this node", owner.name));
+    let owner_not_connected =
+        || ApiError::new(ProblemCode::NotFound, format!("{} is not connected to this node", owner.name));
     // The owner's presence record names the node at which the owner waits.
     let owner_node = offer.presence.and_then(|presence| presence.node);
     if owner_node != Some(node.shared.node()) {
@@ -234,6 +232,16 @@ async fn open_relay(
     let connection = relays.take_owner(owner.id).await.ok_or_else(owner_not_connected)?;
     rt::spawn(forward(payload, connection.to_owner));
     Ok(response.streaming(throttle(connection.from_owner, node.clone().into_inner(), slot)))
+}
+
+/// Looks up an active offer in the recipient's inbox.
+async fn find_offer(node: &Node, recipient: AuthenticatedUser, number: u64) -> Result<InboxItem, ApiError> {
+    // List a page of one item. If the offer does not exist, the page may hold a later item instead.
+    let after_number = number.saturating_sub(1);
+    let page_size = 1;
+    let page = node.rights.list_inbox(recipient, after_number, page_size).await?;
+    let offer = page.letters.into_iter().find(|item| item.number == number && is_active_offer_to(item, recipient.user));
+    offer.ok_or_else(|| ApiError::new(ProblemCode::NotFound, format!("offer {number} not found among your offers")))
 }
 
 fn requests_upgrade(request: &HttpRequest) -> bool {

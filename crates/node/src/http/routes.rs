@@ -168,20 +168,28 @@ pub fn register(config: &mut web::ServiceConfig, access: &HttpAccessPolicy) {
         RequiredAuth::TokenIfRemote,
         SignatureCheckStage::Middleware,
     ));
-    let mut routes = all().into_iter().peekable();
-    while let Some(first) = routes.next() {
-        let mut same_path = vec![first];
-        while let Some(route) = routes.next_if(|next| next.path == same_path[0].path) {
-            same_path.push(route);
-        }
-        config.service(path_resource(same_path, access));
+    for routes in group_by_path(all()) {
+        config.service(path_resource(routes, access));
     }
+}
+
+/// Groups consecutive routes that have the same path.
+fn group_by_path(routes: Vec<ApiRoute>) -> Vec<Vec<ApiRoute>> {
+    let mut groups: Vec<Vec<ApiRoute>> = Vec::new();
+    for route in routes {
+        match groups.last_mut() {
+            Some(group) if group[0].path == route.path => group.push(route),
+            _ => groups.push(vec![route]),
+        }
+    }
+    groups
 }
 
 /// Combines one or more routes with the same path into a resource.
 fn path_resource(routes: Vec<ApiRoute>, access: &HttpAccessPolicy) -> Resource {
     let first = &routes[0];
-    // Rejecting a method is not an admin action, so it needs no token on loopback.
+    // The fallback rejects unsupported methods, and requires the same credentials as the path's first route. A
+    // rejection is not an admin action, though, so the fallback never requires the token on loopback.
     let fallback_auth = if first.auth == RequiredAuth::Token { RequiredAuth::TokenIfRemote } else { first.auth };
     let allowed = Allow(routes.iter().flat_map(ApiRoute::methods).collect());
     let fallback = access.protect(method_not_allowed(allowed), fallback_auth, SignatureCheckStage::Middleware);

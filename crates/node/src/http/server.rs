@@ -120,9 +120,11 @@ impl RunningHttpServer {
             .disable_signals()
             .shutdown_timeout(SHUTDOWN_TIMEOUT.as_secs())
             .on_connect(move |connection, data| {
-                data.insert(pause::observe().connection_arrival());
-                if let Some(deadline) = ConnectionDeadline::start(connection, max_age, connection_tracker.clone()) {
-                    data.insert(deadline);
+                // The arrival later shows whether the connection was open during a pause.
+                let arrival = pause::observe().connection_arrival();
+                data.insert(arrival);
+                if let Some(state) = ConnectionState::start(connection, max_age, connection_tracker.clone()) {
+                    data.insert(state);
                 }
             });
         let server = match tls {
@@ -154,8 +156,8 @@ impl RunningHttpServer {
     }
 }
 
-/// Enforces the maximum age of a connection.
-struct ConnectionDeadline {
+/// The data attached to each connection. It enforces the maximum age, and counts the connection as open.
+struct ConnectionState {
     expires_at: MonotonicTime,
     /// A duplicate of the connection's socket.
     socket: Arc<std::net::TcpStream>,
@@ -165,8 +167,8 @@ struct ConnectionDeadline {
     tracker: Mutex<Option<Arc<()>>>,
 }
 
-impl ConnectionDeadline {
-    fn start(connection: &dyn Any, max_age: Duration, tracker: Arc<()>) -> Option<ConnectionDeadline> {
+impl ConnectionState {
+    fn start(connection: &dyn Any, max_age: Duration, tracker: Arc<()>) -> Option<ConnectionState> {
         let stream = tcp_stream(connection)?;
         // Without this timeout, a client that stops reading would hold its connection slot until `close_task` ends.
         let _ = net::set_user_timeout(stream, IDLE_TIMEOUT);
@@ -177,11 +179,11 @@ impl ConnectionDeadline {
             // An error means that the connection is already closed.
             let _ = expiring_socket.shutdown(Shutdown::Both);
         });
-        Some(ConnectionDeadline { expires_at: now() + max_age, socket, close_task, tracker: Mutex::new(Some(tracker)) })
+        Some(ConnectionState { expires_at: now() + max_age, socket, close_task, tracker: Mutex::new(Some(tracker)) })
     }
 }
 
-impl Drop for ConnectionDeadline {
+impl Drop for ConnectionState {
     fn drop(&mut self) {
         self.close_task.abort();
     }
@@ -197,12 +199,12 @@ fn tcp_stream(connection: &dyn Any) -> Option<&TcpStream> {
     Some(stream)
 }
 
-/// Resolves once the client has closed its sending side. actix-web keeps running the handler then, because a client
-/// that half-closes still expects its response.
+/// Resolves once the client has closed its sending side. A handler must watch for that itself: actix-web does not
+/// cancel the handler, because a client that half-closes may still expect its response.
 pub async fn peer_closed(request: &HttpRequest) {
     loop {
-        if let Some(connection) = request.conn_data::<ConnectionDeadline>()
-            && net::has_peer_closed(&connection.socket)
+        if let Some(state) = request.conn_data::<ConnectionState>()
+            && net::has_peer_closed(&state.socket)
         {
             return;
         }
@@ -210,11 +212,11 @@ pub async fn peer_closed(request: &HttpRequest) {
     }
 }
 
-/// Exempts an upgraded connection from the age limit and from the wait at shutdown. It enforces its own limits.
+/// Exempts an upgraded connection from the age limit and from the wait at shutdown. Its handler sets other limits.
 pub fn exempt_from_deadline(request: &HttpRequest) {
-    if let Some(deadline) = request.conn_data::<ConnectionDeadline>() {
-        deadline.close_task.abort();
-        *deadline.tracker.lock() = None;
+    if let Some(state) = request.conn_data::<ConnectionState>() {
+        state.close_task.abort();
+        *state.tracker.lock() = None;
     }
 }
 
@@ -223,7 +225,7 @@ pub fn exempt_from_deadline(request: &HttpRequest) {
 pub fn request_arrival(request: &HttpRequest) -> Arrival {
     let detector = pause::observe();
     match request.conn_data::<Arrival>() {
-        Some(connection) => detector.request_arrival(*connection),
+        Some(connection_arrival) => detector.request_arrival(*connection_arrival),
         None => detector.fresh_arrival(),
     }
 }
@@ -232,9 +234,10 @@ pub fn request_arrival(request: &HttpRequest) -> Arrival {
 /// `Connection: close` header makes the client reconnect, so no request is lost.
 pub fn close_if_expired<B>(response: &mut ServiceResponse<B>) {
     let request = response.request();
-    let is_too_old = request.conn_data::<ConnectionDeadline>().is_some_and(|deadline| now() >= deadline.expires_at);
-    let is_stale = request.conn_data::<Arrival>().is_some_and(|arrival| pause::observe().is_stale(*arrival));
-    if is_too_old || is_stale {
+    let is_too_old = request.conn_data::<ConnectionState>().is_some_and(|state| now() >= state.expires_at);
+    let was_open_during_pause =
+        request.conn_data::<Arrival>().is_some_and(|arrival| pause::observe().is_stale(*arrival));
+    if is_too_old || was_open_during_pause {
         close_connection(response);
     }
 }

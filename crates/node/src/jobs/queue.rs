@@ -31,28 +31,28 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::queue_state::{AdmissionOutcome, JobQueueState, LoadSample, Turn};
 
 /// Decode memory represented by one semaphore permit. One permit per byte would overflow tokio's 32-bit permit count.
-const BYTES_PER_PERMIT: u64 = 1024;
+const BYTES_PER_MEMORY_UNIT: u64 = 1024;
 
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct JobQueue {
     shared: Arc<Mutex<SharedQueue>>,
     /// Notified whenever a job ends.
-    finished: Arc<Notify>,
-    /// The unreserved part of `decode_bytes`, in units of [`BYTES_PER_PERMIT`].
+    job_ended: Arc<Notify>,
+    /// The unreserved part of `decode_budget_bytes`, in units of [`BYTES_PER_MEMORY_UNIT`].
     decode_memory: Arc<Semaphore>,
     /// The memory budget for all images that are being decoded.
-    decode_bytes: u64,
+    decode_budget_bytes: u64,
     workers: Recipient<QueuedImageJob>,
     limits: ImageSizeLimits,
 }
 
 impl JobQueue {
-    /// Creates a queue for the already running `workers`. `decode_bytes` limits the total memory of concurrently
-    /// decoded images.
+    /// Creates a queue for the already running `workers`. `decode_budget_bytes` limits the total memory of
+    /// concurrently decoded images.
     pub fn new(
         settings: JobAdmissionSettings,
-        decode_bytes: u64,
+        decode_budget_bytes: u64,
         limits: ImageSizeLimits,
         workers: Recipient<QueuedImageJob>,
     ) -> Self {
@@ -61,9 +61,9 @@ impl JobQueue {
                 state: JobQueueState::new(settings, time::now()),
                 waiting: BTreeMap::new(),
             })),
-            finished: Arc::new(Notify::new()),
-            decode_memory: Arc::new(Semaphore::new((decode_bytes / BYTES_PER_PERMIT) as usize)),
-            decode_bytes,
+            job_ended: Arc::new(Notify::new()),
+            decode_memory: Arc::new(Semaphore::new((decode_budget_bytes / BYTES_PER_MEMORY_UNIT) as usize)),
+            decode_budget_bytes,
             workers,
             limits,
         }
@@ -77,27 +77,27 @@ impl JobQueue {
 
     /// Returns the load with all its details.
     pub fn sample_load(&self) -> LoadSample {
-        self.state().sample_load(time::now())
+        self.lock_state().sample_load(time::now())
     }
 
     /// Returns the time that all workers have spent on jobs.
     pub(crate) fn busy_time(&self) -> Duration {
-        self.state().busy_time(time::now())
+        self.lock_state().busy_time(time::now())
     }
 
     /// Returns the load report for a client process. Its backlog omits that process's own jobs.
     pub(crate) fn report_to(&self, process: u64, is_active: bool) -> NodeReport {
-        self.state().report_to(time::now(), process, is_active)
+        self.lock_state().report_to(time::now(), process, is_active)
     }
 
     /// Records a tick of a timer that should fire once per `interval`. Late ticks indicate CPU starvation.
     pub fn record_tick(&self, now: MonotonicTime, interval: Duration) {
-        self.state().external_load.record_tick(now, interval);
+        self.lock_state().external_load.record_tick(now, interval);
     }
 
     /// Adds `load` for `duration`, replacing any load that was added before.
     pub fn set_added_load(&self, load: NodeLoad, duration: Duration) {
-        self.state().external_load.set_added(time::now(), load, duration);
+        self.lock_state().external_load.set_added(time::now(), load, duration);
     }
 
     /// Admits a job, returns the cached response for a retry, or rejects the job.
@@ -110,15 +110,16 @@ impl JobQueue {
         terms: JobTerms,
     ) -> Result<Admission, ProblemDetails> {
         // A retry replaces an earlier upload with the same ID that is stuck.
-        self.shared.lock().update(|state| state.supersede(time::now(), request.id));
+        self.shared.lock().update_and_notify(|state| state.supersede(time::now(), request.id));
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
-            let finished = self.finished.notified();
+            let job_ended = self.job_ended.notified();
             let admitted_at = time::now();
             let (turn_sender, turn_receiver) = oneshot::channel();
             let outcome = {
                 let mut shared = self.shared.lock();
-                let outcome = shared.update(|state| state.admit(admitted_at, request.id, request.size(), terms));
+                let outcome = shared
+                    .update_and_notify(|state| state.admit(admitted_at, request.id, request.memory_and_work(), terms));
                 if let AdmissionOutcome::Admitted(ticket) = outcome {
                     shared.waiting.insert(ticket, turn_sender);
                 }
@@ -132,7 +133,7 @@ impl JobQueue {
                         ticket,
                         admitted_at,
                         started_at: Arc::default(),
-                        cached: None,
+                        response_to_cache: None,
                     };
                     let job = AdmittedJob { permit, task: request.work, turn_receiver };
                     return Ok(Admission::Admitted(Box::new(job)));
@@ -146,7 +147,7 @@ impl JobQueue {
                 }
                 AdmissionOutcome::Rejected(error) => return Err(error),
                 // A job with the same ID has not ended yet. Check again whenever a job ends.
-                AdmissionOutcome::InProgress => finished.await,
+                AdmissionOutcome::InProgress => job_ended.await,
             }
         }
     }
@@ -155,12 +156,12 @@ impl JobQueue {
     pub async fn idle(&self) {
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
-            let finished = self.finished.notified();
-            let counters = self.state().admission.counters();
+            let job_ended = self.job_ended.notified();
+            let counters = self.lock_state().admission.counters();
             if counters.queued + counters.running == 0 {
                 return;
             }
-            finished.await;
+            job_ended.await;
         }
     }
 
@@ -168,27 +169,27 @@ impl JobQueue {
     pub fn track_response(&self, bytes: u64) -> ResponseMemoryGuard {
         // A pooled buffer can be larger than its content, so count the most that it may occupy.
         let bytes = max_capacity(bytes);
-        self.state().admission.begin_sending(bytes);
+        self.lock_state().admission.begin_sending(bytes);
         ResponseMemoryGuard { queue: self.clone(), bytes }
     }
 
-    /// Returns the number of `decode_memory` permits that a job needs.
+    /// Returns the number of units of `decode_memory` that a job needs.
     ///
     /// An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
-    /// eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
-    fn decode_permits(&self, task: &ImageTask, image: &[u8]) -> Result<u32, ProblemDetails> {
+    /// eventually processed, and memory use is bounded by `decode_budget_bytes` or the largest image.
+    fn memory_units_needed(&self, task: &ImageTask, image: &[u8]) -> Result<u32, ProblemDetails> {
         let required_bytes = match task {
             ImageTask::Seal { .. } => image_cloud_image::estimate_seal_memory(image.len() as u64),
             ImageTask::Label { .. } => {
                 image_cloud_image::estimate_label_memory(image, &self.limits).map_err(|error| error.problem())?
             }
         };
-        let reserved_bytes = required_bytes.min(self.decode_bytes);
-        Ok(reserved_bytes.div_ceil(BYTES_PER_PERMIT) as u32)
+        let reserved_bytes = required_bytes.min(self.decode_budget_bytes);
+        Ok(reserved_bytes.div_ceil(BYTES_PER_MEMORY_UNIT) as u32)
     }
 
-    /// Locks the state. Changes that can start or reject a job must use [`SharedQueue::update`] instead.
-    fn state(&self) -> MappedMutexGuard<'_, JobQueueState<CachedJobResponse>> {
+    /// Locks the state. Changes that can start or reject a job must use [`SharedQueue::update_and_notify`] instead.
+    fn lock_state(&self) -> MappedMutexGuard<'_, JobQueueState<CachedJobResponse>> {
         MutexGuard::map(self.shared.lock(), |shared| &mut shared.state)
     }
 }
@@ -205,7 +206,7 @@ pub struct JobAdmissionRequest {
 
 impl JobAdmissionRequest {
     /// Returns the memory to reserve for the image, in bytes, and the amount of work.
-    fn size(&self) -> (u64, JobWork) {
+    fn memory_and_work(&self) -> (u64, JobWork) {
         let operation = match self.work {
             ImageTask::Seal { .. } => ImageJobKind::Seal,
             ImageTask::Label { .. } => ImageJobKind::Label,
@@ -260,7 +261,7 @@ struct SharedQueue {
 
 impl SharedQueue {
     /// Changes the state, and then notifies each request whose job may now start or has been rejected.
-    fn update<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
+    fn update_and_notify<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
         let result = change(&mut self.state);
         for (ticket, turn) in self.state.take_turns() {
             if let Some(turn_sender) = self.waiting.remove(&ticket) {
@@ -294,20 +295,22 @@ impl AdmittedJob {
             Ok(Err(eviction)) = &mut turn_receiver => return Err(eviction.into()),
             image = upload => image?,
         };
-        let decode_permits = queue.decode_permits(&task, &image)?;
+        let memory_units = queue.memory_units_needed(&task, &image)?;
 
-        // Wait for a free worker, and then for the memory to decode the image.
-        let admitted_at = job_permit.admitted_at;
+        // Wait for a free worker.
         let queued_at = time::now();
-        queue.shared.lock().update(|state| state.enqueue(queued_at, job_permit.ticket));
-        let decision = turn_receiver.await.map_err(|_| stopping_error())?;
-        if let Err(rejection) = decision {
+        queue.shared.lock().update_and_notify(|state| state.enqueue(queued_at, job_permit.ticket));
+        let turn = turn_receiver.await.map_err(|_| stopping_error())?;
+        if let Err(rejection) = turn {
             return Err(rejection.into());
         }
+
+        // Wait for the memory to decode the image.
         let decode_memory = queue.decode_memory.clone();
-        let memory_permit = decode_memory.acquire_many_owned(decode_permits).await.map_err(|_| stopping_error())?;
+        let memory_permit = decode_memory.acquire_many_owned(memory_units).await.map_err(|_| stopping_error())?;
 
         // Run the job. The worker fills in the start time.
+        let admitted_at = job_permit.admitted_at;
         let started_at_cell = job_permit.started_at.clone();
         let job = QueuedImageJob { ticket: job_permit, work: task, image, permit: memory_permit };
         let result = queue.workers.send(job).await.map_err(|_| stopping_error())?;
@@ -328,7 +331,7 @@ pub struct ResponseMemoryGuard {
 
 impl Drop for ResponseMemoryGuard {
     fn drop(&mut self) {
-        self.queue.state().admission.end_sending(self.bytes);
+        self.queue.lock_state().admission.end_sending(self.bytes);
     }
 }
 
@@ -340,13 +343,13 @@ pub struct JobPermit {
     admitted_at: MonotonicTime,
     started_at: Arc<OnceLock<MonotonicTime>>,
     /// The response to cache when the slot is released. `None` unless the job has completed.
-    cached: Option<CachedJobResponse>,
+    response_to_cache: Option<CachedJobResponse>,
 }
 
 impl JobPermit {
     /// Marks the job as running.
     pub fn start(&mut self) {
-        let mut state = self.queue.state();
+        let mut state = self.queue.lock_state();
         let started_at = *self.started_at.get_or_init(time::now);
         state.start(started_at, self.ticket);
     }
@@ -356,23 +359,23 @@ impl JobPermit {
         let output = CompletedJob { image: output_image, took: time::now().since(self.admitted_at) };
         let bytes = input_image.len() as u64;
         let checksum = crc32fast::hash(input_image);
-        self.cached = Some(CachedJobResponse { output: output.clone(), task, bytes, checksum });
+        self.response_to_cache = Some(CachedJobResponse { output: output.clone(), task, bytes, checksum });
         output
     }
 }
 
 impl Drop for JobPermit {
     fn drop(&mut self) {
-        let response_with_size = self.cached.take().map(|response| {
+        let response_with_size = self.response_to_cache.take().map(|response| {
             let size = max_capacity(response.output.image.len() as u64);
             (response, size)
         });
 
         let mut shared = self.queue.shared.lock();
         shared.waiting.remove(&self.ticket);
-        shared.update(|state| state.end(time::now(), self.ticket, response_with_size));
+        shared.update_and_notify(|state| state.end(time::now(), self.ticket, response_with_size));
         drop(shared);
-        self.queue.finished.notify_waiters();
+        self.queue.job_ended.notify_waiters();
     }
 }
 

@@ -99,7 +99,7 @@ impl<R: Clone> JobQueueState<R> {
             self.jobs.iter().find(|(ticket, job)| job.id == id && self.scheduler.is_slow_upload(now, **ticket));
         let Some((&ticket, _)) = stuck_upload else { return };
         let detail = "a newer upload with the same request ID has replaced this one; hint: use its response";
-        self.reject(now, ticket, ProblemDetails::new(ProblemCode::Dropped, detail));
+        self.reject_admitted(now, ticket, ProblemDetails::new(ProblemCode::Dropped, detail));
     }
 
     /// Decides on a job whose image has not been read yet. An admitted job must end with [`JobQueueState::end`].
@@ -114,8 +114,7 @@ impl<R: Clone> JobQueueState<R> {
     ) -> AdmissionOutcome<R> {
         let is_too_late = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
 
-        // While the queue is full, evict jobs of the client that has the most jobs. The busy error goes either to the
-        // evicted job or to the new one.
+        // Take a slot. While the queue is full, make room by evicting jobs of the client that has the most jobs.
         loop {
             let busy = match self.admission.try_admit(now, id, bytes) {
                 JobAdmissionDecision::Admitted => break,
@@ -125,13 +124,10 @@ impl<R: Clone> JobQueueState<R> {
             };
             let error = busy_error(&format!("limit on {} reached", busy.bound), busy.retry_after);
             // Evict nothing for a job that would miss its deadline anyway.
-            if is_too_late {
-                return AdmissionOutcome::Rejected(error);
-            }
-            match self.job_to_evict(terms.client, bytes) {
-                Some(evicted) => self.reject(now, evicted, error),
-                None => return AdmissionOutcome::Rejected(error),
-            }
+            let victim = if is_too_late { None } else { self.job_to_evict(terms.client, bytes) };
+            let Some(victim) = victim else { return AdmissionOutcome::Rejected(error) };
+            // The evicted job gets the busy error in place of the new one.
+            self.reject_admitted(now, victim, error);
         }
 
         // The deadline is enforced only now, so that a late retry still gets its cached response above.
@@ -175,11 +171,7 @@ impl<R: Clone> JobQueueState<R> {
         let excluded_process = None;
         let backlog = self.backlog(now, excluded_process);
 
-        // The admission controller's smoothed load is the sum of the simulated load and the jobs' load. `with_total`
-        // subtracts the former, which would otherwise count twice, because `non_job_load` also includes it.
-        let simulated = LoadParts { simulated: self.simulated_load, ..LoadParts::default() };
-        let smoothed_job_load = simulated.with_total(self.admission.load(now)).jobs;
-        let smoothed = LoadParts { jobs: smoothed_job_load, ..non_job_load };
+        let smoothed = LoadParts { jobs: self.smoothed_job_load(now), ..non_job_load };
 
         let jobs_per_worker = NodeLoad::from(f64::from(backlog.jobs) / f64::from(self.workers));
         let instantaneous = LoadParts { jobs: jobs_per_worker, ..non_job_load };
@@ -192,6 +184,13 @@ impl<R: Clone> JobQueueState<R> {
         }
     }
 
+    /// Returns the smoothed load of the jobs alone.
+    fn smoothed_job_load(&mut self, now: MonotonicTime) -> NodeLoad {
+        let jobs_and_simulated = self.admission.load(now);
+        let jobs_hundredths = jobs_and_simulated.hundredths().saturating_sub(self.simulated_load.hundredths());
+        NodeLoad::from_hundredths(jobs_hundredths)
+    }
+
     /// Returns the time that all workers have spent on jobs, including the running ones.
     pub fn busy_time(&self, now: MonotonicTime) -> Duration {
         let start_times = self.jobs.values().filter_map(|job| job.started_at);
@@ -202,14 +201,14 @@ impl<R: Clone> JobQueueState<R> {
     /// Returns the load report for a client process. Its backlog omits that process's own jobs.
     pub fn report_to(&self, now: MonotonicTime, process: u64, is_active: bool) -> NodeReport {
         let excluded_process = None;
-        let jobs_of_all_processes = u64::from(self.scheduler.backlog(now, excluded_process).jobs);
+        let open_jobs = u64::from(self.scheduler.backlog(now, excluded_process).jobs);
         NodeReport {
             is_active,
             workers: self.workers,
             others: self.backlog(now, Some(process)),
             jobs_ahead: self.scheduler.jobs_ahead_of(process),
             extra_load: self.non_job_load(now).total(),
-            jobs_ended: self.admission.counters().accepted - jobs_of_all_processes,
+            jobs_ended: self.admission.counters().accepted - open_jobs,
         }
     }
 
@@ -233,7 +232,7 @@ impl<R: Clone> JobQueueState<R> {
                 SchedulerEffect::Start(ticket) => self.turns.push((ticket, Ok(()))),
                 SchedulerEffect::Reject(ticket) => {
                     let retry_after = self.admission.record_rejection();
-                    self.reject(now, ticket, busy_error(TOO_LATE, retry_after));
+                    self.reject_admitted(now, ticket, busy_error(TOO_LATE, retry_after));
                 }
             }
         }
@@ -249,7 +248,7 @@ impl<R: Clone> JobQueueState<R> {
     }
 
     /// Rejects a job that has been admitted.
-    fn reject(&mut self, now: MonotonicTime, ticket: Ticket, error: ProblemDetails) {
+    fn reject_admitted(&mut self, now: MonotonicTime, ticket: Ticket, error: ProblemDetails) {
         let response = None;
         self.release(now, ticket, response);
         self.turns.push((ticket, Err(error)));
@@ -260,17 +259,18 @@ impl<R: Clone> JobQueueState<R> {
         self.scheduler.remove(ticket);
         let Some(job) = self.jobs.remove(&ticket) else { return };
 
-        let mut phase = JobPhase::Queued;
-        let mut was_paused = false;
-        if let Some(started_at) = job.started_at {
-            let took = now.since(started_at);
+        let phase = match job.started_at {
+            Some(started_at) => JobPhase::Running { took: now.since(started_at) },
+            None => JobPhase::Queued,
+        };
+        if let JobPhase::Running { took } = phase {
             self.ended_jobs_time += took;
-            phase = JobPhase::Running { took };
-            was_paused = self.external_load.was_paused_since(now, started_at);
         }
 
         // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
-        let counts_toward_speed = response.is_some() && !was_paused;
+        let has_succeeded = response.is_some();
+        let was_paused = job.started_at.is_some_and(|started_at| self.external_load.was_paused_since(now, started_at));
+        let counts_toward_speed = has_succeeded && !was_paused;
         self.service_time.finish(now, ticket, counts_toward_speed);
         self.admission.finish(now, job.id, job.bytes, phase, response);
     }

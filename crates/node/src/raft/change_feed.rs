@@ -50,14 +50,14 @@ impl ChangeFeed {
         ChangeFeed { recent: Arc::new(Mutex::new(recent)), revision: Arc::new(watch::Sender::new(revision)) }
     }
 
-    fn recent(&self) -> MutexGuard<'_, RecentChanges> {
+    fn lock_recent(&self) -> MutexGuard<'_, RecentChanges> {
         self.recent.lock()
     }
 
     /// Appends the changes of one log entry, in revision order, and wakes the watchers.
     pub fn push(&self, changes: Vec<KvChange>) {
         let Some(revision) = changes.last().map(|change| change.revision()) else { return };
-        let mut recent = self.recent();
+        let mut recent = self.lock_recent();
         recent.push(revision, changes);
         recent.evict();
         drop(recent);
@@ -66,7 +66,7 @@ impl ChangeFeed {
 
     /// Clears the feed after a snapshot has replaced the ledger, which is now at `revision`.
     pub fn reset(&self, revision: u64) {
-        *self.recent() = RecentChanges { complete_after: revision, ..RecentChanges::default() };
+        *self.lock_recent() = RecentChanges { complete_after: revision, ..RecentChanges::default() };
         self.revision.send_replace(revision);
     }
 
@@ -78,23 +78,24 @@ impl ChangeFeed {
         prefix: &[u8],
         limit: usize,
     ) -> Result<(Vec<KvChange>, u64), RevisionCompacted> {
-        let recent = self.recent();
+        let recent = self.lock_recent();
         if revision < recent.complete_after {
             return Err(RevisionCompacted { after: recent.complete_after });
         }
         let start = recent.changes.partition_point(|change| change.revision() <= revision);
         let mut matches: Vec<KvChange> = Vec::new();
-        let mut last_revision = revision;
+        let mut scanned_up_to = revision;
         for change in recent.changes.range(start..) {
-            if matches.len() >= limit && change.revision() != last_revision {
-                return Ok((matches, last_revision));
+            let starts_new_revision = change.revision() != scanned_up_to;
+            if matches.len() >= limit && starts_new_revision {
+                break;
             }
-            last_revision = change.revision();
+            scanned_up_to = change.revision();
             if change.key().starts_with(prefix) {
                 matches.push(change.clone());
             }
         }
-        Ok((matches, last_revision))
+        Ok((matches, scanned_up_to))
     }
 
     /// Subscribes to the revision of the latest change.
@@ -128,6 +129,12 @@ struct Weight {
     bytes: usize,
 }
 
+impl Weight {
+    fn reaches_limit(self) -> bool {
+        self.changes >= RETAINED_CHANGES || self.bytes >= RETAINED_BYTES
+    }
+}
+
 impl RecentChanges {
     fn push(&mut self, revision: u64, changes: Vec<KvChange>) {
         let bytes: usize = changes.iter().map(KvChange::size_bytes).sum();
@@ -147,7 +154,7 @@ impl RecentChanges {
         while let Some(&RetainedEntry { revision, change_count, weight }) = self.entries.front() {
             let rest =
                 Weight { changes: self.weight.changes - weight.changes, bytes: self.weight.bytes - weight.bytes };
-            if rest.changes < RETAINED_CHANGES && rest.bytes < RETAINED_BYTES {
+            if !rest.reaches_limit() {
                 break;
             }
             self.entries.pop_front();
@@ -180,12 +187,12 @@ mod tests {
         feed.push(vec![change(11, "a/1"), change(11, "b/1")]);
         feed.push(vec![change(12, "a/2")]);
         let keys = |matches: &[KvChange]| matches.iter().map(|change| change.key().clone()).collect::<Vec<_>>();
-        let (matches, last_revision) = feed.changes_after(10, b"a/", 100).unwrap();
-        assert_eq!((keys(&matches), last_revision), (vec![Bytes::from("a/1"), Bytes::from("a/2")], 12));
+        let (matches, scanned_up_to) = feed.changes_after(10, b"a/", 100).unwrap();
+        assert_eq!((keys(&matches), scanned_up_to), (vec![Bytes::from("a/1"), Bytes::from("a/2")], 12));
         assert_eq!(feed.changes_after(12, b"", 100).unwrap(), (Vec::new(), 12));
         assert_eq!(feed.changes_after(9, b"", 100), Err(RevisionCompacted { after: 10 }));
-        let (matches, last_revision) = feed.changes_after(10, b"", 1).unwrap();
-        assert_eq!((matches.len(), last_revision), (2, 11), "a revision must not be split");
+        let (matches, scanned_up_to) = feed.changes_after(10, b"", 1).unwrap();
+        assert_eq!((matches.len(), scanned_up_to), (2, 11), "a revision must not be split");
 
         for revision in 13..13 + RETAINED_CHANGES as u64 {
             feed.push(vec![change(revision, "k")]);

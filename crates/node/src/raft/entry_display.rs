@@ -38,11 +38,17 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<RaftLogEntry
         }
         Payload::Normal(RaftCommand::ProveLeadership) => "leader confirmed its quorum".to_owned(),
         Payload::Normal(RaftCommand::Level(level)) => format!("cluster version set to {level}"),
-        Payload::Normal(RaftCommand::Ledger { writes, .. }) if !writes.is_empty() => {
-            join_truncated(writes.iter().map(describe_write), "; ")
+        Payload::Normal(RaftCommand::Ledger { writes, .. }) => {
+            let is_tick = writes.is_empty();
+            if is_tick && !include_ticks {
+                return None;
+            }
+            if is_tick {
+                "ledger time advanced".to_owned()
+            } else {
+                join_truncated(writes.iter().map(describe_write), "; ")
+            }
         }
-        Payload::Normal(RaftCommand::Ledger { .. }) if include_ticks => "ledger time advanced".to_owned(),
-        Payload::Normal(RaftCommand::Ledger { .. }) => return None,
     };
     Some(RaftLogEntrySummary { entry: position.length, term: position.term, does: description })
 }

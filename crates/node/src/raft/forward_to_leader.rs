@@ -73,34 +73,36 @@ pub fn has_other_leader(view: &RaftView, leader: NodeId) -> bool {
 
 /// Commits a write locally if this node is the leader, and otherwise forwards it to the leader.
 pub async fn write(node: &impl ForwardingHost, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
-    let group = node.raft();
-    let leader = match group.ensure_leader() {
-        Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
-        // This node is the leader, or knows of none. In the latter case, the local attempt produces the error.
-        _ => return write_locally(node, write).await,
-    };
-    match call_leader(node, leader, RaftRpcRequest::Write(Box::new(write))).await? {
-        Ok(RaftRpcResponse::Written(result)) => Ok(result?),
+    let Some(leader) = remote_leader(node.raft()) else { return write_locally(node, write).await };
+    match call_leader(node, leader, RaftRpcRequest::Write(Box::new(write))).await {
+        CallOutcome::Responded(RaftRpcResponse::Written(result)) => result.map_err(ProposeError::from),
+        CallOutcome::Responded(_) => {
+            Err(ProposeError::Unknown(RaftRpcError::UnexpectedResponse { to: leader }.to_string()))
+        }
         // The peer refused the request without executing it, so the caller can safely retry on another leader.
-        Err(RaftRpcError::Rejected { .. }) => Err(ProposeError::NotLeader { leader: None }),
-        Err(RaftRpcError::Transport(_)) => Err(ProposeError::LeaderLost),
-        Ok(_) => Err(ProposeError::Unknown(RaftRpcError::UnexpectedResponse { to: leader }.to_string())),
-        Err(error) => Err(ProposeError::Unknown(error.to_string())),
+        CallOutcome::Failed(RaftRpcError::Rejected { .. }) => Err(ProposeError::NotLeader { leader: None }),
+        CallOutcome::Failed(RaftRpcError::Transport(_)) | CallOutcome::LeaderChanged => Err(ProposeError::LeaderLost),
+        CallOutcome::Failed(error) => Err(ProposeError::Unknown(error.to_string())),
     }
 }
 
 /// Waits until this node has applied all entries committed before the call.
 pub async fn read_barrier(node: &impl ForwardingHost) -> Result<(), ProposeError> {
     let group = node.raft();
-    let leader = match group.ensure_leader() {
-        Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
-        // As in `write`, there is no other node to forward to.
-        _ => return group.read_barrier().await,
-    };
+    let Some(leader) = remote_leader(group) else { return group.read_barrier().await };
     match call_leader(node, leader, RaftRpcRequest::ReadIndex).await {
-        Ok(Ok(RaftRpcResponse::ReadIndex(entries))) => group.wait_until_applied(entries?).await,
+        CallOutcome::Responded(RaftRpcResponse::ReadIndex(entries)) => group.wait_until_applied(entries?).await,
         // ReadIndex has no side effects, so the caller can retry on the next leader.
         _ => Err(ProposeError::NotLeader { leader: None }),
+    }
+}
+
+/// Returns the leader, if another node is known to lead. Otherwise, requests run locally, where they fail unless this
+/// node is the leader.
+fn remote_leader(group: &RaftGroup<impl AsyncRuntime>) -> Option<MemberId> {
+    match group.ensure_leader() {
+        Err(ProposeError::NotLeader { leader }) => leader,
+        _ => None,
     }
 }
 
@@ -116,14 +118,15 @@ pub(super) fn connect_to_leader(group: RaftGroup<Tokio>, leader: MemberId) {
     });
 }
 
+enum CallOutcome {
+    Responded(RaftRpcResponse),
+    Failed(RaftRpcError),
+    /// Another node became the leader before a response arrived.
+    LeaderChanged,
+}
+
 /// Sends a request to the leader. Aborts on a leader change, because the old leader may be unresponsive.
-///
-/// The outer error reports that leader change. The inner result is that of the RPC.
-async fn call_leader(
-    node: &impl ForwardingHost,
-    leader: MemberId,
-    request: RaftRpcRequest,
-) -> Result<Result<RaftRpcResponse, RaftRpcError>, ProposeError> {
+async fn call_leader(node: &impl ForwardingHost, leader: MemberId, request: RaftRpcRequest) -> CallOutcome {
     node.count_forwarded_call();
     let group = node.raft();
     let call = network::call(node.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT);
@@ -131,8 +134,11 @@ async fn call_leader(
         // If both are ready, prefer the response to an unknown outcome. The fixed order also keeps simulations
         // deterministic.
         biased;
-        response = call => Ok(response),
-        true = node.wait_for_other_leader(leader.node) => Err(ProposeError::LeaderLost),
+        result = call => match result {
+            Ok(response) => CallOutcome::Responded(response),
+            Err(error) => CallOutcome::Failed(error),
+        },
+        true = node.wait_for_other_leader(leader.node) => CallOutcome::LeaderChanged,
     }
 }
 

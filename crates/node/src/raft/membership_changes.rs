@@ -67,13 +67,15 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let effective = &server_metrics.membership_config;
         let committed = &server_metrics.committed_membership_config;
         let configs = effective.get_joint_config();
+        // `configs` has one set of voters, or the old and then the new set in a joint configuration.
+        let next_voters = configs.last().cloned().unwrap_or_default();
         // Include the committed members, so that a member keeps its address until its removal is committed.
         let addresses =
             committed.nodes().chain(effective.nodes()).map(|(member, address)| (*member, address.clone())).collect();
         Membership {
             places: addresses,
             voters: effective.voter_ids().collect(),
-            next_voters: configs.last().cloned().unwrap_or_default(),
+            next_voters,
             removed: self.machine().applied().state.removed().collect(),
             log_length: log_position(*effective.log_id()).length,
         }
@@ -174,16 +176,18 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     pub async fn finish_abandoned_changes(self) {
         let mut changes = ServerChanges::new(&self);
         loop {
-            let membership = self.membership();
-            if !membership.is_changing() {
-                let is_running = changes.next().await;
-                if !is_running {
+            let mut membership = self.membership();
+            while !membership.is_changing() {
+                let is_raft_running = changes.next().await;
+                if !is_raft_running {
                     return;
                 }
-                continue;
+                membership = self.membership();
             }
+
             TypeConfig::<R>::sleep(JOINT_CONFIG_TIMEOUT).await;
-            if self.membership() == membership {
+            let is_abandoned = self.membership() == membership;
+            if is_abandoned {
                 match self.finish_change(&membership).await {
                     Ok(()) => {}
                     Err(MembershipError::Stopped(_)) => return,
@@ -207,7 +211,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             let server_metrics = self.raft().server_metrics().borrow_watched().clone();
             server_metrics.membership_config.as_ref().clone()
         };
-        // The change was validated against `membership` and must not be applied to any other.
+        // The change was validated against `membership` and must not be applied to any other. A membership is
+        // identified by `log_length`, the position of its entry.
         if log_position(*current.log_id()).length != membership.log_length {
             return Err(MembershipError::Changed);
         }
@@ -230,7 +235,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 // membership has changed nevertheless, the first entry of a joint change may already be in the log.
                 // `finish_abandoned_changes` completes such a change later, so the outcome is unknown.
                 let effective = self.raft().with_raft_state(|state| *state.membership_state.effective().log_id()).await;
-                if effective != Ok(last_membership_log_id) {
+                let may_have_changed = effective != Ok(last_membership_log_id);
+                if may_have_changed {
                     return Err(MembershipError::Unknown("the change was interrupted".to_owned()));
                 }
                 let can_retry = self.lacks_only_lease(&rejection) && TypeConfig::<R>::now() < lease_deadline;

@@ -331,6 +331,7 @@ impl RaftPeerClient {
     }
 
     /// Updates the link's health after an append or a heartbeat. `latency` is `None` if the request failed.
+    /// Any request without entries counts as a heartbeat, but only the `Lease` lane measures the round trip.
     fn record_append_result(&self, sent_at: MonotonicTime, has_entries: bool, latency: Option<Duration>) {
         let mut health_by_member = self.replication_health.lock();
         let health = health_by_member.entry(self.target).or_default();
@@ -338,13 +339,17 @@ impl RaftPeerClient {
             health.round_trip = latency.unwrap_or_default();
         }
         let has_succeeded = latency.is_some();
-        if has_succeeded {
-            if has_entries {
-                health.last_append_loss = None;
-            } else {
+        let is_heartbeat = !has_entries;
+        if is_heartbeat {
+            if has_succeeded {
                 health.last_heartbeat_ack = time::now();
             }
-        } else if has_entries && health.last_heartbeat_ack > sent_at {
+            return;
+        }
+
+        if has_succeeded {
+            health.last_append_loss = None;
+        } else if health.last_heartbeat_ack > sent_at {
             // The member acknowledged a heartbeat in the meantime, so it is running and the link lost the append.
             health.last_append_loss = Some(time::now());
         }
@@ -399,6 +404,7 @@ where
             while request.entries.is_empty() {
                 match TypeConfig::<R>::timeout_at(deadline, requests.next()).await {
                     Ok(Some(newer)) => request = newer,
+                    // The input has ended, so the held request is the last item.
                     Ok(None) => return Some((request, None)),
                     Err(_timeout) => break,
                 }
@@ -549,15 +555,11 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let max_delay = if self.append_lane == RaftConnectionKind::Snapshot {
-            MAX_SNAPSHOT_RETRY_DELAY
-        } else {
-            UNREACHABLE_RETRY_DELAY
-        };
-        // The delay between snapshot attempts doubles up to its maximum. For other requests, the first delay is already
-        // the maximum, so it stays constant.
-        let delays =
-            std::iter::successors(Some(UNREACHABLE_RETRY_DELAY), move |delay| Some((*delay * 2).min(max_delay)));
+        if self.append_lane != RaftConnectionKind::Snapshot {
+            return Some(Backoff::new(std::iter::repeat(UNREACHABLE_RETRY_DELAY)));
+        }
+        let double = |delay: &Duration| Some((*delay * 2).min(MAX_SNAPSHOT_RETRY_DELAY));
+        let delays = std::iter::successors(Some(UNREACHABLE_RETRY_DELAY), double);
         Some(Backoff::new(delays))
     }
 }

@@ -242,24 +242,33 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     async fn run(mut self) {
         loop {
             let timeout = if self.may_have_more_to_expire { Duration::ZERO } else { EXPIRY_CHECK_INTERVAL };
-            match self.recv_timeout(timeout).await {
-                Some(first) => {
-                    let mut batch = self.collect_batch(first).await;
-                    let timestamps = self.admit_batch(&mut batch);
-                    // The timestamps must be taken before this check. If the process pauses after the check, the entry
-                    // still has timestamps from before the pause, so it cannot evict the cached results that identify
-                    // these writes as duplicates.
-                    reject_stale_writes(&mut batch, self.clocks.observe_pauses());
-                    if batch.is_empty() {
-                        // Every write was rejected, so no regular entry advances the ledger time. Advance it anyway,
-                        // or a full deduplication table would never evict its results.
-                        self.advance_time().await;
-                    } else {
-                        self.commit(timestamps, batch).await;
-                    }
+            let Some(first) = self.recv_timeout(timeout).await else {
+                if self.queue.is_closed() {
+                    return;
                 }
-                None if self.queue.is_closed() => return,
-                None => self.advance_time().await,
+                self.advance_time().await;
+                continue;
+            };
+
+            let mut batch = self.collect_batch(first).await;
+            let max_kv_dedup_bytes = self.max_kv_dedup_bytes;
+            let timestamps = self.with_next_timestamps(|ledger, timestamps, is_leader| {
+                if is_leader {
+                    reject_over_dedup_limit(&mut batch, ledger, max_kv_dedup_bytes);
+                }
+                timestamps
+            });
+            // The timestamps must be taken before this check. If the process pauses after the check, the entry still
+            // has timestamps from before the pause, so it cannot evict the cached results that identify these writes
+            // as duplicates.
+            reject_stale_writes(&mut batch, self.clocks.observe_pauses());
+
+            if batch.is_empty() {
+                // Every write was rejected, so no regular entry advances the ledger time. Advance it anyway, or a full
+                // deduplication table would never evict its results.
+                self.advance_time().await;
+            } else {
+                self.commit(timestamps, batch).await;
             }
         }
     }
@@ -302,7 +311,8 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
 
             write_count += next.writes.len();
             bytes += next.reservation.bytes;
-            if write_count > MAX_WRITES_PER_ENTRY || bytes > MAX_ENTRY_BYTES {
+            let overflows_entry = write_count > MAX_WRITES_PER_ENTRY || bytes > MAX_ENTRY_BYTES;
+            if overflows_entry {
                 self.carry_over = Some(next);
                 break;
             }
@@ -311,29 +321,9 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         batch
     }
 
-    /// Rejects and removes the proposals whose results would not fit in the deduplication table, and returns the
-    /// timestamps for the next entry.
-    fn admit_batch(&mut self, batch: &mut Vec<WriteProposal>) -> EntryTimestamps {
-        let max_kv_dedup_bytes = self.max_kv_dedup_bytes;
-        self.with_ledger(|ledger, timestamps, is_leader| {
-            let is_kv_table_full = ledger.dedup_bytes() > max_kv_dedup_bytes;
-            let is_command_table_full = ledger.unrecorded_dedup_bytes() > MAX_COMMAND_DEDUP_BYTES;
-            if is_leader && (is_kv_table_full || is_command_table_full) {
-                reject_inadmissible(batch, |write| {
-                    let exceeds_limit = match &write.request {
-                        LedgerRequest::Kv(_) => is_kv_table_full,
-                        _ => is_command_table_full && !is_exempt_from_dedup_limit(write),
-                    };
-                    // A duplicate needs no space, because its result is already in the table.
-                    !exceeds_limit || ledger.is_duplicate(write)
-                });
-            }
-            timestamps
-        })
-    }
-
-    /// Calls the closure with the ledger, the timestamps for the next entry, and whether this node is the leader.
-    fn with_ledger<T>(&mut self, read: impl FnOnce(&Ledger, EntryTimestamps, bool) -> T) -> T {
+    /// Advances the leader clock to obtain the next entry's timestamps. Then calls `read` with the locked ledger, those
+    /// timestamps, and whether this node is the leader.
+    fn with_next_timestamps<T>(&mut self, read: impl FnOnce(&Ledger, EntryTimestamps, bool) -> T) -> T {
         let (is_leader, term) = {
             let metrics = self.group.raft().server_metrics();
             let metrics = metrics.borrow_watched();
@@ -456,12 +446,28 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// to expire now, or if something will expire later and the ledger time has not advanced for
     /// [`IDLE_TICK_INTERVAL_MS`].
     fn empty_entry_timestamps(&mut self) -> Option<EntryTimestamps> {
-        self.with_ledger(|ledger, timestamps, is_leader| {
+        self.with_next_timestamps(|ledger, timestamps, is_leader| {
             let EntryTimestamps { stamp, date } = timestamps;
             let is_tick_due = ledger.has_pending_expiry() && stamp.0 >= ledger.stamp().0 + IDLE_TICK_INTERVAL_MS;
             let is_expiry_due = ledger.has_expired_keys(stamp) || ledger.is_expiry_due(date);
             if is_leader && (is_tick_due || is_expiry_due) { Some(timestamps) } else { None }
         })
+    }
+}
+
+/// Rejects and removes the proposals whose results would not fit in their deduplication table.
+fn reject_over_dedup_limit(batch: &mut Vec<WriteProposal>, ledger: &Ledger, max_kv_dedup_bytes: u64) {
+    let is_kv_table_full = ledger.dedup_bytes() > max_kv_dedup_bytes;
+    let is_command_table_full = ledger.unrecorded_dedup_bytes() > MAX_COMMAND_DEDUP_BYTES;
+    if is_kv_table_full || is_command_table_full {
+        reject_inadmissible(batch, |write| {
+            let fits = match &write.request {
+                LedgerRequest::Kv(_) => !is_kv_table_full,
+                _ => !is_command_table_full || is_exempt_from_dedup_limit(write),
+            };
+            // A duplicate needs no space, because its result is already in the table.
+            fits || ledger.is_duplicate(write)
+        });
     }
 }
 

@@ -60,14 +60,32 @@ impl RoleTracker {
         candidacy_reason: impl FnOnce() -> &'static str,
     ) -> Vec<String> {
         let term = Term(vote.leader_id().term);
-        let voted_for = vote.leader_id().voted_for;
         let mut lines = Vec::new();
-        if voted_for == self.me && term > self.last_candidacy {
+        let is_new_candidacy = vote.leader_id().voted_for == self.me && term > self.last_candidacy;
+        if is_new_candidacy {
             self.last_candidacy = term;
             self.logged = Some(LoggedRole { role: RaftRole::Candidate, term, leader: None });
             lines.push(format!("became candidate for term {term}: {}", candidacy_reason()));
         }
 
+        if let Some(current) = self.settled_role(state, vote)
+            && self.should_log(current)
+        {
+            let role = current.role;
+            lines.push(match current.leader {
+                Some(leader) => format!("became {role} in term {term}; the leader is node {leader}"),
+                None => format!("became {role} in term {term}"),
+            });
+            self.logged = Some(current);
+        }
+        lines
+    }
+
+    /// Returns this node's role. Returns `None` during a candidacy or a shutdown, and for leadership from before the
+    /// restart.
+    fn settled_role(&self, state: ServerState, vote: Vote) -> Option<LoggedRole> {
+        let term = Term(vote.leader_id().term);
+        let voted_for = vote.leader_id().voted_for;
         // A vote is committed once a quorum has granted it, which makes `voted_for` the leader.
         let is_elected = vote.is_committed() && voted_for == self.me;
         let is_following = vote.is_committed() && voted_for != self.me;
@@ -77,26 +95,19 @@ impl RoleTracker {
             ServerState::Leader if is_elected && is_vote_since_startup => RaftRole::Leader,
             ServerState::Follower => RaftRole::Follower,
             ServerState::Learner => RaftRole::Learner,
-            // A candidacy was logged above. Neither a shutdown nor leadership from before the restart is logged.
-            _ => return lines,
+            _ => return None,
         };
-        let current = LoggedRole { role, term, leader };
-        if self.logged == Some(current) {
-            return lines;
-        }
+        Some(LoggedRole { role, term, leader })
+    }
 
+    /// Winning an election and stepping down are logged immediately. Other changes are logged once the leader is known.
+    fn should_log(&self, current: LoggedRole) -> bool {
+        if self.logged == Some(current) {
+            return false;
+        }
         let was_leader_or_candidate =
             self.logged.is_some_and(|logged| matches!(logged.role, RaftRole::Leader | RaftRole::Candidate));
-        let line = match leader {
-            Some(leader) => format!("became {role} in term {term}; the leader is node {leader}"),
-            // Winning an election and stepping down are logged immediately.
-            None if role == RaftRole::Leader || was_leader_or_candidate => format!("became {role} in term {term}"),
-            // Otherwise, the change is logged once the leader is known.
-            None => return lines,
-        };
-        lines.push(line);
-        self.logged = Some(current);
-        lines
+        current.role == RaftRole::Leader || was_leader_or_candidate || current.leader.is_some()
     }
 }
 

@@ -104,7 +104,7 @@ impl RaftNode {
     /// Runs the admission checks that can reject a write before it is queued.
     fn admit(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         self.group.ensure_leader()?;
-        self.check_capacity(write)?;
+        self.reserve_capacity(write)?;
         // Signatures are verified against the cluster time, which a new leader knows only after receiving clock samples
         // from a quorum. Until then, `NotLeader` makes the client retry.
         let needs_cluster_time = !matches!(write.request, LedgerRequest::Kv(_));
@@ -117,14 +117,14 @@ impl RaftNode {
     /// Rejects a write that would exceed the ledger's size limit or fill the disks. Delete-only and duplicate writes are
     /// always admitted. Viewing an image is also a write. It gets extra headroom and skips the disk check, so that a
     /// full store does not prevent users from viewing their images.
-    fn check_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
+    fn reserve_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
         let mut limit = self.max_ledger_bytes;
         if write.is_view() {
             limit += self.max_ledger_bytes / VIEW_HEADROOM_DIVISOR;
         } else {
-            self.check_disk_space(write, ledger)?;
+            self.reserve_disk_space(write, ledger)?;
         }
         if ledger.has_capacity_for(write, limit) {
             Ok(())
@@ -134,7 +134,7 @@ impl RaftNode {
     }
 
     /// Counts the write against the free disk space, and rejects it if this node or a majority has too little.
-    fn check_disk_space(&self, write: &LedgerWriteCommand, ledger: &Ledger) -> Result<(), ProposeError> {
+    fn reserve_disk_space(&self, write: &LedgerWriteCommand, ledger: &Ledger) -> Result<(), ProposeError> {
         let has_disk_space = {
             let membership = self.memberships.borrow();
             self.disk_space.admit(write.size_bytes() as u64, ledger.footprint_bytes(), &membership.voters)

@@ -126,7 +126,7 @@ impl RightsService {
         let user = signer.user;
         let now = self.ledger.raft.cluster_time();
         let mut records =
-            ledger.inbox().list_after(user, after).filter(|(_, record)| !has_ended_for(user, &ledger, now, record));
+            ledger.inbox().list_after(user, after).filter(|(_, record)| !is_hidden_from(user, &ledger, now, record));
         let page = records.by_ref().take(limit.clamp(1, MAX_INBOX_PAGE_SIZE));
         let items = page.filter_map(|(number, record)| to_inbox_item(user, &ledger, now, number, record)).collect();
         let more = records.next().is_some();
@@ -151,8 +151,13 @@ impl RightsService {
         let (_, ledger) = self.ledger.raft.ledger();
         match ledger.inbox().get_for_user(user, number) {
             None => OfferState::Unknown,
-            Some(record) if has_ended_for(user, &ledger, now, record) => OfferState::Ended,
-            Some(_) => OfferState::Open,
+            Some(record) => {
+                if is_hidden_from(user, &ledger, now, record) {
+                    OfferState::Ended
+                } else {
+                    OfferState::Open
+                }
+            }
         }
     }
 }
@@ -180,8 +185,9 @@ fn end_time(ledger: &Ledger, record: &InboxRecord) -> UnixMillis {
 
 /// Whether the item is hidden from `user`. The sender still sees an offer that has ended, because its stored image counts
 /// toward their quota until they withdraw it.
-fn has_ended_for(user: UserId, ledger: &Ledger, now: UnixMillis, record: &InboxRecord) -> bool {
-    record.from != user && end_time(ledger, record) <= now
+fn is_hidden_from(user: UserId, ledger: &Ledger, now: UnixMillis, record: &InboxRecord) -> bool {
+    let is_sender = record.from == user;
+    !is_sender && end_time(ledger, record) <= now
 }
 
 /// Rejects a malformed key, which the ledger would otherwise retain for a month.

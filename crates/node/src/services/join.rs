@@ -57,10 +57,10 @@ impl Node {
         // The entries are committed one by one. Those about the token come first, so that a lagging replica never sees
         // the code without knowing which token issued it.
         let entries = [
-            issuer_entry(until, token),
-            token_entry(&encoded_secret, token),
-            bound_entry(&encoded_secret),
-            code_entry(&encoded_secret),
+            issuer_by_expiry_entry(until, token),
+            issuer_by_secret_entry(&encoded_secret, token),
+            has_issuer_entry(&encoded_secret),
+            code_exists_entry(&encoded_secret),
             current_code_entry(),
         ];
         for invitation in entries {
@@ -86,7 +86,7 @@ impl Node {
         if !token.is_replacement() {
             return true;
         }
-        self.has_entry(issuer_entry(until, token))
+        self.has_entry(issuer_by_expiry_entry(until, token))
     }
 
     /// Returns the other members whose recorded address does not belong to this computer.
@@ -112,8 +112,8 @@ impl Node {
             return;
         }
         let is_confirmed = reachability.is_confirmed.load(Ordering::Relaxed);
-        let is_address_in_use = is_confirmed || !self.remote_members().is_empty();
-        if !is_address_in_use {
+        let is_present_address_in_use = is_confirmed || !self.remote_members().is_empty();
+        if !is_present_address_in_use {
             // `daemon/discovery.rs` performs the move.
             reachability.reached_at.send_replace(Some(host));
         }
@@ -121,7 +121,7 @@ impl Node {
 
     /// Whether this is the secret of the valid join code, according to the local state.
     pub(crate) fn is_join_secret(&self, secret: &str) -> bool {
-        let Some(until) = self.expiry(code_entry(secret)) else { return false };
+        let Some(until) = self.expiry(code_exists_entry(secret)) else { return false };
         if until <= self.rights.date() {
             return false;
         }
@@ -131,17 +131,17 @@ impl Node {
 
     /// Whether the local state knows this code, and shows that it was not issued under `token`.
     pub(crate) fn is_code_of_other_token(&self, secret: &str, token: &AdminToken) -> bool {
-        if !self.has_entry(code_entry(secret)) {
+        if !self.has_entry(code_exists_entry(secret)) {
             return false;
         }
-        if self.has_entry(token_entry(secret, token)) {
+        if self.has_entry(issuer_by_secret_entry(secret, token)) {
             return false;
         }
-        let is_bound_to_other_token = self.has_entry(bound_entry(secret));
-        if is_bound_to_other_token {
+        let has_other_issuer = self.has_entry(has_issuer_entry(secret));
+        if has_other_issuer {
             return true;
         }
-        // A code from an earlier release is not bound to a token. It counts as issued under the cluster's first token,
+        // A code from an earlier release has no recorded issuer. It counts as issued under the cluster's first token,
         // so it belongs to another token if `token` is a later one.
         token.is_replacement()
     }
@@ -230,6 +230,7 @@ impl Node {
                 self.submit(UserAccountCommand::InviteOnce { invitation: holder, receipt: reserved, until }).await?;
                 self.ledger.read_barrier().await?;
             }
+            // The joining node holds the ID if it has just won, or if it reserved the ID in an earlier attempt.
             if self.has_entry(holder) {
                 return Ok(id);
             }
@@ -259,22 +260,22 @@ fn current_code_entry() -> InvitationId {
 }
 
 /// States that a code with this secret exists.
-fn code_entry(secret: &str) -> InvitationId {
+fn code_exists_entry(secret: &str) -> InvitationId {
     entry(&format!("code {secret}"))
 }
 
-/// States that the code is bound to some admin token. Codes from releases before 0.5.0 are not.
-fn bound_entry(secret: &str) -> InvitationId {
+/// States that the ledger records which admin token issued the code. Releases before 0.5.0 record no issuer.
+fn has_issuer_entry(secret: &str) -> InvitationId {
     entry(&format!("bound {secret}"))
 }
 
 /// States that the code with this secret was issued under `token`.
-fn token_entry(secret: &str, token: &AdminToken) -> InvitationId {
+fn issuer_by_secret_entry(secret: &str, token: &AdminToken) -> InvitationId {
     entry(&format!("token {} for {secret}", token.secret()))
 }
 
 /// States that the code that expires at `until` was issued under `token`. A node can check this without the secret.
-fn issuer_entry(until: UnixMillis, token: &AdminToken) -> InvitationId {
+fn issuer_by_expiry_entry(until: UnixMillis, token: &AdminToken) -> InvitationId {
     entry(&format!("token {} until {}", token.secret(), until.0))
 }
 

@@ -182,15 +182,18 @@ impl LedgerService {
         error: &ProposeError,
         write: &LedgerWriteCommand,
     ) -> Result<LedgerCommandResult, ProblemDetails> {
-        match error {
-            // A single write can be forwarded to the leader, and may fit where the whole bulk request did not.
-            ProposeError::NotLeader { .. } | ProposeError::Full { .. } => {}
-            // A duplicate has already been applied, so it must not be reported as rejected.
-            ProposeError::Overloaded if self.is_duplicate(write) => {}
+        let should_retry = match error {
             ProposeError::LeaderLost | ProposeError::Unknown(_) => {
                 return Err(self.outcome_unknown(write.id, &error.to_string()));
             }
-            _ => return Err(self.problem(error.clone())),
+            // A single write can be forwarded to the leader, and may fit where the whole bulk request did not.
+            ProposeError::NotLeader { .. } | ProposeError::Full { .. } => true,
+            // A duplicate has already been applied, so it must not be reported as rejected.
+            ProposeError::Overloaded => self.is_duplicate(write),
+            ProposeError::NoQuorum | ProposeError::Stopped(_) => false,
+        };
+        if !should_retry {
+            return Err(self.problem(error.clone()));
         }
         self.write(write.clone()).await.map(|response| response.answer)
     }
@@ -311,7 +314,7 @@ impl LedgerService {
         if !stale {
             self.read_barrier().await?;
         }
-        let (commit, read) = match &query {
+        let (commit, kv_read) = match &query {
             KvQuery::Key(_) => self.raft.read(|ledger| run_query(ledger, &query)),
             // Listing can be slow, so read from a snapshot: holding the lock would block applying entries.
             KvQuery::Prefix { .. } => {
@@ -319,7 +322,7 @@ impl LedgerService {
                 (commit, run_query(&ledger, &query))
             }
         };
-        let KvRead { revision, ledger_time_ms, mut page } = read;
+        let KvRead { revision, ledger_time_ms, mut page } = kv_read;
 
         // Without a leader, ledger time stalls and keys outlive their TTL. Expiry times are in ledger time, so add the
         // lag to report when the keys will expire by the wall clock.
@@ -401,7 +404,7 @@ impl LedgerService {
     }
 
     fn no_leader_error(&self) -> ProblemDetails {
-        if let Some(problem) = self.no_quorum_error() {
+        if let Some(problem) = self.error_if_no_quorum() {
             return problem;
         }
         let known_cause = self.bootstrap_wait_reason().or_else(|| self.slow_network_detail());
@@ -438,7 +441,7 @@ impl LedgerService {
 
     /// Returns the error for requests that pile up: `NoQuorum` if no quorum is reachable, and otherwise `Overloaded`.
     fn no_quorum_or_overloaded(&self, detail: &str) -> ProblemDetails {
-        if let Some(problem) = self.no_quorum_error() {
+        if let Some(problem) = self.error_if_no_quorum() {
             return problem;
         }
         ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
@@ -446,7 +449,7 @@ impl LedgerService {
 
     /// Returns an error if no quorum is reachable, so that no leader can be elected. While a quorum is reachable,
     /// retrying eventually succeeds, however long the election takes.
-    fn no_quorum_error(&self) -> Option<ProblemDetails> {
+    fn error_if_no_quorum(&self) -> Option<ProblemDetails> {
         let leaderless = time_without_quorum(&self.shared)?;
         if let Some(reason) = self.bootstrap_wait_reason() {
             let problem = ProblemDetails::new(ProblemCode::NoQuorum, format!("no quorum: {reason}"));

@@ -65,10 +65,12 @@ impl MembershipService {
         self.ledger.leader_read_barrier().await.map_err(|problem| problem.detail)?;
         let _guard = self.try_lock().map_err(|problem| problem.detail)?;
         let membership = group.membership();
-        match membership.places.get(&moved) {
-            Some(current) if current.has_same_addresses(&to) => return Ok(true),
-            Some(current) if *current == recorded && !membership.is_changing() => {}
-            _ => return Err("the membership is changing".to_owned()),
+        let current = membership.places.get(&moved);
+        if current.is_some_and(|current| current.has_same_addresses(&to)) {
+            return Ok(true);
+        }
+        if current != Some(&recorded) || membership.is_changing() {
+            return Err("the membership is changing".to_owned());
         }
 
         let addresses = MemberAddresses { since_unix_ms: recorded.since_unix_ms, ..to };

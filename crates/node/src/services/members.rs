@@ -184,8 +184,7 @@ impl MembershipService {
         }
         // Follow the redirects. One may lead back to this node, if it has become the leader in the meantime.
         for _ in 0..MAX_FORWARD_ATTEMPTS {
-            let Err(problem) = &outcome else { break };
-            let Some(leader) = problem.leader_id else { break };
+            let Err(ProblemDetails { leader_id: Some(leader), .. }) = outcome else { break };
             outcome = if leader == self.ledger.shared.node() {
                 self.clone().change_as_leader(change.clone()).await
             } else {
@@ -202,7 +201,7 @@ impl MembershipService {
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         let outcome_unknown = |reason: String| outcome_unknown_error(leader, &reason);
         let timeout = change.request.catch_up_timeout() + FORWARD_TIMEOUT;
-        let request = if change.if_membership.is_none() {
+        let encoded = if change.if_membership.is_none() {
             serde_json::to_vec(&change.request)
         } else if self.ledger.raft.cluster_version() >= ClusterVersion::MEMBERSHIP_PRECONDITIONS {
             serde_json::to_vec(change)
@@ -212,14 +211,14 @@ impl MembershipService {
             check_precondition(change.if_membership, &self.ledger.raft.group().membership())?;
             serde_json::to_vec(&change.request)
         };
-        let request = request.map_err(|error| outcome_unknown(error.to_string()))?;
-        let response = self
+        let request_json = encoded.map_err(|error| outcome_unknown(error.to_string()))?;
+        let response_json = self
             .links
-            .forward_membership_change(leader, request, timeout)
+            .forward_membership_change(leader, request_json, timeout)
             .await
             .map_err(|error| outcome_unknown(error.to_string()))?;
         let response: Result<MembershipChangeResponse, MembershipChangeError> =
-            serde_json::from_slice(&response).map_err(|error| outcome_unknown(error.to_string()))?;
+            serde_json::from_slice(&response_json).map_err(|error| outcome_unknown(error.to_string()))?;
         response.map_err(ProblemDetails::from)
     }
 
@@ -272,7 +271,7 @@ impl MembershipService {
         let summary = match result {
             Ok(summary) => summary,
             Err(ChangeError::LeaderIsLeaving) => {
-                let redirect = self.transfer_leadership().await;
+                let redirect = self.step_down_and_redirect().await;
                 return Err(redirect);
             }
             Err(ChangeError::Rejected(problem)) => return Err(problem),
@@ -341,7 +340,7 @@ impl MembershipService {
 
     /// Transfers leadership away from this departing leader. Returns the error that redirects the client to the new
     /// leader.
-    async fn transfer_leadership(&self) -> ProblemDetails {
+    async fn step_down_and_redirect(&self) -> ProblemDetails {
         let node_id = self.ledger.shared.node();
         let mut views = self.ledger.raft.views();
         let step_down = election::ElectionInput::GiveUpLead { until: time::now() + ABSTAIN_WINDOW };

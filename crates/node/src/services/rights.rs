@@ -166,7 +166,7 @@ impl RightsService {
 
         let revocation_check = self.plan_revocation_check(&action, image, owner, user, id);
         if revocation_check == RevocationCheck::BeforeWrite {
-            self.check_not_revoked(image, owner, user, id).await?;
+            self.catch_up_and_check_not_revoked(image, owner, user, id).await?;
         }
 
         // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
@@ -182,7 +182,7 @@ impl RightsService {
 
         if revocation_check == RevocationCheck::AfterWrite {
             // The ledger may have replayed a lease from before the revocation, which must not release the key again.
-            self.check_not_revoked(image, owner, user, id).await?;
+            self.catch_up_and_check_not_revoked(image, owner, user, id).await?;
         }
         let key = if returns_key { Some(self.seal_view_key(image, user, id, &wrap, user_keys)?) } else { None };
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key })
@@ -234,7 +234,7 @@ impl RightsService {
         if !releases_data_key(action) {
             return RevocationCheck::NotNeeded;
         }
-        let seems_revoked = self.revocation_error(image, owner, user, id).is_some();
+        let seems_revoked = self.local_revocation_error(image, owner, user, id).is_some();
         if !seems_revoked {
             // If a revocation races with this request, the ledger decides which comes first.
             return RevocationCheck::NotNeeded;
@@ -250,7 +250,7 @@ impl RightsService {
         self.user(user).is_some_and(|user| user.is_expelled)
     }
 
-    async fn check_not_revoked(
+    async fn catch_up_and_check_not_revoked(
         &self,
         image: ImageId,
         owner: UserId,
@@ -259,14 +259,20 @@ impl RightsService {
     ) -> Result<(), ProblemDetails> {
         // The owner may have granted the right again, in an entry that this node has not applied yet.
         self.read_barrier().await?;
-        match self.revocation_error(image, owner, user, id) {
+        match self.local_revocation_error(image, owner, user, id) {
             Some(problem) => Err(problem),
             None => Ok(()),
         }
     }
 
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
-    fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<ProblemDetails> {
+    fn local_revocation_error(
+        &self,
+        image: ImageId,
+        owner: UserId,
+        user: UserId,
+        id: RequestId,
+    ) -> Option<ProblemDetails> {
         if self.is_expelled(owner) {
             let detail = "this image can no longer be opened because its owner was banned from the cluster";
             return Some(ProblemDetails::new(ProblemCode::Denied, detail));
@@ -354,11 +360,12 @@ impl RightsService {
         request: SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
         // A `data_key` that this node cannot decrypt is reported as a bad request, so only that error is retried.
-        let problem = match self.create_header(signer, request.clone()) {
-            Err(problem) if problem.code == ProblemCode::BadRequest => problem,
-            result => return result,
-        };
-        let Ok(sealed_key) = BASE64_STANDARD.decode(&request.data_key) else { return Err(problem) };
+        let first_attempt = self.create_header(signer, request.clone());
+        let may_lack_key = first_attempt.as_ref().is_err_and(|problem| problem.code == ProblemCode::BadRequest);
+        if !may_lack_key {
+            return first_attempt;
+        }
+        let Ok(sealed_key) = BASE64_STANDARD.decode(&request.data_key) else { return first_attempt };
         let cluster = self.cluster_id()?;
         self.kept.fetch_missing_key(|ring| open_data_key(ring, cluster, signer, &sealed_key).is_some()).await?;
         self.create_header(signer, request)

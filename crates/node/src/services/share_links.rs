@@ -92,7 +92,7 @@ impl RightsService {
         let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
         let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = request;
         // For an existing link, a request needs no new images.
-        let is_new_and_empty = images.is_empty() && self.current_ledger().await?.active_link(id).is_none();
+        let is_new_and_empty = images.is_empty() && self.catch_up_and_read_ledger().await?.active_link(id).is_none();
         if is_new_and_empty || images.len() > max_images {
             return bad_request(format!("a share link must contain 1 to {max_images} images, found {}", images.len()));
         }
@@ -187,7 +187,7 @@ impl RightsService {
 
     /// Returns the ledger after a linearizable read. A node that was paused or partitioned may have missed a link's
     /// revocation, and must not serve the link's names and thumbnails.
-    async fn current_ledger(&self) -> Result<Ledger, ProblemDetails> {
+    async fn catch_up_and_read_ledger(&self) -> Result<Ledger, ProblemDetails> {
         self.read_barrier().await?;
         let (_, ledger) = self.ledger.raft.ledger();
         Ok(ledger)
@@ -198,7 +198,7 @@ impl RightsService {
     /// # Errors
     /// Fails if the link is unknown, expired or revoked.
     pub async fn link_status(&self, link_id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
-        let ledger = self.current_ledger().await?;
+        let ledger = self.catch_up_and_read_ledger().await?;
         let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
         let mut views_left = BTreeMap::new();
         for (image, right) in link_rights(&ledger, link_id, link) {
@@ -218,7 +218,7 @@ impl RightsService {
         link_id: UserId,
         hash: FileHash,
     ) -> Result<BlobDownload, ProblemDetails> {
-        let ledger = self.current_ledger().await?;
+        let ledger = self.catch_up_and_read_ledger().await?;
         let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
         // An image's blob contains thumbnails that can be read without spending a view, so access is checked here too.
         for (image, blob) in &link.pictures {
@@ -250,7 +250,7 @@ impl RightsService {
             |ledger: &Ledger| ledger.active_link(link_id).is_some_and(|link| link.pictures.contains_key(&image));
         let (_, is_known_locally) = self.ledger.raft.read(has_image);
         if !is_known_locally {
-            let ledger = self.current_ledger().await?;
+            let ledger = self.catch_up_and_read_ledger().await?;
             if !has_image(&ledger) {
                 return Err(link_not_found());
             }

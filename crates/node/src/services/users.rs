@@ -207,25 +207,25 @@ impl RightsService {
         let cluster_key = self.tools.keys.current();
         self.read_barrier().await?;
         let requested_until = UnixMillis(self.date().0.saturating_add(lifetime_ms));
+        let secret_expiring_at = |until| invitation_secret(cluster_key.secret_bytes(), id, until, lifetime_ms, name);
         let is_first_request = self.invitation_expiry(receipt).is_none();
         if is_first_request {
-            let secret = invitation_secret(cluster_key.secret_bytes(), id, requested_until, lifetime_ms, name);
+            let secret = secret_expiring_at(requested_until);
             let invitation = invitation_id(&encode_secret(&secret), name);
             self.store_invitation(id, invitation, receipt, requested_until).await?;
             self.read_barrier().await?;
         }
 
-        // The secret depends on the expiry time. An earlier or concurrent request with this ID may have stored another
-        // time than `requested_until`, so derive the secret from the time in the receipt.
-        let recorded_until = self.invitation_expiry(receipt);
-        // The receipt is missing only if the invitation was so short-lived that it has already expired.
-        let until = recorded_until.unwrap_or(requested_until);
-        let secret = invitation_secret(cluster_key.secret_bytes(), id, until, lifetime_ms, name);
-        if recorded_until.is_some() {
-            let invitation = invitation_id(&encode_secret(&secret), name);
-            self.check_invitation_is_pending(id, invitation, receipt)?;
-        }
-        Ok((secret, until))
+        let Some(recorded_until) = self.invitation_expiry(receipt) else {
+            // The invitation was so short-lived that it has already expired, along with its receipt.
+            return Ok((secret_expiring_at(requested_until), requested_until));
+        };
+        // An earlier or concurrent request with this ID may have stored another time than `requested_until`, so derive
+        // the secret from the time in the receipt.
+        let secret = secret_expiring_at(recorded_until);
+        let invitation = invitation_id(&encode_secret(&secret), name);
+        self.check_invitation_is_pending(id, invitation, receipt)?;
+        Ok((secret, recorded_until))
     }
 
     /// Whether the name belongs to a user. During a key reset it counts as free, so that its user can register again.
@@ -377,13 +377,18 @@ impl RightsService {
             return Ok(record.keys.signing);
         }
         self.read_barrier().await?;
-        match self.user(user) {
-            Some(record) if is_current(&record) => Ok(record.keys.signing),
-            Some(record) if record.is_expelled => Err(LedgerError::UserExpelled.problem(claim.id)),
-            Some(_) if self.has_revoked_keys(user) => Err(LedgerError::KeysReset.problem(claim.id)),
-            Some(_) => Err(LedgerError::KeyReplaced.problem(claim.id)),
-            None => Err(LedgerError::UnknownCaller.problem(claim.id)),
+        let Some(record) = self.user(user) else { return Err(LedgerError::UnknownCaller.problem(claim.id)) };
+        if is_current(&record) {
+            return Ok(record.keys.signing);
         }
+        let error = if record.is_expelled {
+            LedgerError::UserExpelled
+        } else if self.has_revoked_keys(user) {
+            LedgerError::KeysReset
+        } else {
+            LedgerError::KeyReplaced
+        };
+        Err(error.problem(claim.id))
     }
 
     fn has_revoked_keys(&self, user: UserId) -> bool {

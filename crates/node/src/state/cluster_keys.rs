@@ -102,22 +102,28 @@ impl ClusterKeyFileCache {
         // Stat the files before reading them, so that the next check detects a concurrent change.
         let files = FileChangeStamp::stat_key_files(&self.directory);
         if files != cached.files {
-            match read_ring(&self.directory) {
-                Ok(ring) => {
-                    cached.files = files;
-                    cached.unreadable = None;
-                    log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
-                    cached.ring = Arc::new(ring);
-                }
-                // Every check retries, but the error is logged only once.
-                Err(error) if cached.unreadable != Some(files) => {
+            self.reload(&mut cached, files);
+        }
+        Arc::clone(&cached.ring)
+    }
+
+    /// Reads the key files, whose versions are `files`. On failure, the old keys stay, and the next check retries.
+    fn reload(&self, cached: &mut CachedClusterKeys, files: [FileChangeStamp; 2]) {
+        match read_ring(&self.directory) {
+            Ok(ring) => {
+                cached.files = files;
+                cached.unreadable = None;
+                log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
+                cached.ring = Arc::new(ring);
+            }
+            Err(error) => {
+                let is_already_logged = cached.unreadable == Some(files);
+                if !is_already_logged {
                     cached.unreadable = Some(files);
                     log::error!("cannot reload the cluster keys, keeping the current ones: {error}");
                 }
-                Err(_) => {}
             }
         }
-        Arc::clone(&cached.ring)
     }
 
     /// Returns the contents of the current key's file and of the old keys' file, if this node has a newer key than

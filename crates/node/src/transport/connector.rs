@@ -93,14 +93,14 @@ impl PeerDialContext {
         let acked_positions = self.log_status.confirmed().await;
         let own_stale_data = self.registry.membership_status().borrow().stale_data();
         let address = target.address.clone();
-        let dial =
+        let attempt =
             |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, self.log_end(own_stale_data));
 
-        let connection = match dial(target.clone()).await {
+        let connection = match attempt(target.clone()).await {
             Ok(connection) => connection,
             Err(error) => {
                 let Some(version) = version_for_redial(&error) else { return Err(error) };
-                dial(DialTarget { level: version, ..target }).await?
+                attempt(DialTarget { level: version, ..target }).await?
             }
         };
 
@@ -292,32 +292,21 @@ impl PeerConnector {
         if self.last_logged_error.as_ref() == Some(&message) {
             return;
         }
-        if let DialError::Wire { address, error: PeerProtocolError::Tls(PeerTlsFailure::OtherCluster { .. }) } = error
-            && address.is_loopback()
-        {
-            static WARNING: Once = Once::new();
-            WARNING.call_once(|| {
-                log::warn!(
-                    "node {}: node {} on this computer belongs to another cluster, probably because it was started \
-                     in a different directory; hint: start all nodes in the same directory, with the same --data \
-                     and --secrets",
-                    self.dialer.local_id.node,
-                    self.peer_id
-                );
-            });
+        if is_other_local_cluster(error) {
+            self.warn_once_about_other_cluster();
             return;
         }
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
         // level.
-        let level = match self.purpose {
-            PeerTrafficClass::Heartbeat if error.is_misconfiguration() => log::Level::Warn,
-            PeerTrafficClass::Heartbeat if crate::console::is_concise() => return,
-            PeerTrafficClass::Heartbeat => log::Level::Info,
-            PeerTrafficClass::Control
-            | PeerTrafficClass::Raft(_)
-            | PeerTrafficClass::Admission
-            | PeerTrafficClass::Kept
-            | PeerTrafficClass::Pieces => log::Level::Debug,
+        let level = if self.purpose != PeerTrafficClass::Heartbeat {
+            log::Level::Debug
+        } else if error.is_misconfiguration() {
+            log::Level::Warn
+        } else if crate::console::is_concise() {
+            // The concise console omits ordinary connection failures.
+            return;
+        } else {
+            log::Level::Info
         };
         log::log!(
             level,
@@ -328,6 +317,25 @@ impl PeerConnector {
         );
         self.last_logged_error = Some(message);
     }
+
+    fn warn_once_about_other_cluster(&self) {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            log::warn!(
+                "node {}: node {} on this computer belongs to another cluster, probably because it was started \
+                 in a different directory; hint: start all nodes in the same directory, with the same --data \
+                 and --secrets",
+                self.dialer.local_id.node,
+                self.peer_id
+            );
+        });
+    }
+}
+
+/// Whether the attempt reached a node on this computer that belongs to another cluster.
+fn is_other_local_cluster(error: &DialError) -> bool {
+    let DialError::Wire { address, error: PeerProtocolError::Tls(failure) } = error else { return false };
+    matches!(failure, PeerTlsFailure::OtherCluster { .. }) && address.is_loopback()
 }
 
 /// Returns the peer's cluster version if the attempt failed because that version is newer, and this binary supports it.

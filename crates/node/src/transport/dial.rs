@@ -50,12 +50,15 @@ impl DialError {
     /// Returns whether the error needs operator action, such as fixing the configuration or upgrading a binary.
     pub fn is_misconfiguration(&self) -> bool {
         match self {
-            // Both resolve once the membership has reached all nodes.
-            DialError::Unwelcome {
-                refusal: HandshakeRejection::NotAMember { .. } | HandshakeRejection::AnotherIncarnation { .. },
-                ..
-            } => false,
-            DialError::NoAddress(_) | DialError::Unwelcome { .. } => true,
+            DialError::NoAddress(_) => true,
+            DialError::Unwelcome { refusal, .. } => {
+                // These two rejections stop once the membership has reached all nodes.
+                let is_temporary = matches!(
+                    refusal,
+                    HandshakeRejection::NotAMember { .. } | HandshakeRejection::AnotherIncarnation { .. }
+                );
+                !is_temporary
+            }
             DialError::Wire { error, .. } => {
                 matches!(
                     error,
@@ -143,7 +146,7 @@ pub(crate) async fn dial_within(
 ) -> Result<OutboundPeerConnection, DialError> {
     let address = target.address.clone();
     let deadline = time::now() + timeouts.total;
-    let Ok(connected) = tokio::time::timeout(timeouts.connect, connect(&address)).await else {
+    let Ok(connected) = tokio::time::timeout(timeouts.connect, connect_tcp(&address)).await else {
         // If the name lookup is what has timed out, report that instead of an unresponsive host.
         return match pending_lookup_error(&address) {
             Some(error) => Err(DialError::NoAddress(error)),
@@ -227,23 +230,20 @@ fn check_identity(actual: MemberId, node: NodeId, incarnation: Option<Incarnatio
 /// Connects to the first of the host's IP addresses that responds (Happy Eyeballs, RFC 8305). The next address is tried
 /// when an attempt fails or is slow. If all fail, returns the first error, because the resolver sorts unreachable
 /// addresses last.
-async fn connect(address: &HostAndPort) -> Result<TcpStream, DialError> {
-    let mut socket_addrs = resolve(address).await?.into_iter();
+async fn connect_tcp(address: &HostAndPort) -> Result<TcpStream, DialError> {
+    let mut untried = resolve(address).await?.into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut first_error = None;
-    loop {
-        if let Some(socket_addr) = socket_addrs.next() {
+    while untried.len() > 0 || !attempts.is_empty() {
+        if let Some(socket_addr) = untried.next() {
             attempts.push(net::connect(socket_addr));
-        }
-        if attempts.is_empty() {
-            break;
         }
         tokio::select! {
             Some(result) = attempts.next() => match result {
                 Ok(stream) => return Ok(stream),
                 Err(error) => first_error = first_error.or(Some(error)),
             },
-            () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if socket_addrs.len() > 0 => {}
+            () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if untried.len() > 0 => {}
         }
     }
     let error = first_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into());
@@ -255,7 +255,7 @@ async fn connect(address: &HostAndPort) -> Result<TcpStream, DialError> {
 
 /// Checks whether `address` accepts TCP connections, without sending any data.
 pub async fn probe(address: &HostAndPort, timeout: Duration) -> PortProbeOutcome {
-    match tokio::time::timeout(timeout, connect(address)).await {
+    match tokio::time::timeout(timeout, connect_tcp(address)).await {
         Ok(Ok(_)) => PortProbeOutcome::Connected,
         Ok(Err(DialError::Refused { .. })) => PortProbeOutcome::Refused,
         Ok(Err(_)) | Err(_) => PortProbeOutcome::NoAnswer,

@@ -95,14 +95,14 @@ impl PeerAvailability {
         let mut changes = self.0.subscribe();
         loop {
             let state = *changes.borrow_and_update();
-            let is_heartbeat_ready = state.has_heartbeat_connection || !needs_heartbeat_connection;
+            let awaits_heartbeat = needs_heartbeat_connection && !state.has_heartbeat_connection;
             let backoff = state.down_until.since(time::now());
-            if is_heartbeat_ready && backoff.is_zero() {
+            if !awaits_heartbeat && backoff.is_zero() {
                 return;
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(backoff), if is_heartbeat_ready => {}
+                () = tokio::time::sleep(backoff), if !awaits_heartbeat => {}
             }
         }
     }

@@ -187,9 +187,15 @@ impl FaultInjector {
             let due = match self.faults.verdict(sent_at, self.peer) {
                 MessageFaultVerdict::Drop => continue,
                 MessageFaultVerdict::Late { due } => due,
-                MessageFaultVerdict::Pass if attempt == 0 && self.delayed.is_empty() => return Some(frame),
-                // The frame is a retransmission, or it must not overtake the delayed frames.
-                MessageFaultVerdict::Pass => sent_at,
+                MessageFaultVerdict::Pass => {
+                    let is_retransmission = attempt > 0;
+                    let would_overtake = !self.delayed.is_empty();
+                    let must_wait = is_retransmission || would_overtake;
+                    if !must_wait {
+                        return Some(frame);
+                    }
+                    sent_at
+                }
             };
             self.delay(frame, due);
             return None;

@@ -73,18 +73,21 @@ impl PeerRegistry {
         match *refusal {
             HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
             HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
-            // `caller` is the member with stale data, whichever side has dialed. Its log ends at `has`, although it had
-            // acknowledged `had`.
-            HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
-                self.report_status(OwnMembershipStatus::OldCopy(StaleData { has, had }));
+            // The stale member may be either end of the connection.
+            HandshakeRejection::OldCopy { caller: stale_member, has: log_end, had: acknowledged } => {
+                if stale_member == self.local_id {
+                    self.report_status(OwnMembershipStatus::OldCopy(StaleData { has: log_end, had: acknowledged }));
+                } else {
+                    self.mark_lost(stale_member);
+                }
             }
-            // The peer runs on stale data, or another incarnation has taken its place.
-            HandshakeRejection::OldCopy { caller: member, .. }
-            | HandshakeRejection::AnotherIncarnation { asked: member, .. } => {
-                self.lost_members.send_if_modified(|lost| lost.insert(member));
-            }
+            HandshakeRejection::AnotherIncarnation { asked: replaced_member, .. } => self.mark_lost(replaced_member),
             _ => {}
         }
+    }
+
+    fn mark_lost(&self, member: MemberId) {
+        self.lost_members.send_if_modified(|lost| lost.insert(member));
     }
 
     /// Records a status reported by a peer, unless a more severe one is already recorded.

@@ -66,8 +66,15 @@ fn interfaces() -> Vec<NetworkInterface> {
 struct Candidate {
     link: LinkKind,
     is_public: bool,
-    lacks_default_route: bool,
+    route: RouteKind,
     address: IpAddr,
+}
+
+/// Whether traffic to the internet leaves from an address. Such an address is preferred.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RouteKind {
+    Default,
+    Other,
 }
 
 /// What an address is connected to, from most to least preferred.
@@ -97,8 +104,8 @@ fn rank(interfaces: Vec<NetworkInterface>, default_source: Option<IpAddr>) -> Ve
             if ip.is_loopback() {
                 continue;
             }
-            let lacks_default_route = Some(address) != default_source;
-            let is_bridge = lacks_default_route && looks_like_bridge(&interface.name, ip);
+            let route = if Some(address) == default_source { RouteKind::Default } else { RouteKind::Other };
+            let is_bridge = route == RouteKind::Other && looks_like_bridge(&interface.name, ip);
             let link = if interface.is_unplugged {
                 LinkKind::Unplugged
             } else if !interface.is_shared {
@@ -108,7 +115,7 @@ fn rank(interfaces: Vec<NetworkInterface>, default_source: Option<IpAddr>) -> Ve
             } else {
                 LinkKind::Physical
             };
-            ranked.push(Candidate { link, is_public: is_public(ip), lacks_default_route, address });
+            ranked.push(Candidate { link, is_public: is_public(ip), route, address });
         }
     }
     ranked.sort();
@@ -167,14 +174,14 @@ pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
 /// Returns the first address that other computers can reach. A public address qualifies only if it has the default
 /// route, or if the default route leads to an unplugged port.
 fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
-    let default = ranked.iter().find(|candidate| !candidate.lacks_default_route);
+    let default = ranked.iter().find(|candidate| candidate.route == RouteKind::Default);
     let is_default_unplugged = default.is_some_and(|candidate| candidate.link == LinkKind::Unplugged);
     for candidate in ranked {
         if !candidate.link.reaches_other_computers() {
             continue;
         }
-        let has_default_route = !candidate.lacks_default_route;
-        if !candidate.is_public || has_default_route || is_default_unplugged {
+        let may_be_public = candidate.route == RouteKind::Default || is_default_unplugged;
+        if !candidate.is_public || may_be_public {
             return Some(candidate.address);
         }
     }

@@ -153,6 +153,11 @@ enum ConnectionCloseReason {
     IdentityMismatch { claimed: MemberId, authenticated: MemberId },
 }
 
+enum HandshakeOutcome {
+    Accepted(PeerHandshakeRequest),
+    CloseWithoutWarning,
+}
+
 struct PeerListener<I> {
     config: PeerListenerConfig,
     gate: FailureGate,
@@ -223,7 +228,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         }
         if self.gate.is_closed() {
             // During a simulated failure, accept the connection but never respond.
-            ignore_until(FrameReader::new(stream).discard(), self.gate.wait_until_open()).await;
+            discard_until(FrameReader::new(stream).discard(), self.gate.wait_until_open()).await;
             return;
         }
 
@@ -233,15 +238,15 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let acked_positions = self.config.logs.confirmed().await;
         let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
         // The peer sends requests only after the handshake, so none on this connection can be older than this moment.
-        let opened = self.peer_pauses.observe(node).fresh_arrival();
+        let opened_at = self.peer_pauses.observe(node).fresh_arrival();
         let (reader, mut writer) = tokio::io::split(stream);
         let mut reader = FrameReader::new(reader);
         let hello = match self.handshake(node, &acked_positions, start, &mut reader, &mut writer).await {
-            Ok(Some(hello)) => hello,
-            Ok(None) => return,
+            Ok(HandshakeOutcome::Accepted(hello)) => hello,
+            Ok(HandshakeOutcome::CloseWithoutWarning) => return,
             // Over a cut link, the peer must not see anything, not even the connection closing.
             Err(reason) if self.gate.is_closed() || matches!(reason, ConnectionCloseReason::LinkCut(_)) => {
-                ignore_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
+                discard_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
                 return;
             }
             Err(reason) => {
@@ -257,14 +262,19 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let (close_tx, close_rx) = oneshot::channel();
         self.lock_slots().insert(key, ConnectionSlot { connection_id, _close_tx: close_tx });
         let result = tokio::select! {
-            result = self.serve_frames(&hello, opened, reader, writer) => result,
+            result = self.serve_frames(&hello, opened_at, reader, writer) => result,
             // A newer connection has taken the slot.
             _ = close_rx => Ok(()),
             () = self.wait_for_eviction(&hello) => Err(ConnectionCloseReason::Evicted),
         };
         self.log_disconnect(&hello, remote_addr, result);
 
-        let is_latest = self.release_slot(key, connection_id);
+        self.finish_connection(&hello, connection_id);
+    }
+
+    /// Releases the slot of a closed connection. Notifies the handler if the peer now has no heartbeat connection.
+    fn finish_connection(&self, hello: &PeerHandshakeRequest, connection_id: u64) {
+        let is_latest = self.release_slot((hello.member, hello.purpose), connection_id);
         // In a real partition, this node would not see the connection close either.
         let is_isolated = self.gate.is_closed() || self.faults.is_cut(hello.member.node);
         if hello.purpose == PeerTrafficClass::Heartbeat && is_latest && !is_isolated {
@@ -334,8 +344,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         self.unauthenticated_warnings.warn_closed(self.config.me.node, remote_addr, kind, "a connection", reason);
     }
 
-    /// Reads the hello, and responds by accepting or rejecting the peer. Returns the hello of an accepted peer, or
-    /// `None` if the connection should be closed without a warning.
+    /// Reads the hello, and responds by accepting or rejecting the peer.
     async fn handshake(
         &self,
         certified_id: NodeId,
@@ -343,19 +352,19 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         start: MonotonicTime,
         reader: &mut PeerFrameReader,
         writer: &mut PeerWriteHalf,
-    ) -> Result<Option<PeerHandshakeRequest>, ConnectionCloseReason> {
+    ) -> Result<HandshakeOutcome, ConnectionCloseReason> {
         let timeout = self.config.greeting_timeout;
         let cluster_version = self.config.logs.level();
         let remaining = timeout.saturating_sub(time::now().since(start));
         let Ok(received) = tokio::time::timeout(remaining, read_hello(reader, writer, cluster_version)).await else {
             return Err(ConnectionCloseReason::HandshakeTimeout(timeout));
         };
-        let Some((version, hello)) = received? else { return Ok(None) };
+        let Some((version, hello)) = received? else { return Ok(HandshakeOutcome::CloseWithoutWarning) };
 
         if self.faults.is_cut(hello.member.node) {
             return Err(ConnectionCloseReason::LinkCut(hello.member.node));
         }
-        let rejection = self.check_admission(&hello, certified_id, acked_positions);
+        let rejection = self.reason_to_reject(&hello, certified_id, acked_positions);
         let verdict = match &rejection {
             None => {
                 let Ok((_, last_log)) = tokio::time::timeout(timeout, self.config.logs.end()).await else {
@@ -371,14 +380,16 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
 
         match rejection {
-            None => Ok(Some(hello)),
+            None => Ok(HandshakeOutcome::Accepted(hello)),
             // A node that has moved dials its own addresses to check them, so reaching itself is no error.
-            Some(HandshakeRejection::SameNode { .. }) if hello.purpose == PeerTrafficClass::Admission => Ok(None),
+            Some(HandshakeRejection::SameNode { .. }) if hello.purpose == PeerTrafficClass::Admission => {
+                Ok(HandshakeOutcome::CloseWithoutWarning)
+            }
             Some(rejection) => Err(ConnectionCloseReason::Rejected(rejection)),
         }
     }
 
-    fn check_admission(
+    fn reason_to_reject(
         &self,
         hello: &PeerHandshakeRequest,
         certified_id: NodeId,
@@ -416,12 +427,12 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         }
     }
 
-    /// Handles frames until the peer closes the connection. `opened` marks the start of the connection, to detect a
+    /// Handles frames until the peer closes the connection. `opened_at` marks the start of the connection, to detect a
     /// later pause of either node (see `peer_pauses.rs`).
     async fn serve_frames(
         &self,
         hello: &PeerHandshakeRequest,
-        opened: Arrival,
+        opened_at: Arrival,
         mut reader: PeerFrameReader,
         mut writer: PeerWriteHalf,
     ) -> Result<(), ConnectionCloseReason> {
@@ -446,7 +457,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                     // `arrival` lets the handler detect a pause of this node from now on.
                     let arrival = pause::observe().fresh_arrival();
                     // An earlier pause of either node shows as a long gap between the frames from the peer.
-                    let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened);
+                    let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened_at);
                     if has_paused_since_opened && hello.purpose == FORWARDED_REQUESTS {
                         // The request may have waited through a pause, so close the connection without executing it.
                         // If it is in fact recent, the follower repeats it on a new connection.
@@ -460,7 +471,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 () = self.faults.wait_until_healed(&self.gate, peer), if has_dropped_frames => return Ok(()),
                 Some(response) = responses.next() => {
                     if self.gate.is_closed() || self.faults.is_outbound_cut(peer) {
-                        // The injector or the gate check below drops this response.
+                        // The peer will never receive this response.
                         has_dropped_frames = true;
                     }
                     let frame = encode_frame(&response).map_err(PeerProtocolError::from)?;
@@ -589,7 +600,7 @@ fn check_heartbeat(hello: &PeerHandshakeRequest, heartbeat: &Heartbeat) -> Resul
 
 /// Discards a connection's input until a simulated fault ends. The caller then closes the connection, so that the peer
 /// can redial without waiting for its handshake timeout.
-async fn ignore_until(discard: impl Future<Output = ()>, fault_ended: impl Future<Output = ()>) {
+async fn discard_until(discard: impl Future<Output = ()>, fault_ended: impl Future<Output = ()>) {
     tokio::select! {
         () = discard => {}
         () = fault_ended => {}

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join, select_ok};
+use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass};
 use image_cloud_base::task::spawn_blocking;
@@ -96,17 +97,25 @@ async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: Hos
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
     // An `Admission` connection consists of only the handshake.
     match dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::patient(dialer.connect_timeout)).await {
-        // A peer on this computer may respond at several of the computer's addresses. Accept only the one that the peer
-        // advertises. Using another would make the peer adopt it (`daemon/discovery.rs`), although other computers may
-        // be unable to reach it.
-        Ok(connection) if is_local && connection.introduction.place.peer != address => Err(()),
-        Ok(_) => Ok(address),
+        Ok(connection) => {
+            // A peer on this computer may respond at several of the computer's addresses. Accept only the advertised
+            // one. The peer would adopt any other address at which it is dialed (`daemon/discovery.rs`), even one that
+            // other computers cannot reach.
+            let is_advertised = connection.introduction.place.peer == address;
+            if is_local && !is_advertised { Err(()) } else { Ok(address) }
+        }
         // The peer is there, but rejects this node as removed or stale. Use the address, so that the regular
         // connections receive that rejection and record it.
-        Err(DialError::Unwelcome {
-            refusal: HandshakeRejection::Removed { caller } | HandshakeRejection::OldCopy { caller, .. },
-            ..
-        }) if caller == dialer.local_id => Ok(address),
+        Err(error) if is_removed_or_stale(dialer.local_id, &error) => Ok(address),
         Err(_) => Err(()),
+    }
+}
+
+/// Whether `error` says that `member` was removed, or runs on an old copy of its data.
+fn is_removed_or_stale(member: MemberId, error: &DialError) -> bool {
+    let DialError::Unwelcome { refusal, .. } = error else { return false };
+    match refusal {
+        HandshakeRejection::Removed { caller } | HandshakeRejection::OldCopy { caller, .. } => *caller == member,
+        _ => false,
     }
 }

@@ -128,7 +128,7 @@ struct PeerPoolState {
     configured_addresses: BTreeMap<NodeId, HostAndPort>,
     throttle: Mutex<HeartbeatThrottle>,
     peers: RwLock<PeerConnectionTable>,
-    next_id: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
 /// The connections to each peer in `routes`.
@@ -168,7 +168,7 @@ impl PeerPool {
             configured_addresses: config.peers.clone(),
             throttle: Mutex::default(),
             peers: RwLock::default(),
-            next_id: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
         };
 
         let routes = PeerRoutes::configured(config.peers.keys().copied());
@@ -234,7 +234,7 @@ impl PeerPool {
     /// Returns the error from the last connection attempt to the current incarnation of `node`, or `None` if it
     /// succeeded.
     pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
-        let peers = self.shared.peers();
+        let peers = self.shared.read_peers();
         let entry = peers.get(MessageDestination::Node(node))?;
         entry.peer.dial_error.lock().clone()
     }
@@ -258,7 +258,7 @@ impl PeerPool {
 
     /// Records a heartbeat from `member`, which shows that its host is reachable.
     pub(crate) fn record_heartbeat(&self, member: MemberId) {
-        let peers = self.shared.peers();
+        let peers = self.shared.read_peers();
         if let Some(entry) = peers.get(MessageDestination::Member(member)) {
             entry.peer.watchdog.record_heartbeat();
         }
@@ -267,7 +267,7 @@ impl PeerPool {
     /// Records that `member` has connected from `source`. The member is evidently running, so its backoff ends. If it
     /// has moved, `locator.rs` looks for it at `source`.
     pub(crate) fn record_source(&self, member: MemberId, source: IpAddr) {
-        let peers = self.shared.peers();
+        let peers = self.shared.read_peers();
         if let Some(entry) = peers.get(MessageDestination::Member(member)) {
             entry.peer.availability.reset_backoff();
         }
@@ -347,7 +347,7 @@ impl PeerPool {
         if !may_send {
             return;
         }
-        for entry in self.shared.peers().connections.values() {
+        for entry in self.shared.read_peers().connections.values() {
             if let Some(frame) = frame_for(entry.peer.node) {
                 entry.heartbeat.send_replace(Some(frame));
             }
@@ -441,7 +441,7 @@ impl PeerPool {
     /// address.
     pub fn verified_addresses(&self, member: MemberId) -> Option<MemberAddresses> {
         let (last_seen, addresses) = self.shared.dialer.registry.identity(member.node)?;
-        let peers = self.shared.peers();
+        let peers = self.shared.read_peers();
         let entry = peers.connections.get(&(member.node, Some(member.incarnation)))?;
         let is_verified = last_seen == member && entry.peer.addresses.current() == addresses.peer;
         is_verified.then_some(addresses)
@@ -450,7 +450,7 @@ impl PeerPool {
     /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
     pub async fn probe(&self, to: NodeId, timeout: Duration) -> PortProbeOutcome {
         let address = {
-            let peers = self.shared.peers();
+            let peers = self.shared.read_peers();
             peers.get(MessageDestination::Node(to)).map(|entry| entry.peer.addresses.current())
         };
         let Some(address) = address else { return PortProbeOutcome::NoAnswer };
@@ -510,7 +510,7 @@ impl PeerPool {
         build_frame: impl FnOnce(u64) -> PeerWireFrame,
         timeout: Duration,
     ) -> Result<PeerWireFrame, RpcError> {
-        let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let frame = framing::encode_frame(&build_frame(id))?;
         // A client's request carries its arrival, so that `rpc.rs` can discard it if this process is suspended before
@@ -529,7 +529,7 @@ impl PeerPool {
         purpose: PeerTrafficClass,
         outgoing: OutgoingFrame,
     ) -> Result<(), RpcError> {
-        let peers = self.shared.peers();
+        let peers = self.shared.read_peers();
         let entry = peers.get(to).ok_or(RpcError::UnknownNode)?;
         let queue = entry.queues.get(&purpose).ok_or(RpcError::UnknownNode)?;
         queue.try_send(outgoing).map_err(|_| RpcError::Busy)
@@ -586,11 +586,10 @@ impl PeerPoolState {
         }
 
         // Connections opened before the first membership have no incarnation. Reuse them if they lead to this member.
-        // If no handshake has succeeded yet, they cannot lead to another incarnation.
-        let is_same_member =
-            self.dialer.registry.identity(member.node).is_none_or(|(last_seen, _)| last_seen == member);
+        let reached_other_incarnation =
+            self.dialer.registry.identity(member.node).is_some_and(|(last_seen, _)| last_seen != member);
         if let Some(entry) = previous.remove(&(member.node, None)) {
-            let leads_to_member = is_same_member && entry.peer.addresses.current() == *address;
+            let leads_to_member = !reached_other_incarnation && entry.peer.addresses.current() == *address;
             if leads_to_member {
                 let is_adopted = entry.peer.incarnation.set(member.incarnation).is_ok();
                 if is_adopted {
@@ -601,7 +600,7 @@ impl PeerPoolState {
         self.connect(member.node, Some(member.incarnation), address)
     }
 
-    fn peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
+    fn read_peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
         self.peers.read()
     }
 }

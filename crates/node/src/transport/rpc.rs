@@ -62,63 +62,163 @@ pub(crate) struct OutgoingFrame {
 /// Delivers the response to a waiter, or the reason why there is none.
 pub(crate) type ResponseSender = oneshot::Sender<Result<PeerWireFrame, String>>;
 
+/// The connection and everything in flight on it. All of this is reset when the connection closes.
+struct ConnectionState {
+    injector: FaultInjector,
+    /// The waiters by request ID.
+    waiters: BTreeMap<u64, ResponseSender>,
+    connection: Option<OutboundPeerConnection>,
+    /// Whether a simulated fault has dropped a request or response. Real TCP would retransmit the frame or close the
+    /// connection, so `run` closes the connection once the fault is healed.
+    has_dropped_frames: bool,
+}
+
+/// What to do with the connection after an event.
+enum NextStep {
+    Continue,
+    Close { reason: String },
+}
+
 /// Runs until the sender of `queue` is dropped.
 pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut queue: mpsc::Receiver<OutgoingFrame>) {
-    let mut connection: Option<OutboundPeerConnection> = None;
-    let mut waiters: BTreeMap<u64, ResponseSender> = BTreeMap::new();
-    let mut injector = connector.fault_injector();
-    // Set when fault injection drops a request or response. Real TCP would retransmit it or close the connection, so
-    // close the connection once the fault is healed.
-    let mut has_dropped_frames = false;
+    let mut state = ConnectionState {
+        injector: connector.fault_injector(),
+        waiters: BTreeMap::new(),
+        connection: None,
+        has_dropped_frames: false,
+    };
     loop {
         // Connections used by elections and by a new leader are opened eagerly, to keep handshakes out of the failover
         // path.
-        let needs_reconnect = connection.is_none() && connector.purpose.is_preconnected();
-        // Each branch returns a reason if the connection must be closed.
-        let close_reason = tokio::select! {
+        let needs_reconnect = state.connection.is_none() && connector.purpose.is_preconnected();
+        let next_step = tokio::select! {
             // Wait for the backoff to end, and for a permit that limits the concurrent handshakes.
             _permit = connector.wait_for_turn(&gate), if needs_reconnect => {
                 if !gate.is_closed() {
-                    connection = connector.connect().await.ok();
+                    state.connection = connector.connect().await.ok();
                 }
-                None
+                NextStep::Continue
             }
             outgoing = queue.recv() => {
                 let Some(outgoing) = outgoing else { return };
-                let is_request = outgoing.waiter.is_some();
-                if is_request && connector.faults.is_outbound_cut(connector.peer_id) {
-                    // `send` drops this request, but keeps its waiter.
-                    has_dropped_frames = true;
-                }
-                send(&mut connector, &gate, &mut injector, &mut connection, &mut waiters, outgoing).await
+                state.send(&mut connector, &gate, outgoing).await
             }
-            () = connector.faults.wait_until_healed(&gate, connector.peer_id), if has_dropped_frames => {
-                Some("messages were lost".to_owned())
+            () = connector.faults.wait_until_healed(&gate, connector.peer_id), if state.has_dropped_frames => {
+                NextStep::Close { reason: "messages were lost".to_owned() }
             }
-            () = connector.wait_until_unreachable(), if connection.is_some() => {
-                Some("the peer is unreachable".to_owned())
+            () = connector.wait_until_unreachable(), if state.connection.is_some() => {
+                NextStep::Close { reason: "the peer is unreachable".to_owned() }
             }
-            delayed = injector.next_delayed() => match &mut connection {
+            delayed = state.injector.next_delayed() => match &mut state.connection {
                 Some(connection) if !gate.is_closed() => {
                     write(connection, &delayed, DELAYED_WRITE_TIMEOUT + max_transfer_time(delayed.len())).await
                 },
-                _ => None,
+                _ => NextStep::Continue,
             },
-            response = read_response(&mut connection) => {
-                if gate.is_closed() || connector.faults.is_inbound_cut(connector.peer_id) {
-                    // `deliver_response` drops this response.
-                    has_dropped_frames = true;
-                }
-                deliver_response(&connector, &gate, &mut waiters, response)
-            }
+            response = read_response(&mut state.connection) => match response {
+                Ok(Some(frame)) => state.deliver_response(&connector, &gate, frame),
+                Ok(None) => NextStep::Close { reason: "the peer closed the connection".to_owned() },
+                Err(error) => NextStep::Close { reason: error.to_string() },
+            },
         };
-        if let Some(reason) = close_reason {
-            has_dropped_frames = false;
-            connection = None;
-            injector.clear();
-            fail_all(&mut waiters, &reason);
+        if let NextStep::Close { reason } = next_step {
+            state.close(&reason);
         }
     }
+}
+
+impl ConnectionState {
+    /// Sends a frame, connecting first if necessary. Fault injection may delay or drop the frame.
+    async fn send(&mut self, connector: &mut PeerConnector, gate: &FailureGate, outgoing: OutgoingFrame) -> NextStep {
+        // Forget the callers that have stopped waiting, e.g. after a timeout.
+        self.waiters.retain(|_, waiter| !waiter.is_closed());
+        if connector.faults.is_outbound_cut(connector.peer_id) {
+            self.drop_on_cut_link(gate, outgoing);
+            return NextStep::Continue;
+        }
+        let is_abandoned = outgoing.waiter.as_ref().is_some_and(|(_, waiter)| waiter.is_closed());
+        if gate.is_closed() || is_abandoned {
+            return NextStep::Continue;
+        }
+
+        let connection = match &mut self.connection {
+            Some(connection) => connection,
+            None => match connect_unless_backing_off(connector).await {
+                Ok(connection) => self.connection.insert(connection),
+                Err(reason) => {
+                    fail_request(outgoing, &reason);
+                    return NextStep::Continue;
+                }
+            },
+        };
+
+        // If this node was suspended after a client's request arrived, the request is outdated and must not be executed.
+        if let Some(arrival) = outgoing.forwarded
+            && pause::observe().has_paused_since(arrival)
+        {
+            fail_request(outgoing, "this node was paused before it sent the request");
+            return NextStep::Continue;
+        }
+        if let Some((id, waiter)) = outgoing.waiter {
+            self.waiters.insert(id, waiter);
+        }
+        match self.injector.submit(outgoing.frame) {
+            Some(frame) => write(connection, &frame, outgoing.timeout).await,
+            // The injector has delayed or dropped the frame.
+            None => NextStep::Continue,
+        }
+    }
+
+    /// Drops an outgoing frame. The caller of a request keeps waiting, as it would in a real partition.
+    fn drop_on_cut_link(&mut self, gate: &FailureGate, outgoing: OutgoingFrame) {
+        let Some((id, waiter)) = outgoing.waiter else { return };
+        self.has_dropped_frames = true;
+        let is_abandoned = waiter.is_closed();
+        if gate.is_closed() || is_abandoned {
+            return;
+        }
+        self.waiters.insert(id, waiter);
+    }
+
+    /// Passes a response to its waiter, unless a simulated fault drops the response.
+    fn deliver_response(&mut self, connector: &PeerConnector, gate: &FailureGate, frame: PeerWireFrame) -> NextStep {
+        if connector.faults.is_inbound_cut(connector.peer_id) {
+            // The waiter stays until it times out, or until the link heals and `run` closes the connection.
+            self.has_dropped_frames = true;
+            return NextStep::Continue;
+        }
+        let id = match &frame {
+            PeerWireFrame::StateSyncResponse { id, .. }
+            | PeerWireFrame::RaftResponse { id, .. }
+            | PeerWireFrame::ChangeResponse { id, .. }
+            | PeerWireFrame::KeptResponse { id, .. } => id,
+            _ => return NextStep::Close { reason: "the peer sent a frame that is not a response".to_owned() },
+        };
+        let waiter = self.waiters.remove(id);
+        if gate.is_closed() {
+            self.has_dropped_frames = true;
+        } else if let Some(waiter) = waiter {
+            let _ = waiter.send(Ok(frame));
+        }
+        NextStep::Continue
+    }
+
+    /// Closes the connection, and fails all waiters with `reason`.
+    fn close(&mut self, reason: &str) {
+        self.has_dropped_frames = false;
+        self.connection = None;
+        self.injector.clear();
+        for (_, waiter) in std::mem::take(&mut self.waiters) {
+            let _ = waiter.send(Err(reason.to_owned()));
+        }
+    }
+}
+
+async fn connect_unless_backing_off(connector: &mut PeerConnector) -> Result<OutboundPeerConnection, String> {
+    if !connector.may_connect() {
+        return Err("backing off after a failed connection attempt".to_owned());
+    }
+    connector.connect().await.map_err(|error| error.to_string())
 }
 
 /// Reads the next frame from the peer. Never resolves while disconnected.
@@ -131,112 +231,16 @@ async fn read_response(
     }
 }
 
-/// Sends a frame, unless fault injection delays or drops it. Returns the reason if the connection was lost.
-async fn send(
-    connector: &mut PeerConnector,
-    gate: &FailureGate,
-    injector: &mut FaultInjector,
-    connection: &mut Option<OutboundPeerConnection>,
-    waiters: &mut BTreeMap<u64, ResponseSender>,
-    outgoing: OutgoingFrame,
-) -> Option<String> {
-    // Forget the callers that have stopped waiting, e.g. after a timeout.
-    waiters.retain(|_, waiter| !waiter.is_closed());
-    let is_abandoned = outgoing.waiter.as_ref().is_some_and(|(_, waiter)| waiter.is_closed());
-    if gate.is_closed() || is_abandoned {
-        return None;
-    }
-    if connector.faults.is_outbound_cut(connector.peer_id) {
-        // Let the caller time out, as it would if the response were lost.
-        if let Some((id, waiter)) = outgoing.waiter {
-            waiters.insert(id, waiter);
-        }
-        return None;
-    }
-
-    if connection.is_none() {
-        if !connector.may_connect() {
-            fail_request(outgoing, "backing off after a failed connection attempt");
-            return None;
-        }
-        match connector.connect().await {
-            Ok(new_connection) => *connection = Some(new_connection),
-            Err(error) => {
-                fail_request(outgoing, &error.to_string());
-                return None;
-            }
-        }
-    }
-    let Some(connection) = connection else { return None };
-
-    // If this process was suspended after a client's request arrived, the request is outdated and must not be executed.
-    // The leader rejects such a request only on a connection from before the suspension (`peer_pauses.rs`). This
-    // connection may be newer, so the sender checks too.
-    if let Some(arrival) = outgoing.forwarded
-        && pause::observe().has_paused_since(arrival)
-    {
-        fail_request(outgoing, "this node was paused before it sent the request");
-        return None;
-    }
-    if let Some((id, waiter)) = outgoing.waiter {
-        waiters.insert(id, waiter);
-    }
-    match injector.submit(outgoing.frame) {
-        Some(frame) => write(connection, &frame, outgoing.timeout).await,
-        // The frame was delayed or dropped, and the connection stays open.
-        None => None,
-    }
-}
-
-/// Writes a frame. Returns the reason if the connection was lost.
-async fn write(connection: &mut OutboundPeerConnection, frame: &[u8], timeout: Duration) -> Option<String> {
+async fn write(connection: &mut OutboundPeerConnection, frame: &[u8], timeout: Duration) -> NextStep {
     match write_with_timeout(&mut connection.writer, frame, timeout).await {
-        Ok(()) => None,
-        Err(error) => Some(error.to_string()),
+        Ok(()) => NextStep::Continue,
+        Err(error) => NextStep::Close { reason: error.to_string() },
     }
 }
 
 fn fail_request(outgoing: OutgoingFrame, reason: &str) {
     if let Some((_, waiter)) = outgoing.waiter {
         // The caller may have timed out and dropped the receiver.
-        let _ = waiter.send(Err(reason.to_owned()));
-    }
-}
-
-/// Routes a response to the waiting caller. Returns the reason if the connection was lost.
-fn deliver_response(
-    connector: &PeerConnector,
-    gate: &FailureGate,
-    waiters: &mut BTreeMap<u64, ResponseSender>,
-    response: Result<Option<PeerWireFrame>, PeerProtocolError>,
-) -> Option<String> {
-    let frame = match response {
-        Ok(Some(frame)) => frame,
-        Ok(None) => return Some("the peer closed the connection".to_owned()),
-        Err(error) => return Some(error.to_string()),
-    };
-    if connector.faults.is_inbound_cut(connector.peer_id) {
-        // The waiter stays until it times out, or until the link heals and `run` closes the connection.
-        return None;
-    }
-    let id = match &frame {
-        PeerWireFrame::StateSyncResponse { id, .. }
-        | PeerWireFrame::RaftResponse { id, .. }
-        | PeerWireFrame::ChangeResponse { id, .. }
-        | PeerWireFrame::KeptResponse { id, .. } => id,
-        _ => return Some("the peer sent a frame that is not a response".to_owned()),
-    };
-    let waiter = waiters.remove(id);
-    if let Some(waiter) = waiter
-        && !gate.is_closed()
-    {
-        let _ = waiter.send(Ok(frame));
-    }
-    None
-}
-
-fn fail_all(waiters: &mut BTreeMap<u64, ResponseSender>, reason: &str) {
-    for (_, waiter) in std::mem::take(waiters) {
         let _ = waiter.send(Err(reason.to_owned()));
     }
 }

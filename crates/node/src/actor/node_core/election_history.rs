@@ -74,7 +74,8 @@ impl UnrecordedElections {
         read_last_recorded: impl FnOnce() -> Option<Term>,
     ) -> Option<ElectionResult> {
         let recording = self.recording.as_mut()?;
-        if recording.term != raft.term {
+        let is_victory_outdated = recording.term != raft.term;
+        if is_victory_outdated {
             return None;
         }
         // A new leader first appends an entry in its own term. Until that entry appears, the log that `raft` reports
@@ -85,8 +86,9 @@ impl UnrecordedElections {
         recording.expire_proposal(now);
 
         // Entries that are not applied yet may contain records, so wait for them before reading the history. The
-        // barrier stays fixed during the wait, so that new entries cannot prolong it.
-        let barrier = *recording.barrier.get_or_insert(raft.last_log.length);
+        // barrier is set once per wait, so that new entries cannot prolong the wait.
+        let barrier = recording.barrier.unwrap_or(raft.last_log.length);
+        recording.barrier = Some(barrier);
         if raft.applied < barrier {
             return None;
         }
@@ -99,21 +101,30 @@ impl UnrecordedElections {
             return None;
         }
 
-        let is_proposal_pending =
-            recording.proposed.is_some_and(|proposal| is_unrecorded(proposal.term, last_recorded));
-        if is_proposal_pending {
-            return None;
-        }
-        let record = oldest_record(&self.results)?;
-        if recording.awaits_predecessor_of(&record, now, last_recorded) {
-            return None;
-        }
-        recording.proposed = Some(Proposal { term: record.coordinator.term, retry_at: now + RETRY_DELAY });
-        Some(record)
+        recording.propose_oldest(now, &self.results, last_recorded)
     }
 }
 
 impl Recording {
+    /// Returns the record of the oldest `unrecorded` election and marks it as proposed, unless the record must wait.
+    fn propose_oldest(
+        &mut self,
+        now: MonotonicTime,
+        unrecorded: &BTreeMap<Term, ElectionResult>,
+        last_recorded: Option<Term>,
+    ) -> Option<ElectionResult> {
+        let is_proposal_pending = self.proposed.is_some_and(|proposal| is_unrecorded(proposal.term, last_recorded));
+        if is_proposal_pending {
+            return None;
+        }
+        let record = oldest_record(unrecorded)?;
+        if self.awaits_predecessor_of(&record, now, last_recorded) {
+            return None;
+        }
+        self.proposed = Some(Proposal { term: record.coordinator.term, retry_at: now + RETRY_DELAY });
+        Some(record)
+    }
+
     /// Whether to delay the `oldest` retained result, because the result before it may still arrive. That is the case
     /// shortly after a transfer, if the history lacks the election of the node that gave up leadership.
     fn awaits_predecessor_of(&self, oldest: &ElectionResult, now: MonotonicTime, last_recorded: Option<Term>) -> bool {

@@ -60,9 +60,15 @@ impl TickSchedule {
         Some(due)
     }
 
+    /// Returns the first regular tick after the last tick. That time is in the past if the process has stalled since.
+    fn sample_after_last_tick(&self) -> MonotonicTime {
+        let without_phase = self.last_tick - self.phase;
+        without_phase.next_multiple_of(self.sample_interval) + self.phase
+    }
+
+    /// Returns when the next tick is due. A time in the past makes the tick run immediately and count as late.
     fn next_tick(&self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> MonotonicTime {
-        // This time is in the past if the process has stalled since its last tick. The next tick then counts as late.
-        let next_sample = (self.last_tick - self.phase).next_multiple_of(self.sample_interval) + self.phase;
+        let next_sample = self.sample_after_last_tick();
         let earliest_allowed = self.last_tick + self.min_interval;
         if now < self.highest_rate_until {
             return earliest_allowed;
@@ -75,13 +81,10 @@ impl TickSchedule {
         let just_after_deadline = deadline + Duration::from_micros(1);
         let due = just_after_deadline.max(earliest_allowed);
 
-        if next_sample < now {
-            // The process has missed a sample. Allow a time in the past, so that the tick counts as late.
-            due.max(next_sample)
-        } else {
-            // An overdue deadline alone is not a sign of starvation, so avoid a time in the past.
-            due.max(now)
-        }
+        // Only a missed sample is a sign of starvation. An overdue deadline alone must not make the tick late.
+        let has_missed_sample = next_sample < now;
+        let lateness_counts_from = if has_missed_sample { next_sample } else { now };
+        due.max(lateness_counts_from)
     }
 }
 

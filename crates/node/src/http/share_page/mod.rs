@@ -48,10 +48,10 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .add(("x-content-type-options", "nosniff"));
         App::new()
             .app_data(node_data.clone())
-            .wrap(from_fn(track_connection_age))
+            .wrap(from_fn(track_pauses_and_connection_age))
             .wrap(headers)
             .route("/readyz", web::get().to(super::share_link_health::readyz))
-            .service(web::resource(["/script.js", "/style.css"]).route(get_or_head().to(redirect_to_older_node)))
+            .service(web::resource(["/script.js", "/style.css"]).route(get_or_head().to(redirect_to_same_path)))
             .configure(|config| register_routes(config, ""))
             // A proxy that serves links under a path may forward that path.
             .configure(|config| register_routes(config, "/{prefix:.*}"))
@@ -65,7 +65,10 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
 
 /// Records when the request arrived, so that a view that waited through a pause of this process is rejected (see
 /// [`pause`]). Also closes a connection that has outlived [`CONNECTION_TTL`], so that the proxy opens a new one.
-async fn track_connection_age(request: ServiceRequest, next: Next<BoxBody>) -> actix_web::Result<ServiceResponse> {
+async fn track_pauses_and_connection_age(
+    request: ServiceRequest,
+    next: Next<BoxBody>,
+) -> actix_web::Result<ServiceResponse> {
     let arrival = server::request_arrival(request.request());
     let mut response = pause::serve_request(arrival, next.call(request)).await?;
     server::close_if_expired(&mut response);
@@ -93,14 +96,14 @@ async fn get_page() -> HttpResponse {
 ///
 /// Only the page of release 0.2.0 requests these files, so a node of that release must be behind the same proxy. The
 /// redirect makes the browser repeat the request, which the proxy may then send to that node.
-async fn redirect_to_older_node(request: HttpRequest) -> HttpResponse {
+async fn redirect_to_same_path(request: HttpRequest) -> HttpResponse {
     HttpResponse::TemporaryRedirect().insert_header((LOCATION, request.path())).finish()
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.
 ///
 /// The ID is a [`UserId`], because permissions treat a link like a user. The services check that the link exists.
-async fn identify_link(node: &Node, request: &HttpRequest) -> Result<UserId, ApiError> {
+async fn link_id_after_recovery(node: &Node, request: &HttpRequest) -> Result<UserId, ApiError> {
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
     }
@@ -124,7 +127,7 @@ struct LinkStatusResponse {
 }
 
 async fn get_status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let link = identify_link(&node, &request).await?;
+    let link = link_id_after_recovery(&node, &request).await?;
     let info = node.rights.link_status(link).await?;
     Ok(HttpResponse::Ok().json(LinkStatusResponse { info, revoked: node.rights.revoked_link_images(link) }))
 }
@@ -141,7 +144,7 @@ async fn get_blob(
     request: HttpRequest,
     query: web::Query<BlobQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let link = identify_link(&node, &request).await?;
+    let link = link_id_after_recovery(&node, &request).await?;
     let hash = request.match_info().query("hash");
     let hash: FileHash = hash.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
     let download = node.rights.download_link_blob(link, hash).await?;
@@ -154,7 +157,7 @@ async fn record_view(
     request: HttpRequest,
     view_request: body_limits::SmallJsonBody<ShareLinkViewRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let link = identify_link(&node, &request).await?;
+    let link = link_id_after_recovery(&node, &request).await?;
     let view = node.rights.record_link_view(link, view_request.0).await?;
     // Also count the view in this node's metrics.
     node.shared.record_link_view();

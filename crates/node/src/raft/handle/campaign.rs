@@ -78,27 +78,32 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let required_log_position = None;
         let request = TransferLeaderRequest::new(vote, self.me, required_log_position);
         self.set_candidacy_reason("quorum confirmed coordinator failure");
-        match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
-            Ok(Ok(())) => Ok(()),
-            // openraft refused the transfer, although its vote still has the same term and leader. The vacancy
-            // therefore still exists, so fall back to an ordinary election.
-            Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
+        let response = with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await?;
+        match response.map_err(|fatal| self.to_raft_error(&fatal))? {
+            Ok(()) => Ok(()),
+            // Despite the error's name, the vote still has the same term and leader, so the vacancy still exists.
+            Err(TransferLeaderError::VoteChanged { expected, actual })
                 if expected.leader_id() == actual.leader_id() =>
             {
-                let was_leader = actual.leader_id().voted_for == self.me;
-                if !was_leader {
-                    return self.campaign_with_pre_vote().await;
-                }
-                // This node was the leader before a restart. Its persisted vote still marks it as leader, and in that
-                // state openraft rejects every transfer, so start an ordinary election. Skip the pre-vote: during the
-                // lease, voters grant their own leader a vote, but not a pre-vote.
-                let pre_vote = false;
-                let started = with_timeout::<R, _>(self.raft.trigger().elect(pre_vote)).await?;
-                started.map_err(|fatal| self.to_raft_error(&fatal).into())
+                let failed_leader = actual.leader_id().voted_for;
+                self.fall_back_to_ordinary_election(failed_leader).await
             }
-            Ok(Err(error)) => Err(ElectionCampaignError::Refused(error.to_string())),
-            Err(fatal) => Err(self.to_raft_error(&fatal).into()),
+            Err(error) => Err(ElectionCampaignError::Refused(error.to_string())),
         }
+    }
+
+    /// Campaigns after openraft has refused the transfer from `failed_leader` to this node.
+    async fn fall_back_to_ordinary_election(&self, failed_leader: MemberId) -> Result<(), ElectionCampaignError> {
+        if failed_leader != self.me {
+            return self.campaign_with_pre_vote().await;
+        }
+
+        // The failed leader is this node, which has since restarted. Its persisted vote still marks it as leader, and
+        // in that state openraft rejects every transfer. Skip the pre-vote: during the lease, voters grant their own
+        // leader a vote, but not a pre-vote.
+        let pre_vote = false;
+        let started = with_timeout::<R, _>(self.raft.trigger().elect(pre_vote)).await?;
+        started.map_err(|fatal| self.to_raft_error(&fatal).into())
     }
 
     /// Campaigns with a pre-vote, so that a node that cannot win does not depose a healthy leader with a higher term.

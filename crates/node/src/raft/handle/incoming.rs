@@ -73,23 +73,17 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             return PeerMembership::Member;
         }
 
-        let mut incarnation_removed = false;
-        let mut node_removed = false;
-        for removed in self.machine.applied().state.removed() {
-            if removed == caller {
-                incarnation_removed = true;
-            }
-            if removed.node == caller.node {
-                node_removed = true;
-            }
-        }
-        if incarnation_removed {
+        let applied = self.machine.applied();
+        let is_caller_removed = applied.state.removed().any(|removed| removed == caller);
+        let is_any_incarnation_removed = applied.state.removed().any(|removed| removed.node == caller.node);
+        drop(applied);
+        if is_caller_removed {
             return PeerMembership::Removed;
         }
 
         // If only another incarnation was removed, `caller` may have been added again while this node was offline. This
         // node can rule that out only if its membership is current, which takes a live leader other than `caller`.
-        if node_removed && self.has_leader_other_than(caller) {
+        if is_any_incarnation_removed && self.has_live_leader_other_than(caller) {
             return PeerMembership::Removed;
         }
         PeerMembership::Unknown
@@ -107,16 +101,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Whether this node is a leader with a quorum, or was recently contacted by a leader other than `caller`.
-    fn has_leader_other_than(&self, caller: MemberId) -> bool {
+    fn has_live_leader_other_than(&self, caller: MemberId) -> bool {
         let is_leader = self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
         if is_leader {
             let is_sole_voter = self.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 1;
             let acknowledged = self.raft.data_metrics().borrow_watched().last_quorum_acked;
             return is_sole_voter || acknowledged.is_some_and(|acked_at| acked_at.elapsed() < self.leader_contact_ttl);
         }
-        self.last_contact()
-            .as_ref()
-            .is_some_and(|contact| contact.leader != caller && contact.raft_time.elapsed() < self.leader_contact_ttl)
+        let last_contact = self.last_contact();
+        let Some(contact) = last_contact.as_ref() else { return false };
+        contact.leader != caller && contact.raft_time.elapsed() < self.leader_contact_ttl
     }
 
     async fn handle_request(&self, envelope: RaftRequestEnvelope) -> Result<RaftRpcResponse, Fatal<TypeConfig<R>>> {
@@ -125,7 +119,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             RaftRpcRequest::Append(request) => RaftRpcResponse::Append(self.handle_append(from, request).await?),
             RaftRpcRequest::Vote(request) => {
                 self.votes().count_sent("vote_response");
-                let request = self.authorize_transfer(request).await?;
+                let request = self.to_openraft_vote_request(request).await?;
                 let response = self.raft.vote(request).await.map_err(into_fatal)?;
                 RaftRpcResponse::Vote(response.into())
             }
@@ -135,7 +129,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 RaftRpcResponse::Vote(response.into())
             }
             RaftRpcRequest::Transfer(request) => {
-                let request = self.skip_wait_if_caught_up(request.into()).await?;
+                let request = self.without_position_if_caught_up(request.into()).await?;
                 if *request.to_node_id() == self.me {
                     self.set_candidacy_reason("leadership transfer");
                 }
@@ -148,6 +142,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     self.record_leader_contact(from);
                     RaftRpcResponse::Installed { vote: response.vote }
                 }
+                // More chunks follow, so only acknowledge this one.
                 Ok(None) => RaftRpcResponse::Chunk,
                 Err(reason) => RaftRpcResponse::Refused(reason),
             },
@@ -200,7 +195,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     ///
     /// openraft requires that authorization to protect lease-based reads. Granting it is safe, because this cluster
     /// does not use such reads, and a request from before the current term is rejected anyway.
-    async fn authorize_transfer(
+    async fn to_openraft_vote_request(
         &self,
         request: RequestVoteRequest,
     ) -> Result<VoteRequest<TypeConfig<R>>, Fatal<TypeConfig<R>>> {
@@ -223,7 +218,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// appended since the process started, so a freshly restarted node would wait a full election timeout for an entry
     /// that it already has. Skipping the wait is safe even if the entry is not synced yet: the campaign syncs its vote,
     /// which follows the entry in the same log.
-    async fn skip_wait_if_caught_up(
+    async fn without_position_if_caught_up(
         &self,
         request: TransferLeaderRequest<TypeConfig<R>>,
     ) -> Result<TransferLeaderRequest<TypeConfig<R>>, Fatal<TypeConfig<R>>> {
@@ -237,7 +232,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 Some(required) => state.log_ids.last().is_some_and(|last| *last >= required),
                 None => true,
             };
-            *state.vote_ref() == vote && has_entry
+            let follows_sender = *state.vote_ref() == vote;
+            follows_sender && has_entry
         });
         let is_caught_up = query.await?;
         if !is_caught_up {

@@ -84,26 +84,25 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         command: RaftCommand,
         before_attempt: impl Fn() + Sync,
     ) -> Result<AppliedCommand, ProposeError> {
-        let lease_deadline = self.lease_deadline();
+        let give_up_at = self.lease_deadline();
         let write = async {
             loop {
                 before_attempt();
-                match self.raft.client_write(command.clone()).await {
+                let rejection = match self.raft.client_write(command.clone()).await {
                     Ok(response) => {
                         let position = log_position(Some(response.log_id));
                         return Ok(AppliedCommand { position, outcome: response.data });
                     }
-                    Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                        if !self.lacks_only_lease(&forward) {
-                            return Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) });
-                        }
-                    }
+                    Err(ApiError::APIError(ClientWriteError::ForwardToLeader(rejection))) => rejection,
                     Err(ApiError::APIError(error)) => return Err(ProposeError::Unknown(error.to_string())),
                     Err(ApiError::Fatal(fatal)) => return Err(self.to_raft_error(&fatal).into()),
+                };
+                if !self.lacks_only_lease(&rejection) {
+                    return Err(ProposeError::NotLeader { leader: self.leader_hint(&rejection) });
                 }
 
-                // Only an expired lease leads here. Nothing was appended, so it is safe to try again.
-                if TypeConfig::<R>::now() >= lease_deadline {
+                // The lease has expired. Nothing was appended, so it is safe to try again.
+                if TypeConfig::<R>::now() >= give_up_at {
                     return Err(ProposeError::NoQuorum);
                 }
                 self.renew_lease().await;
@@ -166,15 +165,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         // Allow for two round trips, because the read's heartbeat is sent only after the one in flight returns.
         let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay() + 2 * self.slowest_round_trip();
         let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
-        match TypeConfig::<R>::timeout(timeout, self.raft.ensure_linearizable(option)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(ApiError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) })
+        let confirmation = self.raft.ensure_linearizable(option);
+        let result =
+            TypeConfig::<R>::timeout(timeout, confirmation).await.map_err(|_timed_out| ProposeError::NoQuorum)?;
+        match result {
+            Ok(_) => Ok(()),
+            Err(ApiError::APIError(LinearizableReadError::ForwardToLeader(rejection))) => {
+                Err(ProposeError::NotLeader { leader: self.leader_hint(&rejection) })
             }
-            Ok(Err(ApiError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
-                Err(ProposeError::NoQuorum)
-            }
-            Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
+            Err(ApiError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ProposeError::NoQuorum),
+            Err(ApiError::Fatal(fatal)) => Err(self.to_raft_error(&fatal).into()),
         }
     }
 

@@ -130,6 +130,11 @@ impl InMemoryLogIndex {
             location: LogRecordLocation::Frame(frame, range),
             cached: Some(Box::new(CachedPayload { payload, memory_bytes: bytes })),
         });
+        self.evict_oldest_payloads();
+    }
+
+    /// Evicts payloads until the cache is within its capacity, or no more can be evicted.
+    fn evict_oldest_payloads(&mut self) {
         while self.cached_bytes > MAX_CACHE_BYTES {
             let Some(oldest) = self.entries.get_mut(self.uncached_count) else { break };
             // A payload stays cached until its frame is written, because it cannot be read from disk before that.
@@ -160,7 +165,8 @@ impl InMemoryLogIndex {
     /// Removes all entries after the given one, or every entry if `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         while let Some(entry) = self.entries.back() {
-            if last.is_some_and(|last| entry.id.index() <= last.index()) {
+            let is_retained = last.is_some_and(|last| entry.id.index() <= last.index());
+            if is_retained {
                 break;
             }
             self.cached_bytes -= entry.cached_bytes();
@@ -191,7 +197,8 @@ impl InMemoryLogIndex {
         let mut selected = Vec::new();
         for entry in self.entries.range(start..end) {
             let record_bytes = entry.record_bytes();
-            if record_bytes > remaining_bytes && !selected.is_empty() {
+            let is_first = selected.is_empty();
+            if record_bytes > remaining_bytes && !is_first {
                 break;
             }
             remaining_bytes = remaining_bytes.saturating_sub(record_bytes);

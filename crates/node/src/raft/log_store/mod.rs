@@ -206,7 +206,7 @@ impl WeakLogStore {
         }
     }
 
-    /// Returns the highest index to purge so that the remaining log takes at most `keep_bytes` bytes. Only whole
+    /// Returns the index up to which to purge so that the remaining log takes at most `keep_bytes` bytes. Only whole
     /// segments are deleted, so this is the last entry of a closed segment. The result never exceeds `max_index`.
     pub fn last_purgeable_index(&self, keep_bytes: u64, max_index: u64) -> Option<u64> {
         let log = self.0.upgrade()?;
@@ -217,7 +217,8 @@ impl WeakLogStore {
         let mut bytes = active.end as u64;
         for segment in closed.iter().rev() {
             bytes += segment.end as u64;
-            if bytes > keep_bytes && segment.last_index.is_some_and(|index| index <= max_index) {
+            let may_purge = segment.last_index.is_some_and(|index| index <= max_index);
+            if bytes > keep_bytes && may_purge {
                 return segment.last_index;
             }
         }

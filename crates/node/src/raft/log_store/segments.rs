@@ -53,21 +53,21 @@ pub struct RecoveredLog {
 /// Returns `InvalidData` without modifying any file if the log is corrupt, or any underlying I/O error.
 pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     let mut files = list_segments(directory)?;
-    // A crash may have interrupted the creation of the last segment. The exception is a log that has voted and has only
-    // one segment: that segment was once complete, so a bad header in it is corruption.
-    let may_be_unfinished = files.len() > 1 || !has_voted;
+    // A crash may have interrupted the creation of the last segment. That is ruled out if the only segment has stored a
+    // vote, so a bad header in such a segment is corruption.
+    let was_last_completed = files.len() == 1 && has_voted;
     let mut unfinished = None;
-    if may_be_unfinished && is_last_unfinished(&files)? {
+    if !was_last_completed && is_last_unfinished(&files)? {
         unfinished = files.pop();
     }
 
     let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
-    let mut torn_bytes = None;
+    let mut torn_bytes_in_last = None;
     for (i, (segment_number, path)) in files.iter().enumerate() {
         // A segment is created only after its predecessor is synced. So a segment can end in a torn frame only if it
         // has no successor, not even an unfinished one.
         let may_be_torn = i + 1 == files.len() && unfinished.is_none();
-        torn_bytes = recovered.read_segment(*segment_number, path, may_be_torn, open_for_writing)?;
+        torn_bytes_in_last = recovered.replay_segment(*segment_number, path, may_be_torn, open_for_writing)?;
     }
     recovered.contents.check_first_index()?;
 
@@ -78,7 +78,7 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     if let Some((_, path)) = files.last()
         && let Some(last) = recovered.segments.last()
     {
-        repair_last_segment(last, path, torn_bytes)?;
+        repair_last_segment(last, path, torn_bytes_in_last)?;
     }
     if !try_sync_directory(directory)? {
         log::warn!(
@@ -122,9 +122,9 @@ pub fn check_in_place(directory: &Path, segment: &LogSegmentFile) -> io::Result<
 }
 
 impl RecoveredLog {
-    /// Reads the next segment. Returns the size of the torn frame after the last intact one, or `None` if only zeros
-    /// follow.
-    fn read_segment(
+    /// Replays the next segment into `contents`, and adds it to `segments`. Returns the size of the torn frame after the
+    /// last intact one, or `None` if only zeros follow.
+    fn replay_segment(
         &mut self,
         segment_number: u64,
         path: &Path,
@@ -136,12 +136,14 @@ impl RecoveredLog {
         let Some((key, checkpoint)) = read_header(&bytes, segment_number) else {
             return Err(corrupt("segment header is corrupt or belongs to another file".to_owned()));
         };
-        match self.segments.last_mut() {
-            Some(previous) if previous.number + 1 != segment_number => {
+        if let Some(previous) = self.segments.last_mut() {
+            if previous.number + 1 != segment_number {
                 return Err(corrupt(format!("previous segment {} is missing", segment_number - 1)));
             }
-            Some(previous) => previous.last_index = self.contents.last_log_id().map(|id| id.index()),
-            None => self.contents = InMemoryLogIndex::from_checkpoint(checkpoint),
+            previous.last_index = self.contents.last_log_id().map(|id| id.index());
+        } else {
+            // This is the oldest segment. Its checkpoint takes the place of any deleted segments.
+            self.contents = InMemoryLogIndex::from_checkpoint(checkpoint);
         }
 
         let mut end = SEGMENT_HEADER_BYTES;
@@ -186,7 +188,7 @@ pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
     let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     for (i, (segment_number, path)) in files.iter().enumerate() {
         let may_be_torn = i + 1 == files.len();
-        recovered.read_segment(*segment_number, path, may_be_torn, |path| File::open(path))?;
+        recovered.replay_segment(*segment_number, path, may_be_torn, |path| File::open(path))?;
     }
     recovered.contents.check_first_index()?;
     Ok(recovered)

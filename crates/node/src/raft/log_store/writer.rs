@@ -90,7 +90,7 @@ impl FsyncWaiter {
     }
 }
 
-/// A frame to write, with its target segment.
+/// One job of the writer thread: a frame to write, with its target segment.
 struct LogFrameWrite {
     frame: PendingLogFrame,
     segment: LogSegmentFile,
@@ -199,14 +199,9 @@ impl LogWriter {
         while state.pending.waiters.is_empty() && !state.is_closed {
             self.has_work.wait(&mut state);
         }
-        if state.pending.waiters.is_empty() {
-            // The log is closed.
-            let needs_final_flush = state.pending.has_records() && state.fault.is_none();
-            if !needs_final_flush {
-                return None;
-            }
-        }
-        Some(state.take_job(self.segment_bytes))
+        let is_sync_requested = !state.pending.waiters.is_empty();
+        let needs_final_flush = state.is_closed && state.pending.has_records() && state.fault.is_none();
+        if is_sync_requested || needs_final_flush { Some(state.take_job(self.segment_bytes)) } else { None }
     }
 
     /// Writes and syncs a frame, notifies its waiters, then creates and deletes segments as needed.
@@ -224,11 +219,11 @@ impl LogWriter {
         if result.is_ok() {
             if let Some(checkpoint) = next_checkpoint {
                 let created = self.roll_segment(&segment, &checkpoint);
-                self.record_fault(&created);
+                self.fail_log_on_error(&created);
             }
             if let Some(up_to) = purged {
                 let deleted = self.delete_purged_segments(up_to);
-                self.record_fault(&deleted);
+                self.fail_log_on_error(&deleted);
             }
         }
         // Stop the timer last, so that a hang while creating or deleting a file also counts as a disk stall.
@@ -250,7 +245,7 @@ impl LogWriter {
     /// Updates the state after a write, or records the disk error.
     fn record_write(&self, job: &LogFrameWrite, result: &io::Result<()>) {
         if result.is_err() {
-            self.record_fault(result);
+            self.fail_log_on_error(result);
             return;
         }
         let LogFrameWrite { frame, segment, .. } = job;
@@ -291,7 +286,7 @@ impl LogWriter {
 
     /// Fails the log permanently if `result` is an error. A lost write is never retried, so no later write may follow
     /// it.
-    fn record_fault(&self, result: &io::Result<()>) {
+    fn fail_log_on_error(&self, result: &io::Result<()>) {
         let Err(error) = result else { return };
         let mut state = self.state();
         if state.fault.is_none() {
@@ -300,10 +295,10 @@ impl LogWriter {
         }
     }
 
-    /// Like `record_fault`, but does nothing if the log is closed, because the thread's exit is then expected.
-    fn record_fault_if_open(&self, result: &io::Result<()>) {
+    /// Like `fail_log_on_error`, but does nothing if the log is closed, because the thread's exit is then expected.
+    fn fail_open_log_on_error(&self, result: &io::Result<()>) {
         if !self.state().is_closed {
-            self.record_fault(result);
+            self.fail_log_on_error(result);
         }
     }
 }
@@ -314,7 +309,7 @@ struct LogWriterExitGuard<'a>(&'a LogWriter);
 impl Drop for LogWriterExitGuard<'_> {
     fn drop(&mut self) {
         let result = Err(io::Error::other("log writer has stopped"));
-        self.0.record_fault_if_open(&result);
+        self.0.fail_open_log_on_error(&result);
         let waiters = mem::take(&mut self.0.state().pending.waiters);
         for waiter in waiters {
             waiter.notify(&result);

@@ -32,11 +32,14 @@ pub(super) fn find_copy(
 ) -> io::Result<Option<File>> {
     for directory in directories {
         let path = directory.join(blob.hash.to_string());
-        let opened = if should_verify { open_if_intact(&path, blob.hash) } else { File::open(&path).map(Some) };
+        let opened = if should_verify {
+            ignore_not_found(open_if_intact(&path, blob.hash))?.flatten()
+        } else {
+            ignore_not_found(File::open(&path))?
+        };
         // Skip a copy that is missing or corrupt.
-        if let Some(file) = ignore_not_found(opened)?.flatten()
-            && file.metadata()?.len() == blob.bytes
-        {
+        let Some(file) = opened else { continue };
+        if file.metadata()?.len() == blob.bytes {
             return Ok(Some(file));
         }
     }

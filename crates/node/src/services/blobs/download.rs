@@ -126,16 +126,19 @@ impl BlobService {
         &self,
         download: BlobDownload,
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
-        let BlobDownload { blob, mut origin, permit } = download;
-        if let Origin::Peer(source, first_chunk) = origin {
-            // A failure of the peer needs no handling here, because `open` below then finds no copy.
-            if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
-                return Err(store_problem(error));
+        let BlobDownload { blob, origin, permit } = download;
+        let copy = match origin {
+            Origin::Local(copy) => copy,
+            Origin::Peer(source, first_chunk) => {
+                // A failure of the peer needs no handling here, because `open` below then finds no copy.
+                if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
+                    return Err(store_problem(error));
+                }
+                let stored = self.backend.open(blob).await.map_err(store_problem)?;
+                stored.ok_or_else(unavailable)?
             }
-            let copy = self.backend.open(blob).await.map_err(store_problem)?;
-            origin = Origin::Local(copy.ok_or_else(unavailable)?);
-        }
-        let Origin::Local(StoredCopy::File(file)) = origin else {
+        };
+        let StoredCopy::File(file) = copy else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "the image is in a bucket, not in a local file"));
         };
         Ok((file, blob, permit))

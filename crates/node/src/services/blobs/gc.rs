@@ -31,17 +31,19 @@ impl BlobService {
     pub(super) async fn run_collector(&self) {
         let mut collector = BlobCollector::default();
         loop {
-            let mut result = Ok(());
-            let mut delay = COLLECTION_INTERVAL;
-            if !self.backend.may_collect() {
+            let (result, delay) = if self.backend.may_collect() {
+                let has_caught_up = self.catch_up().await;
+                if has_caught_up {
+                    (self.collect(&mut collector).await, COLLECTION_INTERVAL)
+                } else {
+                    (Ok(()), RETRY_DELAY)
+                }
+            } else {
                 // Another node is collecting and advances the quarantine timers. Discard this node's measurement, so
                 // that the same period is not added to the timers twice.
                 collector = BlobCollector::default();
-            } else if self.catch_up().await {
-                result = self.collect(&mut collector).await;
-            } else {
-                delay = RETRY_DELAY;
-            }
+                (Ok(()), COLLECTION_INTERVAL)
+            };
             *self.monitor.collection_error.lock() = result.err().map(|error| error.to_string());
             sleep(scaled(delay)).await;
         }
@@ -55,18 +57,19 @@ impl BlobService {
         };
 
         // Planning runs on a blocking thread, so it updates a copy of the collector and returns that copy.
-        let mut planner = collector.clone();
+        let mut collector_copy = collector.clone();
         let planning = self.store.run_blocking(move || {
-            let actions = plan(&mut planner, &mut inventory, &ledger);
-            Ok((planner, actions, inventory.timers))
+            let actions = plan(&mut collector_copy, &mut inventory, &ledger);
+            Ok((collector_copy, actions, inventory.timers))
         });
-        let (planner, actions, timers) = planning.await?;
-        *collector = planner;
+        let (collector_copy, actions, timers) = planning.await?;
+        *collector = collector_copy;
 
         let mut checker = ActionChecker::default();
         for batch in actions.chunks(self.backend.profile().actions_per_read) {
             // A partitioned node may have stale references, so it must not delete any blobs.
-            if self.ledger.read_barrier().await.is_err() || !self.backend.may_collect() {
+            let is_ledger_current = self.ledger.read_barrier().await.is_ok();
+            if !is_ledger_current || !self.backend.may_collect() {
                 return Ok(());
             }
             let batch = batch.to_vec();
@@ -87,7 +90,7 @@ impl BlobService {
 fn plan(collector: &mut BlobCollector, inventory: &mut BlobInventory, ledger: &Ledger) -> GcActions {
     // The plan ignores references, because `ActionChecker` checks them just before each action.
     let mut claims = BlobClaims::default();
-    read_withdrawals(&mut claims, ledger, inventory.copies.iter().map(|copy| copy.blob.hash));
+    replace_withdrawals(&mut claims, ledger, inventory.copies.iter().map(|copy| copy.blob.hash));
     // A new upload is not collected during its grace period. Tests shorten that period (`scaled`) by planning for a
     // later time. In production, `skipped` is zero.
     let skipped = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
@@ -108,7 +111,7 @@ impl ActionChecker {
     fn confirm(&mut self, mut actions: GcActions, ledger: Ledger) -> GcActions {
         let new_references = ledger.blob_references_not_in(&self.previous);
         self.claims.referenced.extend(new_references.into_iter().map(|blob| blob.hash));
-        read_withdrawals(&mut self.claims, &ledger, actions.iter().map(|(blob, _)| blob.hash));
+        replace_withdrawals(&mut self.claims, &ledger, actions.iter().map(|(blob, _)| blob.hash));
         actions.retain(|(blob, action)| self.claims.permits(blob, *action));
         self.previous = ledger;
         actions
@@ -117,7 +120,7 @@ impl ActionChecker {
 
 /// Records in `claims` which of `hashes` their owners have withdrawn, and which of those are reserved for a new upload.
 /// A reservation overrides a withdrawal.
-fn read_withdrawals(claims: &mut BlobClaims, ledger: &Ledger, hashes: impl Iterator<Item = FileHash>) {
+fn replace_withdrawals(claims: &mut BlobClaims, ledger: &Ledger, hashes: impl Iterator<Item = FileHash>) {
     claims.withdrawn.clear();
     for hash in hashes {
         if let Some(time) = ledger.withdrawals().withdrawn_at(hash) {

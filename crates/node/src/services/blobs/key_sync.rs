@@ -54,6 +54,15 @@ pub(super) enum Evidence {
     FailedImport,
 }
 
+/// The outcome of asking the other voters for a key.
+enum KeySearch {
+    Found,
+    /// The ring of every other voter was merged, and none had the key.
+    AbsentEverywhere,
+    /// The ring of some voter could not be merged, and may have the key.
+    Inconclusive,
+}
+
 impl BlobService {
     /// Polls the peers for keys that this node lacks, e.g. after `cloud-node key rotate` on another machine.
     pub async fn run_key_sync_loop(&self) {
@@ -77,24 +86,23 @@ impl BlobService {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
             return Ok(());
         }
-        // The search is conclusive if it finds the key, or merges the ring of every other voter.
         let fetch = async {
             // Only one request at a time may ask the peers, because anyone can make up a key ID.
             let _permit = self.key_fetch_turn.acquire().await;
             let mut merges: FuturesUnordered<_> =
                 self.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
-            let mut has_merged_all = true;
+            let mut outcome_without_key = KeySearch::AbsentEverywhere;
             while !has_key(&self.keys.ring()) {
-                let Some(has_merged) = merges.next().await else { return has_merged_all };
+                let Some(has_merged) = merges.next().await else { return outcome_without_key };
                 if !has_merged {
-                    has_merged_all = false;
+                    outcome_without_key = KeySearch::Inconclusive;
                 }
             }
-            true
+            KeySearch::Found
         };
         // A longer wait would gain nothing over the regular poll.
-        let is_conclusive = timeout(KEY_POLL_INTERVAL, fetch).await.unwrap_or(false);
-        if is_conclusive {
+        let outcome = timeout(KEY_POLL_INTERVAL, fetch).await.unwrap_or(KeySearch::Inconclusive);
+        if matches!(outcome, KeySearch::Found | KeySearch::AbsentEverywhere) {
             return Ok(());
         }
         let detail = format!(
@@ -152,7 +160,8 @@ impl BlobService {
     fn raise_key_warning(&self, peer: NodeId, evidence: Evidence, text: String) {
         let mut missing_keys = self.missing_keys.lock();
         let previous = missing_keys.remove(&(peer, evidence));
-        if previous.is_none() && evidence == Evidence::FailedImport {
+        let is_new_import_failure = previous.is_none() && evidence == Evidence::FailedImport;
+        if is_new_import_failure {
             log::error!("{text}");
         }
         let since_unix_ms = match previous {
@@ -208,7 +217,8 @@ fn export_for(
     if peer_merges || is_superset { Ok(Some(key_ring::export(directory)?)) } else { Ok(None) }
 }
 
-/// Returns a warning if `node`, which has `ring`, lacks the peer's current key, or cannot send the peer its own.
+/// Returns a warning if `node`, which has `ring`, lacks the peer's current key, or cannot send its own current key to
+/// the peer.
 fn describe_missing_key(
     ring: &ClusterKeyRing,
     node: NodeId,

@@ -43,7 +43,7 @@ pub type DirectoryStamp = [Option<(FileId, UnixMillis)>; 2];
 #[derive(Clone, Debug)]
 pub struct BlobDirectory {
     pub store: BlobStore,
-    /// The configured directory. It differs from that of `store` if another cluster owns it.
+    /// The configured directory. `store` uses either this directory or its subdirectory `cluster-ID`.
     pub root: PathBuf,
     /// Whether the cluster owns the directory of `store`.
     pub is_owned: bool,
@@ -102,19 +102,19 @@ impl BlobDirectory {
 
     /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
     pub fn restore(&self, blob: BlobRef) -> io::Result<bool> {
-        let is_copy = |path: &Path| exists_with_size(path, blob.bytes);
+        let has_copy_at = |path: &Path| exists_with_size(path, blob.bytes);
         let name = blob.hash.to_string();
         let target = self.store.path(blob.hash);
-        if is_copy(&target)? {
+        if has_copy_at(&target)? {
             return Ok(true);
         }
         let quarantined = self.store.quarantine_dir().join(&name);
-        let restored = if is_copy(&quarantined)? {
+        let restored = if has_copy_at(&quarantined)? {
             rename(&quarantined, &target)
         } else {
             // An operator may have copied this cluster's blobs into a directory that another cluster owns.
             let candidates = [self.root.join(&name), self.root.join(QUARANTINE_DIR).join(&name)];
-            let Some(source) = candidates.into_iter().find(|path| is_copy(path).unwrap_or(false)) else {
+            let Some(source) = candidates.into_iter().find(|path| has_copy_at(path).unwrap_or(false)) else {
                 return Ok(false);
             };
             // If this cluster uses the root, the first candidate is `target` itself. It was absent above, so another
@@ -125,13 +125,15 @@ impl BlobDirectory {
             create_private_directory(&self.store.directory).and_then(|_| link_or_copy(&source, &target))
         };
         let synced = restored.and_then(|()| sync_parent_directory(&target));
-        // The source is gone if another node that shares the directory restored it first.
-        if ignore_not_found(synced)?.is_some() {
-            log::info!("restored blob {}", target.display());
+        match synced {
+            Ok(()) => log::info!("restored blob {}", target.display()),
+            // The source is gone if another node that shares the directory restored it first.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
         // Update the modification time, so that the garbage collector does not quarantine the blob again immediately.
         self.store.renew(blob);
-        is_copy(&target)
+        has_copy_at(&target)
     }
 
     /// Opens a blob without reading it.

@@ -59,9 +59,12 @@ impl BlobService {
             self.ledger.read_barrier().await.ok()?;
             let earliest_start = self.monitor.demand.lock().request(now());
             has_demanded_survey = true;
-            // Any survey can show that blobs are missing. Otherwise, wait for a recent enough thorough survey, whose
-            // start time is `verified`.
-            self.wait_for_survey(|report| report.status.missing > 0 || report.verified >= earliest_start).await
+            self.trigger_and_await_survey(|report| {
+                // Any survey can show that blobs are missing. Otherwise, wait for a recent enough thorough survey.
+                let last_thorough_start = report.verified;
+                report.status.missing > 0 || last_thorough_start >= earliest_start
+            })
+            .await
         };
         let status = timeout(CATCH_UP_TIMEOUT, survey).await.ok().flatten();
         if has_demanded_survey {
@@ -95,13 +98,13 @@ impl BlobService {
         let catch_up = async {
             self.ledger.read_barrier().await.ok()?;
             let accept_any_report = |_: &BlobReport| true;
-            self.wait_for_survey(accept_any_report).await
+            self.trigger_and_await_survey(accept_any_report).await
         };
         matches!(timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Some(_)))
     }
 
     /// Starts a survey, and waits for the first one from now on whose report satisfies `condition`.
-    async fn wait_for_survey(&self, condition: impl Fn(&BlobReport) -> bool) -> Option<BlobStatus> {
+    async fn trigger_and_await_survey(&self, condition: impl Fn(&BlobReport) -> bool) -> Option<BlobStatus> {
         let requested = now();
         let mut reports = self.monitor.report.subscribe();
         self.monitor.wake.notify_one();
@@ -142,13 +145,15 @@ impl BlobService {
     async fn survey(&self, state: &mut SurveyLoop) -> Option<Vec<RepairBatch>> {
         let started = now();
         let last_thorough_start = self.monitor.report.borrow().verified;
-        let is_demanded = self.monitor.demand.lock().since > last_thorough_start;
+        let is_thorough_demanded = self.monitor.demand.lock().since > last_thorough_start;
 
         let monitor = self.monitor.clone();
         let (_, ledger) = self.ledger.raft.ledger();
         let members = self.members();
         let previous = state.ledger.replace(ledger.clone());
-        let request = spawn_essential(move || follow_ledger(&monitor, &ledger, previous, members, is_demanded)).await?;
+        let request =
+            spawn_essential(move || report_ledger_to_core(&monitor, &ledger, previous, members, is_thorough_demanded))
+                .await?;
         let is_thorough = request.is_thorough;
         let SurveyResult { error, is_current, free_bytes } = self.backend.survey(request).await;
 
@@ -163,8 +168,9 @@ impl BlobService {
         if status.missing == 0 {
             // Nothing is left to repair, so the error of an earlier repair is obsolete.
             *self.monitor.store_error.lock() = None;
-            // The thorough survey was postponed while blobs were missing, so start it now.
-            if is_demanded && !is_thorough {
+            // A thorough survey is postponed while blobs are missing, and can start now.
+            let was_thorough_postponed = is_thorough_demanded && !is_thorough;
+            if was_thorough_postponed {
                 self.monitor.wake.notify_one();
             }
         }
@@ -208,17 +214,17 @@ impl BlobService {
 }
 
 /// Tells the core the members, and which references have changed since the `previous` ledger. Returns what the backend
-/// must check. `is_demanded` says whether a status request has asked for a thorough survey.
-fn follow_ledger(
+/// must check. `is_thorough_demanded` says whether a status request has asked for a thorough survey.
+fn report_ledger_to_core(
     monitor: &BlobMonitor,
     ledger: &Ledger,
     previous: Option<Ledger>,
     members: BTreeSet<MemberId>,
-    is_demanded: bool,
+    is_thorough_demanded: bool,
 ) -> SurveyRequest {
     // The purpose of a thorough survey is to prove that no blob is missing. While some are known to be missing, it
     // would only slow their repair, so it is postponed.
-    let is_thorough = is_demanded && monitor.core.lock().status().missing == 0;
+    let is_thorough = is_thorough_demanded && monitor.core.lock().status().missing == 0;
     let is_first = previous.is_none();
     let previous = previous.unwrap_or_default();
     let added = ledger.blob_references_not_in(&previous);

@@ -57,18 +57,22 @@ impl BlobMonitor {
 
     /// Opens and verifies the local copy. A damaged one is queued for repair.
     pub fn open(&self, directory: &BlobDirectory, blob: BlobRef) -> Result<File, CopyError> {
-        let result = match directory.restore(blob) {
-            // An operator may be copying a lost blob into place. The incomplete file must not be set aside as corrupt.
-            Ok(has_full_size) if !has_full_size && self.core.lock().lost().contains(&blob) => Err(CopyError::Absent),
-            // Any other file is verified even if its size is wrong, so that a truncated copy is set aside.
-            Ok(_) => directory.store.verify(blob),
-            Err(error) => Err(CopyError::from(error)),
-        };
+        let result = self.restore_and_verify(directory, blob);
         match &result {
             Ok(_) | Err(CopyError::Absent) => {}
             Err(error) => self.report_damage(directory, blob, error),
         }
         result
+    }
+
+    fn restore_and_verify(&self, directory: &BlobDirectory, blob: BlobRef) -> Result<File, CopyError> {
+        let has_full_size = directory.restore(blob)?;
+        // An operator may be copying a lost blob into place. The incomplete file must not be set aside as corrupt.
+        if !has_full_size && self.core.lock().lost().contains(&blob) {
+            return Err(CopyError::Absent);
+        }
+        // Any other file is verified even if its size is wrong, so that a truncated copy is set aside.
+        directory.store.verify(blob)
     }
 
     fn report_damage(&self, directory: &BlobDirectory, blob: BlobRef, error: &CopyError) {

@@ -36,7 +36,7 @@ pub(super) struct BlobSource {
     peers: PeerPool,
     timeout: Duration,
     /// Whether the cluster version allows requesting several chunks in one message.
-    has_batches: bool,
+    supports_batches: bool,
     /// Limits the requests in flight, across all transfers that share it.
     pub window: Option<Arc<Semaphore>>,
 }
@@ -60,7 +60,7 @@ impl BlobSource {
 
     /// Requests one chunk of each blob, at the given offset. The result ends early if the peer does not respond.
     pub async fn request_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
-        if self.has_batches {
+        if self.supports_batches {
             return match self.request(BlobRequest::Pieces(requests)).await {
                 Ok(BlobResponse::Pieces(chunks)) => chunks,
                 _ => Vec::new(),
@@ -80,12 +80,13 @@ impl BlobSource {
         let source = BlobSource { timeout: CHUNK_TIMEOUT, ..self.clone() };
         let start = if first_chunk.is_some() { CHUNK_BYTES } else { 0 };
         let offsets = (start..blob.bytes).step_by(CHUNK_BYTES as usize);
-        let requests = stream::iter(offsets).map(move |offset| source.clone().fetch_chunk(blob, offset));
+        let requests = stream::iter(offsets).map(move |offset| source.clone().require_chunk(blob, offset));
         let already_fetched = stream::iter(first_chunk.map(Ok));
         already_fetched.chain(requests.buffered(MAX_INFLIGHT_CHUNKS)).boxed()
     }
 
-    async fn fetch_chunk(self, blob: BlobRef, offset: u64) -> io::Result<Bytes> {
+    /// Like `request_chunk`, but fails unless the peer sends the data.
+    async fn require_chunk(self, blob: BlobRef, offset: u64) -> io::Result<Bytes> {
         match self.request_chunk(blob, offset).await.map_err(io::Error::other)? {
             BlobChunk::Data(chunk) => Ok(chunk),
             _ => Err(io::Error::other(format!("node {} cannot read the image", self.member.node))),
@@ -128,8 +129,8 @@ impl From<BlobStoreError> for FetchError {
 
 impl BlobService {
     pub(super) fn source(&self, member: MemberId) -> BlobSource {
-        let has_batches = self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_BATCHES;
-        BlobSource { member, peers: self.links.clone(), timeout: CHUNK_TIMEOUT, has_batches, window: None }
+        let supports_batches = self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_BATCHES;
+        BlobSource { member, peers: self.links.clone(), timeout: CHUNK_TIMEOUT, supports_batches, window: None }
     }
 
     /// Returns all other members, including learners, in the order in which to ask them for `blob`. The order depends

@@ -27,11 +27,10 @@ impl BlobService {
         // that has a copy. If this node cannot catch up, it discards the confirmations.
         let members = self.members();
         let seems_lost = outcomes.values().any(|outcome| is_absent_on_all(outcome, &members));
-        if seems_lost && !self.catch_up().await {
-            for outcome in outcomes.values_mut() {
-                if let RepairOutcome::AbsentOn(confirmed) = outcome {
-                    confirmed.clear();
-                }
+        if seems_lost {
+            let is_up_to_date = self.catch_up().await;
+            if !is_up_to_date {
+                discard_confirmations(&mut outcomes);
             }
         }
         outcomes.into_iter().collect()
@@ -128,6 +127,14 @@ fn record_responses(
         }
     }
     found
+}
+
+fn discard_confirmations(outcomes: &mut Outcomes) {
+    for outcome in outcomes.values_mut() {
+        if let RepairOutcome::AbsentOn(confirmed) = outcome {
+            confirmed.clear();
+        }
+    }
 }
 
 fn is_absent_on_all(outcome: &RepairOutcome, members: &BTreeSet<MemberId>) -> bool {

@@ -52,9 +52,12 @@ impl BlobService {
             // request, and repeating an upload only stores the same bytes again.
             let arrival = crate::pause::observe().fresh_arrival();
             let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
-            applied.answer.outcome.map(drop).map_err(|rejection| rejection.why)
+            match applied.answer.outcome {
+                Ok(_) => Ok(()),
+                Err(rejection) => Err(rejection.why),
+            }
         } else {
-            self.check_ledger(|ledger| ledger.check_upload_quota(owner, blob, quota_bytes)).await?
+            self.check_with_catch_up(|ledger| ledger.check_upload_quota(owner, blob, quota_bytes)).await?
         };
         result.map_err(|error| error.problem(id))?;
         Ok(UploadReservation { owner, blob, is_recorded })
@@ -88,7 +91,7 @@ impl BlobService {
         reservation: UploadReservation,
         writer: Option<BlobWriter>,
     ) -> Result<(), ProblemDetails> {
-        let result = self.check_ledger(|ledger| reservation.check_still_valid(ledger)).await?;
+        let result = self.check_with_catch_up(|ledger| reservation.check_still_valid(ledger)).await?;
         result.map_err(|error| ProblemDetails::new(ProblemCode::Conflict, error.to_string()))?;
         if let Some(writer) = writer {
             writer.finish().await.map_err(store_problem)?;
@@ -109,7 +112,7 @@ impl BlobService {
 
     /// Runs `check` on the local ledger. If it fails, catches up with the leader and runs it again.
     /// The outer error is a failure to catch up, and the inner result is that of `check`.
-    async fn check_ledger(
+    async fn check_with_catch_up(
         &self,
         check: impl Fn(&Ledger) -> Result<(), LedgerError>,
     ) -> Result<Result<(), LedgerError>, ProblemDetails> {

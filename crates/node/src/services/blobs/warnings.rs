@@ -65,12 +65,12 @@ struct RecordedEvent {
 }
 
 impl RecordedEvent {
-    /// Whether the warning, which now reads `text`, needs another event. That is the case only if the number of lost or
-    /// corrupt blobs has changed.
-    fn needs_update(&self, topic: Topic, text: &str, now: MonotonicTime) -> bool {
+    /// Whether this event still suffices for the warning, which now reads `text`. Only a change in the number of lost or
+    /// corrupt blobs calls for another event.
+    fn still_suffices(&self, topic: Topic, text: &str, now: MonotonicTime) -> bool {
         match topic {
-            Topic::Missing | Topic::Disk => false,
-            Topic::Lost | Topic::Corrupt => self.text != text && now.since(self.at) >= REPEAT_EVENT_INTERVAL,
+            Topic::Missing | Topic::Disk => true,
+            Topic::Lost | Topic::Corrupt => self.text == text || now.since(self.at) < REPEAT_EVENT_INTERVAL,
         }
     }
 }
@@ -97,7 +97,7 @@ impl BlobWarnings {
             let old = previous.remove(&topic);
             let since_unix_ms = old.as_ref().map_or(unix_ms, |old| old.warning.since_unix_ms);
             let last_event = match old {
-                Some(old) if !old.last_event.needs_update(topic, &text, now) => old.last_event,
+                Some(old) if old.last_event.still_suffices(topic, &text, now) => old.last_event,
                 _ => {
                     events.push(text.clone());
                     RecordedEvent { at: now, text: text.clone() }

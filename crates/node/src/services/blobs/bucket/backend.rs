@@ -83,18 +83,18 @@ impl BucketBackend {
         Box::pin(work.map_err(|error| self.bucket.error(error)))
     }
 
-    /// Like [`check_now`](Self::check_now), but reuses a recent result.
-    async fn check_cached(&self) -> io::Result<()> {
+    /// Like [`claim_now`](Self::claim_now), but reuses a recent result.
+    async fn claim_cached(&self) -> io::Result<()> {
         let last_check = self.bucket.state.lock().last_check.clone();
         match last_check {
             Some((at, Ok(()))) if now().since(at) < scaled(CHECK_TTL) => Ok(()),
             Some((at, Err(error))) if now().since(at) < scaled(FAILED_CHECK_TTL) => Err(io::Error::other(error)),
-            _ => self.check_now().await,
+            _ => self.claim_now().await,
         }
     }
 
-    /// Checks that the bucket is reachable and that this cluster owns it or can claim it, and caches the result.
-    pub(super) async fn check_now(&self) -> io::Result<()> {
+    /// Checks that the bucket is reachable and belongs to this cluster, claiming it if possible. Caches the result.
+    pub(super) async fn claim_now(&self) -> io::Result<()> {
         let raft = &self.ledger.raft;
         let cluster = raft.cluster_id().ok_or_else(|| io::Error::other("the node has not joined a cluster"))?;
         // Until the upgrade is finished, the nodes may be downgraded to a release that cannot read buckets.
@@ -117,27 +117,27 @@ impl BucketBackend {
     /// Finds out which of the newly referenced or lost blobs the bucket has, and reports them to the core.
     async fn run_survey(&self, request: SurveyRequest) -> io::Result<()> {
         let SurveyRequest { mut added, is_first, is_thorough, .. } = request;
-        self.check_cached().await?;
+        self.claim_cached().await?;
 
         // Lost blobs can reappear, because restoring a backup writes to the bucket without notifying the nodes.
-        let mut lost: Vec<BlobRef> = Vec::new();
+        let mut lost_to_look_up: Vec<BlobRef> = Vec::new();
         if is_thorough {
             let monitor = self.monitor.clone();
-            lost = spawn_blocking(move || monitor.core.lock().lost().iter().copied().collect()).await?;
+            lost_to_look_up = spawn_blocking(move || monitor.core.lock().lost().iter().copied().collect()).await?;
         }
 
-        let has_many_lost = lost.len() > MAX_LOST_LOOKUPS;
+        let has_many_lost = lost_to_look_up.len() > MAX_LOST_LOOKUPS;
         let has_many_at_startup = is_first && added.len() > MAX_STARTUP_LOOKUPS;
         let stored = if has_many_lost || has_many_at_startup {
             // The listing finds the lost blobs that were absent, but does not show whether a corrupt object has been
-            // replaced. So only the corrupt ones remain in `lost`, to be looked up below.
-            lost.retain(|blob| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
+            // replaced. So only the corrupt ones still need a lookup.
+            lost_to_look_up.retain(|blob| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
             BlobInput::Scanned(self.bucket.list().await?)
         } else {
             added.truncate(MAX_ADDED_LOOKUPS);
-            BlobInput::Found(self.find_usable(added).await?)
+            BlobInput::Found(self.find_or_restore(added).await?)
         };
-        let replaced = BlobInput::Replaced(self.find_usable(lost).await?);
+        let replaced = BlobInput::Replaced(self.find_or_restore(lost_to_look_up).await?);
 
         let monitor = self.monitor.clone();
         let state = self.bucket.state.clone();
@@ -151,7 +151,7 @@ impl BucketBackend {
     }
 
     /// Returns the subset of `blobs` that the bucket has, restoring them from quarantine if necessary.
-    async fn find_usable(&self, blobs: Vec<BlobRef>) -> io::Result<Vec<BlobRef>> {
+    async fn find_or_restore(&self, blobs: Vec<BlobRef>) -> io::Result<Vec<BlobRef>> {
         let lookups = stream::iter(blobs).map(|blob| async move {
             let exists = self.bucket.restore(blob).await?;
             io::Result::Ok(exists.then_some(blob))
@@ -170,25 +170,25 @@ impl BucketBackend {
     /// Reads a chunk from the bucket, or else from the former directory. Reports the blob as absent only if both
     /// confirm that they have no copy.
     async fn read_chunk(&self, blob: BlobRef, offset: u64, is_bucket_usable: bool) -> BlobChunk {
-        let mut is_absent_from_bucket = false;
-        if is_bucket_usable {
-            match self.bucket.read_chunk(blob, offset).await {
-                Ok(Some(chunk)) => return BlobChunk::Data(chunk.into()),
-                Ok(None) => is_absent_from_bucket = true,
-                Err(_) => {}
-            }
+        let from_bucket =
+            if is_bucket_usable { to_chunk(self.bucket.read_chunk(blob, offset).await) } else { BlobChunk::Unknown };
+        if matches!(from_bucket, BlobChunk::Data(_)) {
+            return from_bucket;
         }
+
         // A transfer starts at offset 0, so the whole blob is verified at that point.
         let should_verify = offset == 0;
-        match self.read_former(blob, should_verify, move |file| read_chunk_at(file, offset)).await {
-            Ok(Some(chunk)) => BlobChunk::Data(chunk.into()),
-            Ok(None) if is_absent_from_bucket => BlobChunk::Absent,
-            _ => BlobChunk::Unknown,
+        let from_former =
+            to_chunk(self.read_former(blob, should_verify, move |file| read_chunk_at(file, offset)).await);
+        match from_former {
+            BlobChunk::Data(_) | BlobChunk::Unknown => from_former,
+            // The bucket's result decides between absent and unknown.
+            BlobChunk::Absent => from_bucket,
         }
     }
 
     /// Looks for a blob in the bucket, and uploads it if only the former directory has it.
-    async fn inspect_blob(&self, blob: BlobRef) -> io::Result<RepairOutcome> {
+    async fn restore_or_upload(&self, blob: BlobRef) -> io::Result<RepairOutcome> {
         let is_in_bucket = self.bucket.restore(blob).await?;
         if is_in_bucket {
             return Ok(RepairOutcome::Stored);
@@ -234,6 +234,14 @@ impl BucketBackend {
     }
 }
 
+fn to_chunk(read: io::Result<Option<Vec<u8>>>) -> BlobChunk {
+    match read {
+        Ok(Some(bytes)) => BlobChunk::Data(bytes.into()),
+        Ok(None) => BlobChunk::Absent,
+        Err(_) => BlobChunk::Unknown,
+    }
+}
+
 /// Reports to the core the blobs that it considers stored, but that reads have found absent or corrupt.
 fn report_damaged_blobs(monitor: &BlobMonitor, state: &Mutex<BucketState>) {
     let damaged = std::mem::take(&mut state.lock().damaged);
@@ -260,14 +268,14 @@ impl BlobBackend for BucketBackend {
 
     fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
         self.reply(async move {
-            self.check_cached().await?;
+            self.claim_cached().await?;
             self.bucket.restore(blob).await
         })
     }
 
     fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
         self.reply(async move {
-            self.check_now().await?;
+            self.claim_now().await?;
             Ok(BlobWriter(Box::new(self.bucket.start_write(blob))))
         })
     }
@@ -275,7 +283,7 @@ impl BlobBackend for BucketBackend {
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
         self.reply(async move {
             // A batch is part of a repair, whose `inspect` has just refreshed the cached check.
-            self.check_cached().await?;
+            self.claim_cached().await?;
             let mut stored = Vec::new();
             for (blob, content) in blobs {
                 match self.write_blob(blob, &content).await {
@@ -291,7 +299,7 @@ impl BlobBackend for BucketBackend {
 
     fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
         self.reply(async move {
-            let from_bucket = self.check_cached().and_then(|()| self.bucket.open(blob)).await;
+            let from_bucket = self.claim_cached().and_then(|()| self.bucket.open(blob)).await;
             if let Ok(Some(object)) = from_bucket {
                 return Ok(Some(StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))));
             }
@@ -306,7 +314,7 @@ impl BlobBackend for BucketBackend {
 
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
         self.reply(async move {
-            let is_bucket_usable = self.check_cached().await.is_ok();
+            let is_bucket_usable = self.claim_cached().await.is_ok();
             let reads = stream::iter(requests).map(|(blob, offset)| self.read_chunk(blob, offset, is_bucket_usable));
             Ok(reads.buffered(MAX_BATCH_REQUESTS).collect().await)
         })
@@ -323,9 +331,9 @@ impl BlobBackend for BucketBackend {
     /// Also uploads the blobs that only the former directory has.
     fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)> {
         self.reply(async move {
-            self.check_now().await?;
+            self.claim_now().await?;
             let inspections =
-                stream::iter(blobs).map(|blob| self.inspect_blob(blob).map_ok(move |outcome| (blob, outcome)));
+                stream::iter(blobs).map(|blob| self.restore_or_upload(blob).map_ok(move |outcome| (blob, outcome)));
             let outcomes = inspections.buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?;
             // A bucket does not report its free space, so the blobs are assumed to fit.
             let space_check = Ok(());

@@ -51,7 +51,7 @@ pub(super) struct LeaderMemory {
     /// The time of the latest withdrawal that the collection in progress handles.
     withdrawals_in_progress_until: Option<UnixMillis>,
     /// When the collection in progress started.
-    started: MonotonicTime,
+    collection_started: MonotonicTime,
     /// Why an action of the collection in progress failed.
     error: Option<io::Error>,
     /// For each withdrawn blob in quarantine: when it was moved there, and its copy with the original upload time.
@@ -64,9 +64,13 @@ impl LeaderMemory {
     /// that, `copies` includes it with its original upload time, which makes the collector delete it.
     fn delay_withdrawn(&self, copies: &mut Vec<BlobCopy>) {
         // Drop the listed versions of these copies, which have the time of the move instead.
-        copies.retain(|copy| copy.location == CopyLocation::Live || !self.withdrawn.contains_key(&copy.blob.hash));
+        copies.retain(|copy| {
+            let is_withdrawn_in_quarantine =
+                copy.location != CopyLocation::Live && self.withdrawn.contains_key(&copy.blob.hash);
+            !is_withdrawn_in_quarantine
+        });
         for (moved_at, copy) in self.withdrawn.values() {
-            if self.started.since(*moved_at) >= scaled(WITHDRAWN_QUARANTINE) {
+            if self.collection_started.since(*moved_at) >= scaled(WITHDRAWN_QUARANTINE) {
                 copies.push(*copy);
             }
         }
@@ -77,17 +81,17 @@ impl BucketBackend {
     /// Starts a collection, and returns the copies to consider. Returns `None` if the bucket is unusable.
     pub(super) async fn find_garbage(&self, ledger: Ledger) -> io::Result<Option<BlobInventory>> {
         // The error is ignored here, because the periodic survey (`maintenance.rs`) reports it.
-        if self.check_now().await.is_err() {
+        if self.claim_now().await.is_err() {
             return Ok(None);
         }
         // Continue after the last handled withdrawal. A new leader has none, and starts a few minutes in the past to
         // cover the withdrawals that its predecessor may have missed.
-        let new_leader_start = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_QUARANTINE.as_millis() as u64));
-        let since = *self.memory.lock().withdrawals_handled_until.get_or_insert(new_leader_start);
+        let initial_since = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_QUARANTINE.as_millis() as u64));
+        let since = *self.memory.lock().withdrawals_handled_until.get_or_insert(initial_since);
         let (withdrawal_times, withdrawn_hashes): (Vec<UnixMillis>, Vec<FileHash>) =
             ledger.withdrawals().after(since).unzip();
 
-        let timers = self.load_due_timers().await?;
+        let timers = self.load_timers_if_listing_due().await?;
         let is_listing_due = timers.is_some();
         let mut copies = if is_listing_due {
             let monitor = self.monitor.clone();
@@ -101,7 +105,7 @@ impl BucketBackend {
             self.bucket.find_live(withdrawn_hashes).await?
         };
         let mut memory = self.memory.lock();
-        memory.started = now();
+        memory.collection_started = now();
         memory.withdrawals_in_progress_until = withdrawal_times.last().copied();
         memory.error = None;
         memory.delay_withdrawn(&mut copies);
@@ -109,7 +113,7 @@ impl BucketBackend {
     }
 
     /// If a listing is due, returns the quarantine timers that the previous listing saved.
-    async fn load_due_timers(&self) -> io::Result<Option<BlobQuarantineTracker>> {
+    async fn load_timers_if_listing_due(&self) -> io::Result<Option<BlobQuarantineTracker>> {
         // With `abs_diff`, a time far in the future, written under a wrong clock, cannot postpone the listing.
         let is_due = |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(TIMER_INTERVAL);
         if !is_due(self.memory.lock().last_listing) {
@@ -124,17 +128,19 @@ impl BucketBackend {
 
     pub(super) async fn apply_all(&self, actions: GcActions) -> io::Result<()> {
         for (blob, action) in actions {
-            match self.bucket.apply(&blob, action).await {
-                // Despite its name, this action only quarantines a live copy. A later collection deletes it.
-                Ok(Some(moved)) if action == BlobGcAction::DeleteWithdrawn => {
-                    self.memory.lock().withdrawn.insert(blob.hash, (now(), moved));
+            match self.bucket.quarantine_or_delete(&blob, action).await {
+                Ok(ActionOutcome::Quarantined(copy)) => {
+                    // Even a withdrawn blob is only quarantined at first. Remember it for a later collection to delete.
+                    if action == BlobGcAction::DeleteWithdrawn {
+                        self.memory.lock().withdrawn.insert(blob.hash, (now(), copy));
+                    }
                 }
-                Ok(_) => {}
+                Ok(ActionOutcome::Deleted | ActionOutcome::Skipped) => {}
                 // One locked or archived object must not block the others. The next listing finds it again.
                 Err(error) => {
                     log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.bucket.url);
                     // Give up if the whole bucket has become unusable.
-                    self.check_now().await?;
+                    self.claim_now().await?;
                     self.memory.lock().error = Some(error);
                 }
             }
@@ -147,7 +153,9 @@ impl BucketBackend {
         let error = {
             let memory = &mut *self.memory.lock();
             // Forget the withdrawn blobs whose quarantine had ended, because this collection has handled them.
-            memory.withdrawn.retain(|_, (moved, _)| memory.started.since(*moved) < scaled(WITHDRAWN_QUARANTINE));
+            memory
+                .withdrawn
+                .retain(|_, (moved, _)| memory.collection_started.since(*moved) < scaled(WITHDRAWN_QUARANTINE));
             if let Some(handled) = memory.withdrawals_in_progress_until {
                 memory.withdrawals_handled_until = Some(handled);
             }
@@ -166,6 +174,14 @@ impl BucketBackend {
     }
 }
 
+enum ActionOutcome {
+    /// The live copy was moved to quarantine. The value keeps the original upload time.
+    Quarantined(BlobCopy),
+    Deleted,
+    /// The live copy is gone, or has been uploaded again.
+    Skipped,
+}
+
 impl Bucket {
     async fn find_live(&self, hashes: Vec<FileHash>) -> io::Result<Vec<BlobCopy>> {
         let mut copies = Vec::new();
@@ -177,21 +193,20 @@ impl Bucket {
         Ok(copies)
     }
 
-    /// Deletes a quarantined copy, or quarantines a live one unless it has been uploaded again. Returns the copy that it
-    /// moved.
-    async fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<Option<BlobCopy>> {
+    /// Deletes a quarantined copy, or quarantines a live one unless it has been uploaded again.
+    async fn quarantine_or_delete(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<ActionOutcome> {
         let live = blob.hash.to_string();
         let quarantined = quarantine_key(blob.hash);
         if blob.is_quarantined {
             self.client.delete(&quarantined).await?;
             let reason = if action == BlobGcAction::DeleteWithdrawn { "withdrawn" } else { "quarantine expired" };
             log::info!("deleted blob {}/{quarantined} ({reason})", self.url);
-            return Ok(None);
+            return Ok(ActionOutcome::Deleted);
         }
 
-        let Some(info) = self.head(&live).await? else { return Ok(None) };
+        let Some(info) = self.head(&live).await? else { return Ok(ActionOutcome::Skipped) };
         if info.modified != blob.modified {
-            return Ok(None);
+            return Ok(ActionOutcome::Skipped);
         }
         self.client.copy(&live, &quarantined).await?;
         // S3 can report a failed copy in the body of a successful response.
@@ -201,7 +216,11 @@ impl Bucket {
         self.client.delete(&live).await?;
         log::info!("moved unreferenced blob {live} to {}/{quarantined}", self.url);
         let moved = BlobRef { hash: blob.hash, bytes: info.bytes };
-        Ok(Some(BlobCopy { blob: moved, modified: info.modified, location: CopyLocation::Quarantined }))
+        Ok(ActionOutcome::Quarantined(BlobCopy {
+            blob: moved,
+            modified: info.modified,
+            location: CopyLocation::Quarantined,
+        }))
     }
 }
 
@@ -218,7 +237,8 @@ mod tests {
         let correct = |mut copies: Vec<BlobCopy>, age: Duration| {
             let moved = MonotonicTime::from_millis(0);
             let withdrawn = [(blob.hash, (moved, uploaded))].into();
-            LeaderMemory { started: moved + age, withdrawn, ..LeaderMemory::default() }.delay_withdrawn(&mut copies);
+            LeaderMemory { collection_started: moved + age, withdrawn, ..LeaderMemory::default() }
+                .delay_withdrawn(&mut copies);
             copies
         };
         assert_eq!(correct(vec![listed], Duration::ZERO), []);

@@ -155,7 +155,7 @@ impl Bucket {
         let mut owner = self.read(OWNER_FILE).await?;
         let is_unclaimed = owner.as_ref().is_none_or(|owner| owner.trim_ascii().is_empty());
         if is_unclaimed {
-            let sample = self.claim_sample().await?;
+            let sample = self.sample_for_claim().await?;
             let check_sample = async move {
                 let referenced = referenced();
                 Ok(sample.is_empty() || sample.iter().any(|copy| referenced.contains(&copy.blob)))
@@ -168,10 +168,11 @@ impl Bucket {
                 )));
             }
             let content = Bytes::from(format!("{cluster}\n"));
-            match owner {
-                // The file exists, but is empty.
-                Some(_) => self.write(OWNER_FILE, content).await?,
-                None => self.client.create(OWNER_FILE, content).await?,
+            let has_empty_owner_file = owner.is_some();
+            if has_empty_owner_file {
+                self.write(OWNER_FILE, content).await?;
+            } else {
+                self.client.create(OWNER_FILE, content).await?;
             }
             // Read the owner back, because another cluster may have claimed the prefix first.
             owner = self.read(OWNER_FILE).await?;
@@ -186,7 +187,7 @@ impl Bucket {
     }
 
     /// Returns the first blobs. They are cached, because a node keeps trying to claim a prefix that it cannot use.
-    async fn claim_sample(&self) -> io::Result<Vec<BlobCopy>> {
+    async fn sample_for_claim(&self) -> io::Result<Vec<BlobCopy>> {
         let cached = self.state.lock().claim_sample.clone();
         if let Some(sample) = cached
             && now().since(sample.listed_at) < scaled(CLAIM_SAMPLE_TTL)

@@ -26,9 +26,13 @@ const READ_BYTES: usize = 256 << 10;
 /// Passes a blob to the task that uploads it. Dropping the writer aborts the upload.
 pub(crate) struct BucketWriter {
     bucket: Bucket,
-    /// `None` ends the blob.
-    chunks: mpsc::Sender<Option<Bytes>>,
+    chunks: mpsc::Sender<UploadMessage>,
     upload: Option<JoinHandle<io::Result<()>>>,
+}
+
+enum UploadMessage {
+    Chunk(Bytes),
+    EndOfBlob,
 }
 
 impl Bucket {
@@ -71,7 +75,7 @@ impl Bucket {
 
 impl BucketWriter {
     pub async fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
-        match self.chunks.send(Some(Bytes::copy_from_slice(chunk))).await {
+        match self.chunks.send(UploadMessage::Chunk(Bytes::copy_from_slice(chunk))).await {
             Ok(()) => Ok(()),
             // The upload task has ended early, and `finish` returns its error.
             Err(_) => self.finish().await,
@@ -81,7 +85,7 @@ impl BucketWriter {
     /// Completes the upload. Fails with `InvalidData` if the blob does not match its size and hash.
     pub async fn finish(&mut self) -> io::Result<()> {
         // If the upload has already ended, its result has the reason.
-        let _ = self.chunks.send(None).await;
+        let _ = self.chunks.send(UploadMessage::EndOfBlob).await;
         let upload = self.upload.take().ok_or(ErrorKind::BrokenPipe)?;
         upload.await?
     }
@@ -113,7 +117,7 @@ impl io::Write for BucketWriter {
 /// Hashes the chunks of a blob, and regroups them into parts.
 struct PartReader {
     blob: BlobRef,
-    chunks: mpsc::Receiver<Option<Bytes>>,
+    chunks: mpsc::Receiver<UploadMessage>,
     /// The bytes of the current chunk that are not yet in a part, initially empty. `None` after the last part.
     pending: Option<Bytes>,
     hasher: blake3::Hasher,
@@ -135,9 +139,12 @@ impl PartReader {
                 return Ok(Some(part.into()));
             }
 
-            // A closed channel means that the writer was dropped. A `None` message marks the end of the blob.
+            // A closed channel means that the writer was dropped.
             let message = self.chunks.recv().await.ok_or(ErrorKind::ConnectionAborted)?;
-            let Some(chunk) = message else { break };
+            let chunk = match message {
+                UploadMessage::Chunk(chunk) => chunk,
+                UploadMessage::EndOfBlob => break,
+            };
             if self.hasher.count() + chunk.len() as u64 > self.blob.bytes {
                 return Err(ErrorKind::InvalidData.into());
             }

@@ -25,7 +25,7 @@ use image_cloud_core::ledger::WithdrawnBlobTable;
 
 use crate::services::blobs::BlobStore;
 use crate::services::blobs::backend::GcActions;
-use crate::services::blobs::layout::{BlobDirectory, ignore_not_found, modified};
+use crate::services::blobs::layout::{BlobDirectory, modified};
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
@@ -98,14 +98,14 @@ impl BlobStore {
     fn apply_all(&self, actions: impl IntoIterator<Item = (UnreferencedBlob, BlobGcAction)>) {
         let mut quarantined = 0;
         for (blob, action) in actions {
-            match ignore_not_found(self.apply(&blob, action)) {
-                Ok(Some(())) => {
+            match self.apply(&blob, action) {
+                Ok(()) => {
                     if action == BlobGcAction::Quarantine {
                         quarantined += 1;
                     }
                 }
                 // The file was used after the scan, or another node that shares the directory got there first.
-                Ok(None) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
             }
         }
@@ -133,18 +133,21 @@ impl BlobStore {
             return Err(io::ErrorKind::NotFound.into());
         };
 
-        let reason = match action {
+        match action {
             BlobGcAction::Quarantine => {
                 create_private_directory(&self.quarantine_dir())?;
-                return rename(&path, &quarantined);
+                rename(&path, &quarantined)
             }
-            BlobGcAction::DeleteWithdrawn => "withdrawn",
-            BlobGcAction::DeleteAfterQuarantine => "quarantine expired",
-        };
-        remove_file(&path)?;
-        log::info!("deleted blob {} ({reason})", path.display());
-        Ok(())
+            BlobGcAction::DeleteWithdrawn => delete_and_log(&path, "withdrawn"),
+            BlobGcAction::DeleteAfterQuarantine => delete_and_log(&path, "quarantine expired"),
+        }
     }
+}
+
+fn delete_and_log(path: &Path, reason: &str) -> io::Result<()> {
+    remove_file(path)?;
+    log::info!("deleted blob {} ({reason})", path.display());
+    Ok(())
 }
 
 fn modification_time(path: &Path) -> Option<UnixMillis> {

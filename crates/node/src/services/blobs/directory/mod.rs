@@ -85,22 +85,22 @@ impl DirectoryBackend {
     ) -> Reply<'_, T> {
         Box::pin(async move {
             let monitor = self.monitor.clone();
-            let directory = self.directory().await?;
+            let directory = self.choose_directory().await?;
             self.root.run_blocking(move || access(&monitor, &directory)).await
         })
     }
 
-    /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node
-    /// runs.
-    async fn directory(&self) -> Result<BlobDirectory, BlobStoreError> {
+    /// Returns this cluster's directory, claiming or creating it if necessary. The choice is repeated on every use,
+    /// because a disk can be mounted or emptied while the node runs.
+    async fn choose_directory(&self) -> Result<BlobDirectory, BlobStoreError> {
         let Some(cluster) = self.ledger.raft.cluster_id() else {
             return Err(self.root.disk_error(io::Error::other("the node has not joined a cluster")));
         };
         let mut directory = self.resolve(cluster).await?;
 
-        // A directory that is not owned is a root without an owner, none of whose blobs the local ledger references.
-        // The cluster then moves to a subdirectory permanently. The local ledger may be stale, so first catch up with
-        // the leader and resolve the directory again.
+        // `is_owned` is false if the root has no owner and holds only blobs that the local ledger does not know. The
+        // cluster then moves to a subdirectory permanently. The local ledger may be stale, so first catch up with the
+        // leader (`read_barrier`) and resolve the directory again.
         if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
             directory = self.resolve(cluster).await?;
             if !directory.is_owned {
@@ -129,7 +129,7 @@ impl DirectoryBackend {
     }
 
     /// Surveys the directory, unless it is unused. Surveying an empty directory would claim it for this cluster.
-    async fn check_disk(&self, request: SurveyRequest) -> Result<(), BlobStoreError> {
+    async fn survey_if_used(&self, request: SurveyRequest) -> Result<(), BlobStoreError> {
         let root = self.root.clone();
         let monitor = self.monitor.clone();
         let survey = self.survey.clone();
@@ -176,7 +176,7 @@ impl BlobBackend for DirectoryBackend {
     }
 
     fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
-        Box::pin(async move { self.directory().await?.store.start_write(blob).await })
+        Box::pin(async move { self.choose_directory().await?.store.start_write(blob).await })
     }
 
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
@@ -202,7 +202,7 @@ impl BlobBackend for DirectoryBackend {
 
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult> {
         Box::pin(async move {
-            let error = self.check_disk(request).await.err();
+            let error = self.survey_if_used(request).await.err();
             let root = self.root.clone();
             let monitor = self.monitor.clone();
             let survey = self.survey.clone();

@@ -58,13 +58,7 @@ impl DirectorySurvey {
         directory: &BlobDirectory,
         request: SurveyRequest,
     ) -> io::Result<()> {
-        let is_subdirectory = directory.store.directory != directory.root;
-        if is_subdirectory && !self.has_reported_subdirectory {
-            self.has_reported_subdirectory = true;
-            let root = directory.root.display();
-            let subdirectory = directory.store.directory.display();
-            log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {subdirectory}");
-        }
+        self.warn_once_if_subdirectory(node, directory);
 
         // Only a scan finds the files that have lost their reference, so treat the directory as changed.
         if request.has_removals
@@ -78,8 +72,9 @@ impl DirectorySurvey {
         let has_changed = stamp.is_none() || stamp != last_scan.stamp;
         let age = now().since(last_scan.finished);
         let is_affordable = age >= last_scan.duration.saturating_mul(SCAN_PAUSE_FACTOR);
-        let may_scan = request.is_thorough || is_affordable;
-        if age >= MAX_SCAN_INTERVAL || (has_changed && may_scan) {
+        let should_scan_for_change = has_changed && (request.is_thorough || is_affordable);
+        let is_periodic_scan_due = age >= MAX_SCAN_INTERVAL;
+        if is_periodic_scan_due || should_scan_for_change {
             return self.scan(monitor, directory, stamp);
         }
 
@@ -95,6 +90,16 @@ impl DirectorySurvey {
             return self.scan(monitor, directory, stamp);
         }
         Ok(())
+    }
+
+    fn warn_once_if_subdirectory(&mut self, node: NodeId, directory: &BlobDirectory) {
+        let is_subdirectory = directory.store.directory != directory.root;
+        if is_subdirectory && !self.has_reported_subdirectory {
+            self.has_reported_subdirectory = true;
+            let root = directory.root.display();
+            let subdirectory = directory.store.directory.display();
+            log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {subdirectory}");
+        }
     }
 
     /// Counts every blob as missing, because the directory is unreadable or unused.

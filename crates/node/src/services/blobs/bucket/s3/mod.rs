@@ -128,6 +128,7 @@ impl ObjectClient for S3Client {
             if error.kind() != ErrorKind::Unsupported {
                 return Err(error);
             }
+
             // Some stores, such as Backblaze B2, do not implement the conditional write (`If-None-Match`). Check and
             // write in two steps instead.
             match with_timeout(response_timeout, store.head(&path)).await {
@@ -314,12 +315,18 @@ fn error_hint(status: &str, code: Option<&str>, kind: ErrorKind) -> &'static str
         Some("RequestTimeTooSkewed") => "correct this machine's clock",
         // The response to a HEAD request has no body, and so no code.
         None if status.starts_with("400") => "check AWS_REGION, and that AWS_SESSION_TOKEN has not expired",
+        _ => hint_for_status(status, kind),
+    }
+}
+
+fn hint_for_status(status: &str, kind: ErrorKind) -> &'static str {
+    if status.starts_with("401") || status.starts_with("403") {
         // Without the permission to list, S3 also responds with 403 for an absent key.
-        _ if status.starts_with("401") || status.starts_with("403") => {
-            "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and their permission to list, read, write and delete"
-        }
-        _ if kind == ErrorKind::Unsupported => "use a store that supports multipart uploads and copying objects",
-        _ => STORE_HINT,
+        "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and their permission to list, read, write and delete"
+    } else if kind == ErrorKind::Unsupported {
+        "use a store that supports multipart uploads and copying objects"
+    } else {
+        STORE_HINT
     }
 }
 
