@@ -84,12 +84,13 @@ impl Cluster {
                     write(&chunk)?;
                 }
                 Ok(None) => break,
-                Err(error) if stalled_attempts == MAX_STALLED_ATTEMPTS => {
-                    return Err(exchange_error(&response, error).into());
-                }
-                Err(_) => {
+                Err(error) => {
+                    if stalled_attempts == MAX_STALLED_ATTEMPTS {
+                        return Err(exchange_error(&response, error).into());
+                    }
                     stalled_attempts += 1;
-                    response = self.request_backup_blob(blob, hasher.count()).await?;
+                    let resume_offset = hasher.count();
+                    response = self.request_backup_blob(blob, resume_offset).await?;
                 }
             }
         }
@@ -129,23 +130,23 @@ impl BackupArchiveDownload {
         // An empty record marks the end of the state.
         write(&ArchiveRecord::State { bytes: 0 }.encode())?;
 
-        let mut absent = BTreeSet::new();
+        let mut skipped = BTreeSet::new();
         for blob in &blobs {
             let was_found = cluster.write_blob_record(*blob, &mut write).await?;
             if !was_found {
-                absent.insert(*blob);
+                skipped.insert(*blob);
             }
         }
-        let included = (blobs.len() - absent.len()) as u64;
+        let included = (blobs.len() - skipped.len()) as u64;
         write(&ArchiveRecord::End { blobs: included }.encode())?;
 
-        // An absent blob is missing if the cluster still references it. Otherwise it was withdrawn during the backup.
+        // A skipped blob is missing if the cluster still references it. Otherwise it was withdrawn during the backup.
         let mut missing = 0;
-        if !absent.is_empty() {
+        if !skipped.is_empty() {
             let (still_referenced, _) = cluster.backup_with_blob_list().await?;
-            missing = still_referenced.iter().filter(|blob| absent.contains(blob)).count() as u64;
+            missing = still_referenced.iter().filter(|blob| skipped.contains(blob)).count() as u64;
         }
-        let withdrawn = (absent.len() as u64).saturating_sub(missing);
+        let withdrawn = (skipped.len() as u64).saturating_sub(missing);
         Ok(BackupArchiveSummary { metadata, included, withdrawn, missing })
     }
 }

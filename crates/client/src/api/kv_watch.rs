@@ -83,21 +83,11 @@ impl KvWatchStream {
             if let Some(change) = self.ready.pop_front() {
                 return Ok(change);
             }
-            if self.response.is_none() {
-                let has_connected_before = self.connected_at.is_some();
-                match self.connect().await {
-                    // All nodes may be restarting. Resume from the last revision once one is back.
-                    Err(error @ ClientError::NobodyAnswers { .. }) if has_connected_before => {
-                        self.report_outage(&error.to_string());
-                        tokio::time::sleep(MIN_RECONNECT_INTERVAL).await;
-                        continue;
-                    }
-                    result => result?,
-                }
-            }
-
             let url = self.address();
-            let Some(response) = &mut self.response else { continue };
+            let Some(response) = &mut self.response else {
+                self.connect_with_retries().await?;
+                continue;
+            };
             let read = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
             let result = self.cluster.shared.driver.run_until(&url, Health::Silent, READ_TIMEOUT, read).await;
             match result {
@@ -133,6 +123,20 @@ impl KvWatchStream {
         self.buffer.clear();
         self.pending.clear();
         self.node_index += 1;
+    }
+
+    /// Opens the stream. A reconnect waits through an outage of all nodes, because they may only be restarting.
+    async fn connect_with_retries(&mut self) -> Result<(), ClientError> {
+        let has_connected_before = self.connected_at.is_some();
+        loop {
+            match self.connect().await {
+                Err(error @ ClientError::NobodyAnswers { .. }) if has_connected_before => {
+                    self.report_outage(&error.to_string());
+                    tokio::time::sleep(MIN_RECONNECT_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     async fn connect(&mut self) -> Result<(), ClientError> {

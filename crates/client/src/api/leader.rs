@@ -73,7 +73,10 @@ impl Cluster {
                 Hedging::Never => shared.driver.run_until(&url, Health::Lost, rules.deadline, request).await,
                 _ => request.await,
             };
-            let response = response.map_err(|error| self.on_leader_error(&url, error))?;
+            let response = match response {
+                Ok(response) => response,
+                Err(error) => return Err(self.update_hint_after_error(&url, error)),
+            };
             let leader = self.reported_leader(&response);
             Ok((leader, read(response).await?))
         };
@@ -85,8 +88,8 @@ impl Cluster {
             error = stopped_by(guard) => return Err(RetriesExhausted { error, outcome_unknown: true }),
         };
         match result {
-            Ok((url, (leader, value))) => {
-                *shared.leader_url.lock() = Some(leader.unwrap_or(url));
+            Ok((responder, (reported_leader, value))) => {
+                *shared.leader_url.lock() = Some(reported_leader.unwrap_or(responder));
                 Ok(value)
             }
             Err(failure) => {
@@ -108,8 +111,9 @@ impl Cluster {
         is_configured.then(|| NodeUrl::from(leader))
     }
 
-    /// Updates the leader hint after an error from the node at `url`, and rejects an unsafe redirect.
-    fn on_leader_error(&self, url: &str, error: NodeRequestError) -> NodeRequestError {
+    /// Updates the leader hint after an error from the node at `url`. Returns the same error, except that an unsafe
+    /// redirect is replaced by a final error.
+    fn update_hint_after_error(&self, url: &str, error: NodeRequestError) -> NodeRequestError {
         let mut hint = self.shared.leader_url.lock();
         // Another request may have replaced the hint already, in which case it must not be cleared.
         let is_hinted_node = hint.as_deref() == Some(url);
@@ -173,7 +177,7 @@ fn recovery(error: &NodeRequestError) -> Recovery {
     if !error.is_retryable() {
         return Recovery::Fail;
     }
-    // `on_leader_error` turns an unsafe redirect into this error, which would otherwise be retried.
+    // `update_hint_after_error` turns an unsafe redirect into this error, which would otherwise be retried.
     if let NodeRequestError::BadAnswer(detail) = error
         && detail.starts_with(UNSAFE_REDIRECT)
     {

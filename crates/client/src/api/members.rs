@@ -91,10 +91,14 @@ impl Cluster {
                     let done = format!("{} node {}: done", change.change, change.node);
                     return Ok(MembershipChangeResponse { done, members });
                 }
-                ChangeProgress::Pending if is_failed_precondition(&error) && attempts < MAX_PRECONDITION_ATTEMPTS => {
+                ChangeProgress::Superseded => return Err(error),
+                ChangeProgress::Pending => {
+                    let may_retry = is_failed_precondition(&error) && attempts < MAX_PRECONDITION_ATTEMPTS;
+                    if !may_retry {
+                        return Err(error);
+                    }
                     commit = members.commit;
                 }
-                ChangeProgress::Pending | ChangeProgress::Superseded => return Err(error),
             }
         }
     }

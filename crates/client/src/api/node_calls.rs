@@ -108,14 +108,7 @@ impl Cluster {
     pub async fn status(&self) -> Vec<NodeStatusResult> {
         let mut reports = self.query_configured_nodes().await;
         let advertised = advertised_urls(&reports);
-
-        // Peers may know the node ID of an unresponsive address.
-        for report in reports.iter_mut().filter(|report| report.node.is_none()) {
-            report.node = advertised.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
-            if let Some(node) = report.node {
-                self.shared.set_id(&report.address, node);
-            }
-        }
+        self.learn_missing_ids(&mut reports, &advertised);
 
         // Query the addresses that only the peers know.
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
@@ -134,6 +127,16 @@ impl Cluster {
             reports.push(report);
         }
         reports
+    }
+
+    /// Fills in and remembers the node IDs of unresponsive addresses, as far as the peers know them.
+    fn learn_missing_ids(&self, reports: &mut [NodeStatusResult], advertised: &BTreeMap<NodeId, String>) {
+        for report in reports.iter_mut().filter(|report| report.node.is_none()) {
+            if let Some((&node, _)) = advertised.iter().find(|(_, address)| **address == report.address) {
+                report.node = Some(node);
+                self.shared.set_id(&report.address, node);
+            }
+        }
     }
 
     async fn query_advertised_node(&self, node: NodeId, address: String) -> NodeStatusResult {
@@ -211,8 +214,9 @@ impl Cluster {
         let mut result = self.ping_any().await;
         while result.is_err() && now() < deadline {
             // Another ping is only worthwhile if the last one waited for a node that may still respond.
-            let failed_quickly = now().since(ping_started_at) < HUNG_NODE_TIMEOUT;
-            if failed_quickly || !self.has_silent_node() {
+            let has_waited = now().since(ping_started_at) >= HUNG_NODE_TIMEOUT;
+            let is_worth_retrying = has_waited && self.has_silent_node();
+            if !is_worth_retrying {
                 break;
             }
             ping_started_at = now();
@@ -431,12 +435,6 @@ impl Cluster {
 
     /// Builds the error that lists all node addresses and one underlying cause.
     pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
-        let advice = if self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
-            "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
-             CLOUD_NODES"
-        } else {
-            REMOTE_NODES_ADVICE
-        };
         if let Some(lookup) = self.shared.nodes().iter().find_map(|node| pending_lookup(&node.url)) {
             return ClientError::NobodyAnswers {
                 addresses: self.shared.address_list(),
@@ -444,6 +442,12 @@ impl Cluster {
                 advice: SLOW_LOOKUP_ADVICE,
             };
         }
+        let advice = if self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
+            "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
+             CLOUD_NODES"
+        } else {
+            REMOTE_NODES_ADVICE
+        };
         let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
         ClientError::NobodyAnswers { addresses: self.shared.address_list(), why, advice }
     }
@@ -536,7 +540,8 @@ fn has_moved(report: &NodeStatusResult, extra_reports: &[NodeStatusResult]) -> b
 /// peer lists of all nodes that have responded.
 fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
     let address = node.url.split_once("://").map(|(_, address)| address);
-    let reports = peers.iter().filter(|peer| Some(peer.node) == node.node || peer.address.as_deref() == address);
+    let is_about_node = |peer: &&PeerStatus| Some(peer.node) == node.node || peer.address.as_deref() == address;
+    let reports = peers.iter().filter(is_about_node);
     // A node that has never been seen counts as silent forever.
     let shortest_silence_ms = reports.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min();
     shortest_silence_ms.is_some_and(|silence_ms| silence_ms >= LOST_CONTACT_MS)

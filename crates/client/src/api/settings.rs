@@ -100,21 +100,24 @@ pub struct ClientSettings {
     pub nodes: Vec<NodeAddress>,
     /// Overall deadline for a request, including retries and any wait for capacity on the client's network link.
     pub request_deadline: Duration,
-    /// Minimum time that an image job waits at a live node before it counts as overdue, and may be sent again. At the
-    /// latest, a job is overdue once it has made no progress for `max(attempt_timeout, request_deadline / 2)`.
+    /// The grace period of an image job at a responsive node. After this time, the client also sends the job to another
+    /// node if it predicts a much earlier result there. The first attempt is not aborted.
+    ///
+    /// A job that has made no progress for `max(attempt_timeout, request_deadline / 2)` needs no such prediction, and
+    /// may be sent to any other node.
     pub attempt_timeout: Duration,
-    /// The client announces each job to the nodes, and the coordinator responds with the node that should run it. This
-    /// is the time to wait for that response while the client has no measurements of its own. A node that takes longer
-    /// to respond to an announcement is considered slow.
+    /// The soft limit for an *announcement*: the request that describes a job to the nodes, and asks the coordinator
+    /// where to run it. After this time, the request stays open, but its node is probed, and a client without
+    /// measurements chooses among the nodes that have responded.
     pub announce_timeout: Duration,
-    /// Minimum time after which an announcement to a silent node is aborted.
+    /// The hard limit for an announcement. After this time, the request is aborted if its node also ignores probes.
     pub announce_hang: Duration,
     /// Interval at which a node is probed while a request waits for it, or while it is unresponsive.
     pub probe_interval: Duration,
-    /// Maximum jitter after the first failure, doubled after each further one. The actual jitter is a random fraction
-    /// of it, half on average (full jitter).
+    /// The initial size of the backoff window, which doubles with each backoff. Before a retry, the client waits for a
+    /// random time within this window, in addition to any delay that the node has requested.
     pub back_off_base: Duration,
-    /// Upper bound on the jitter, which is added to the delay that a node requests.
+    /// The size at which the backoff window stops doubling.
     pub back_off_cap: Duration,
     /// Maximum number of concurrent image jobs. Further jobs wait. Jobs also wait while the network link is saturated.
     pub upload_limit: usize,

@@ -153,7 +153,7 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsActionRequest,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.post_repeatable(signer, id, route::RIGHTS, request).await
+        self.post_without_write_guard(signer, id, route::RIGHTS, request).await
     }
 
     /// Changes the permissions of one of the signer's images, identified by its ID instead of its header.
@@ -168,7 +168,7 @@ impl Cluster {
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ClientError> {
         let path = route::IMAGE_RIGHTS.replace("{image}", &image.to_string());
-        self.post_repeatable(signer, id, &path, &action).await
+        self.post_without_write_guard(signer, id, &path, &action).await
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.
@@ -185,9 +185,9 @@ impl Cluster {
             Ok(body) => body,
             Err(error) => return (Vec::new(), Err(error)),
         };
-        let trace = |base: &str| attempted_urls.lock().push(base.to_owned());
+        let on_attempt = |base: &str| attempted_urls.lock().push(base.to_owned());
         let call = SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, guard: None };
-        let result = self.send_signed_traced(call, trace).await;
+        let result = self.run_signed_call(call, on_attempt).await;
 
         let mut attempted_urls = attempted_urls.into_inner();
         match &result {
@@ -215,7 +215,7 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsLookupRequest,
     ) -> Result<RightsInfo, ClientError> {
-        self.post_repeatable(signer, id, route::RIGHTS_INFO, request).await
+        self.post_without_write_guard(signer, id, route::RIGHTS_INFO, request).await
     }
 
     /// Returns the signer's images that have a record in the ledger.
@@ -240,7 +240,7 @@ impl Cluster {
         id: RequestId,
         request: &SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ClientError> {
-        self.post_repeatable(signer, id, route::HEADER, request).await
+        self.post_without_write_guard(signer, id, route::HEADER, request).await
     }
 
     pub(super) async fn post_signed<T: DeserializeOwned + Send>(
@@ -255,7 +255,7 @@ impl Cluster {
 
     /// Posts a signed request that is safe to retry at any time. That holds for reads, and for actions on an image,
     /// because the image's record stores their request IDs.
-    async fn post_repeatable<T: DeserializeOwned + Send>(
+    async fn post_without_write_guard<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
         id: RequestId,
@@ -263,7 +263,7 @@ impl Cluster {
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
         let call = SignedCall { signer, id, method: Method::POST, path, body: to_json(body)?, guard: None };
-        let (_, response) = self.send_signed_traced(call, |_| {}).await?;
+        let (_, response) = self.run_signed_call(call, |_| {}).await?;
         Ok(response)
     }
 
@@ -280,21 +280,21 @@ impl Cluster {
         let is_write = method != Method::GET;
         let guard = is_write.then(WriteGuard::default);
         let call = SignedCall { signer, id, method, path, body, guard: guard.as_ref() };
-        let (_, response) = self.send_signed_traced(call, |_| {}).await?;
+        let (_, response) = self.run_signed_call(call, |_| {}).await?;
         Ok(response)
     }
 
-    /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried,
-    /// and also returns the URL that responded.
-    async fn send_signed_traced<T: DeserializeOwned + Send>(
+    /// Sends `call` to the leader, and returns the responding URL and the response. Calls `on_attempt` with the address
+    /// of each node that is tried.
+    async fn run_signed_call<T: DeserializeOwned + Send>(
         &self,
         call: SignedCall<'_>,
-        trace: impl Fn(&str) + Sync,
+        on_attempt: impl Fn(&str) + Sync,
     ) -> Result<(String, T), ClientError> {
         let SignedCall { signer, id, method, path, body, guard } = call;
         let hash = BodyHash::from_body(&body);
         let build = |base: &str| -> RequestBuilder {
-            trace(base);
+            on_attempt(base);
             let request = self.shared.driver.pool.client().request(method.clone(), format!("{base}{path}"));
             let request = request
                 .header("authorization", signer.authorization(method.as_str(), path, hash, id))

@@ -103,12 +103,15 @@ impl Cluster {
     pub async fn wait_for_new_coordinator(&self, node: NodeId) -> Result<ElectedCoordinator, ClientError> {
         let deadline = now() + ELECTION_WAIT_TIMEOUT;
         loop {
-            match self.coordinator().await {
+            let error = match self.coordinator().await {
                 Ok(coordinator) if coordinator.node != node => return Ok(coordinator),
-                Ok(_) if now() >= deadline => return Err(ClientError::NoCoordinator),
-                Err(error) if now() >= deadline => return Err(error),
-                _ => sleep(POLL_INTERVAL).await,
+                Ok(_unchanged) => ClientError::NoCoordinator,
+                Err(error) => error,
+            };
+            if now() >= deadline {
+                return Err(error);
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -166,17 +169,23 @@ impl Cluster {
         loop {
             let result = self.get::<NodeStatus>(&url, route::STATUS).await;
             match result {
-                Ok(status) if condition(&status) => return Ok(status),
-                Ok(status) if now() >= deadline && status.state != NodeState::Stopping => {
-                    return Err(ClientError::NotYet {
-                        node,
-                        state: status.state,
-                        seconds: STATE_CHANGE_TIMEOUT.as_secs(),
-                    });
+                Ok(status) => {
+                    if condition(&status) {
+                        return Ok(status);
+                    }
+                    let is_draining = status.state == NodeState::Stopping;
+                    if now() >= deadline && !is_draining {
+                        let seconds = STATE_CHANGE_TIMEOUT.as_secs();
+                        return Err(ClientError::NotYet { node, state: status.state, seconds });
+                    }
                 }
-                Err(source) if now() >= deadline => return Err(ClientError::Exchange { address: url, source }),
-                _ => sleep(POLL_INTERVAL).await,
+                Err(source) => {
+                    if now() >= deadline {
+                        return Err(ClientError::Exchange { address: url, source });
+                    }
+                }
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

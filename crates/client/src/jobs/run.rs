@@ -51,7 +51,7 @@ impl Cluster {
         let (result, outcome) = shared.driver.call(spec, |attempt| upload(shared, &job, attempt)).await;
         let attempts = outcome.attempts;
         let total = now().since(started_at);
-        let JobUploadResponse { image, node, job_time, repeated, queue_and_work } = match result {
+        let JobUploadResponse { image, node: reported_node, job_time, repeated, queue_and_work } = match result {
             Ok((_, response)) => response,
             Err(failure) => return Err(job_error(attempts, failure.error)),
         };
@@ -61,7 +61,7 @@ impl Cluster {
 
         let times = break_down_time(total, outcome.link_wait, &attempts, queue_and_work);
         let addressed_node = attempts.last().and_then(|attempt| attempt.node);
-        let node = node.or(addressed_node).unwrap_or_default();
+        let node = reported_node.or(addressed_node).unwrap_or_default();
         Ok((JobOutput { image, node, job_time, repeated, attempts }, times))
     }
 

@@ -56,7 +56,7 @@ impl<'a> ExistingData<'a> {
     }
 
     /// Fails unless the directory is empty, or its contents can be moved.
-    pub(super) fn require_room(&self, config: &ClusterConfig) -> Result<(), JoinError> {
+    pub(super) fn require_empty_or_movable(&self, config: &ClusterConfig) -> Result<(), JoinError> {
         if let Some(bundle) = &config.secrets {
             return Err(JoinError::Usage(format!(
                 "the configuration names the secrets bundle {}; hint: run this command in another directory",
@@ -66,7 +66,10 @@ impl<'a> ExistingData<'a> {
         let nodes =
             config.node_directories().map_err(|source| NodeRunnerError::File { path: config.data.clone(), source })?;
         let is_empty = nodes.is_empty() && !config.secrets_directory().exists();
-        if self.can_move || is_empty { self.require_lock() } else { Err(occupied(config)) }
+        if !is_empty && !self.can_move {
+            return Err(occupied(config));
+        }
+        self.require_lock()
     }
 
     /// Whether the directory holds the data of one of `members`.

@@ -3,6 +3,9 @@
 //! The node's record, a [`JoinedNode`], holds its addresses and the stage that its join has reached. If the directory
 //! already has a record, repeating the command resumes that node: it keeps its ID, and only its addresses are updated.
 //!
+//! In the record, `preferred` is the node's own ID and address, and `has_one_address` is whether the user has fixed
+//! that address with `--address`.
+//!
 //! The stage is `Create`, `Add` or `Replace` until the node is a voter, and then `Done`. The directory's old contents
 //! may be moved aside (`can_move`), e.g. with `--start-over`. *Redeeming* a join code returns the cluster's secrets and
 //! members, and also assigns a node ID if the request describes a joining node.
@@ -96,7 +99,7 @@ pub fn prepare_first_node(
                 id = joined.id()
             )));
         }
-        None => data.require_room(config)?,
+        None => data.require_empty_or_movable(config)?,
     }
 
     let other_members = &[];
@@ -112,10 +115,15 @@ pub fn prepare_first_node(
     Ok(joined)
 }
 
+/// Whether the node has finished joining.
+fn is_voter(joined: &JoinedNode) -> bool {
+    joined.stage == JoinStage::Done
+}
+
 /// Whether `create` may resume a node that is already a voter. It may while no other node has joined, or in order to
 /// set or clear node 1's `--address`.
 fn can_repeat_create(config: &ClusterConfig, joined: &JoinedNode, location: NodeLocation) -> bool {
-    if joined.stage != JoinStage::Done {
+    if !is_voter(joined) {
         return false;
     }
     let is_only_node = joined.nodes.len() == 1;
@@ -137,14 +145,14 @@ pub async fn prepare_node(
     replaces: Option<NodeId>,
     mut data: ExistingData<'_>,
 ) -> Result<JoinedNode, JoinError> {
-    let existing = load_existing_node(config, code, replaces, &data).await?;
+    let existing = load_node_to_keep(config, code, replaces, &data).await?;
     match &existing {
-        None => data.require_room(config)?,
+        None => data.require_empty_or_movable(config)?,
         Some(joined) if can_resume(config, joined, replaces)? => {
             data.require_lock()?;
             // A voter skips contacting the cluster: it finds its peers by itself, and they may be waiting for it.
             let mut detected_host = None;
-            if joined.stage != JoinStage::Done
+            if !is_voter(joined)
                 && let Ok((_, host)) = contact(code).await
             {
                 detected_host = host;
@@ -157,16 +165,17 @@ pub async fn prepare_node(
 
     let (cluster, detected_host) = contact(code).await?;
     let location = location.corrected_by(detected_host);
-    let mut members = cluster.redeem(code, None).await?.members;
+    let no_joining_node = None;
+    let mut members = cluster.redeem(code, no_joining_node).await?.members;
     if replaces.is_none() {
         check_not_already_member(config, code, existing.as_ref(), &data, &members)?;
     }
     members.retain(|member| Some(member.node) != replaces);
-    let members: Vec<ConfiguredNode> = members.iter().filter_map(parse_member).collect();
-    check_peer_ports(&members).await?;
+    let peers: Vec<ConfiguredNode> = members.iter().filter_map(parse_member).collect();
+    check_peer_ports(&peers).await?;
 
     // The cluster connects to both sockets, to detect a firewall.
-    let (addresses, _sockets) = bind(config, location, &members)?;
+    let (addresses, _sockets) = bind(config, location, &peers)?;
     let joining = JoiningNode {
         release: RELEASE.to_owned(),
         address: addresses.http.clone(),
@@ -184,7 +193,7 @@ pub async fn prepare_node(
         stage,
         has_one_address: Some(location.is_explicit),
         preferred: node.clone(),
-        nodes: [vec![node], members].concat(),
+        nodes: [vec![node], peers].concat(),
     };
     if existing.is_some() {
         let directory = SecretDirectory::open(&config.secrets_directory())?;
@@ -201,7 +210,7 @@ pub async fn prepare_node(
 /// Returns the record of the data directory's node, if that node belongs to the cluster of `code` and is to be kept.
 ///
 /// If the data may be moved aside, a node is not kept when it is being replaced or is no longer a member.
-async fn load_existing_node(
+async fn load_node_to_keep(
     config: &ClusterConfig,
     code: &JoinCode,
     replaces: Option<NodeId>,
@@ -214,7 +223,7 @@ async fn load_existing_node(
     if !data.can_move {
         return Ok(Some(joined));
     }
-    if joined.stage == JoinStage::Done && replaces == Some(joined.id()) {
+    if is_voter(&joined) && replaces == Some(joined.id()) {
         return Ok(None);
     }
     match list_members(code).await {
@@ -277,14 +286,14 @@ fn save_node(
 fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<NodeId>) -> Result<bool, JoinError> {
     let data = config.data.display();
     let id = joined.id();
-    let has_lost_data = joined.stage == JoinStage::Done && !config.node_directory(id).exists();
+    let has_lost_data = is_voter(joined) && !config.node_directory(id).exists();
     match replaces {
         Some(other) if other != id => Err(JoinError::Usage(format!(
             "{data} holds node {id}, not node {other}; hint: omit --replace, or run this command in another directory"
         ))),
         None => Ok(!has_lost_data),
         // `--replace` names this node. That resumes an unfinished join, but makes a voter join again.
-        Some(_) => Ok(joined.stage != JoinStage::Done),
+        Some(_) => Ok(!is_voter(joined)),
     }
 }
 
@@ -310,7 +319,7 @@ fn resume(
     joined.preferred = configured_node(joined.id(), addresses);
     joined.nodes.retain(|node| node.id != joined.preferred.id);
     joined.nodes.insert(0, joined.preferred.clone());
-    if joined.stage != JoinStage::Done {
+    if !is_voter(&joined) {
         for http in code_addresses {
             let is_known = joined.nodes.iter().any(|node| node.http == *http);
             if !is_known {
@@ -339,7 +348,7 @@ fn bind(
     }
 
     let first_port = location.port.unwrap_or(FIRST_PORT);
-    let error = match bind_ports(host, first_port, members) {
+    let first_error = match bind_ports(host, first_port, members) {
         Ok(bound) => return Ok(bound),
         Err(error) => error,
     };
@@ -351,8 +360,8 @@ fn bind(
         }
     }
     Err(JoinError::Network(format!(
-        "cannot listen on {host}:{first_port}: {error}; hint: stop the node if it is running, or choose another port \
-         with --port"
+        "cannot listen on {host}:{first_port}: {first_error}; hint: stop the node if it is running, or choose another \
+         port with --port"
     )))
 }
 
@@ -414,7 +423,7 @@ pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str))
     loop {
         let Some(joined) = JoinedNode::load(&selected.config)? else { return Err(occupied(&selected.config)) };
         // A resumed node's record says `Done` before the node has started, so also wait until it listens.
-        if joined.stage == JoinStage::Done && accepts_connections(&joined.current().http).await {
+        if is_voter(&joined) && accepts_connections(&joined.current().http).await {
             return Ok(joined.nodes.len());
         }
 

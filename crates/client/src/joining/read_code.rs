@@ -69,37 +69,47 @@ fn read_piped() -> io::Result<String> {
 async fn read_paste(prompt: impl Fn(&str)) -> io::Result<String> {
     prompt("Paste your code: ");
     let mut terminal = TerminalLineReader::default();
-    let mut input = String::new();
-    let mut line = read_line(&mut terminal).await?;
-    loop {
-        input += &String::from_utf8_lossy(&line);
-        let Err(error) = input.parse::<PastedCode>() else { break };
-        let is_end_of_input = line.is_empty();
-        if is_end_of_input || input.len() as u64 > MAX_INPUT_BYTES {
-            break;
-        }
-
-        // Consume the rest of the paste before prompting again.
-        if let Ok(next_line) = timeout(PASTE_WINDOW, read_line(&mut terminal)).await {
-            line = next_line?;
-            continue;
-        }
-
-        let is_canceled = line.trim_ascii().is_empty();
-        if is_canceled {
-            break;
-        }
-        let request = match error {
-            ParseCodeError::Missing => "That is not a code. Paste it",
-            ParseCodeError::Incomplete { .. } => "The code is incomplete. Paste the rest",
-            _ => break,
-        };
-        prompt(&format!("{request}, or press Enter to cancel: "));
-        line = read_line(&mut terminal).await?;
-    }
+    let input = read_until_code(&mut terminal, prompt).await?;
     // Discard the rest of a pasted email, which the shell would otherwise execute.
     terminal.discard_input();
     Ok(input)
+}
+
+/// Returns the input once it holds a complete code, or once more input cannot help. The caller reports an invalid code.
+async fn read_until_code(terminal: &mut TerminalLineReader, prompt: impl Fn(&str)) -> io::Result<String> {
+    let mut input = String::new();
+    let mut line = read_line(terminal).await?;
+    loop {
+        input += &String::from_utf8_lossy(&line);
+        let parsed = input.parse::<PastedCode>();
+        let is_end_of_input = line.is_empty();
+        let is_too_long = input.len() as u64 > MAX_INPUT_BYTES;
+        if parsed.is_ok() || is_end_of_input || is_too_long {
+            return Ok(input);
+        }
+
+        line = match timeout(PASTE_WINDOW, read_line(terminal)).await {
+            Ok(next_pasted_line) => next_pasted_line?,
+            // The paste has ended without a complete code.
+            Err(_timed_out) => {
+                let Some(request) = request_for_more(&parsed, &line) else { return Ok(input) };
+                prompt(&format!("{request}, or press Enter to cancel: "));
+                read_line(terminal).await?
+            }
+        };
+    }
+}
+
+/// Returns what to ask the user for next, unless they have canceled with a blank line or more input cannot help.
+fn request_for_more(parsed: &Result<PastedCode, ParseCodeError>, last_line: &[u8]) -> Option<&'static str> {
+    if last_line.trim_ascii().is_empty() {
+        return None;
+    }
+    match parsed {
+        Err(ParseCodeError::Missing) => Some("That is not a code. Paste it"),
+        Err(ParseCodeError::Incomplete { .. }) => Some("The code is incomplete. Paste the rest"),
+        _ => None,
+    }
 }
 
 /// Waits for a line from the terminal. Polls, because Ctrl-C can interrupt the sleep, but not a blocking read.

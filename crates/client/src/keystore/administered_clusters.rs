@@ -46,7 +46,7 @@ impl KeyStore {
     }
 
     /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. If
-    /// `urls` is not empty, it replaces the recorded addresses. Blocks for up to two seconds per cluster.
+    /// `urls` is not empty, only those addresses are tried. Blocks for up to two seconds per cluster.
     ///
     /// If no node responds, falls back to the first cluster that the tried addresses identify unambiguously.
     pub fn find_administered(
@@ -57,11 +57,11 @@ impl KeyStore {
         let mut fallback = None;
         for joined in clusters {
             let Some(directory) = self.admin_directory(joined.cluster) else { continue };
-            let urls = if urls.is_empty() { &joined.nodes } else { urls };
-            if let Some(nodes) = self.refresh(joined, urls) {
+            let tried_urls = if urls.is_empty() { &joined.nodes } else { urls };
+            if let Some(nodes) = self.refresh(joined, tried_urls) {
                 return Some(AdministeredCluster { nodes, directory });
             }
-            if fallback.is_none() && is_only_cluster_at(urls, joined, clusters) {
+            if fallback.is_none() && is_only_cluster_at(tried_urls, joined, clusters) {
                 fallback = Some(AdministeredCluster { nodes: joined.nodes.clone(), directory });
             }
         }

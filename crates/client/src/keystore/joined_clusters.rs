@@ -83,13 +83,13 @@ impl KeyStore {
     pub(crate) fn record_invitation(&self, cluster: ClusterId) -> Result<(), SecretsError> {
         let _lock = self.0.lock()?;
         let mut latest = 0;
-        for other in self.clusters().unwrap_or_default().iter().map(|joined| joined.cluster) {
+        for recorded in self.clusters().unwrap_or_default().iter().map(|joined| joined.cluster) {
             // A cluster without a recorded time is dated by its directory's modification time. Save that time now,
             // because adding a user later would make that cluster look like the most recent one.
-            if other != cluster && !self.0.has(&invited_at_name(other)) {
-                self.0.write(&invited_at_name(other), &self.invited_at(other).to_string())?;
+            if recorded != cluster && !self.0.has(&invited_at_name(recorded)) {
+                self.0.write(&invited_at_name(recorded), &self.invited_at(recorded).to_string())?;
             }
-            latest = latest.max(self.invited_at(other));
+            latest = latest.max(self.invited_at(recorded));
         }
         let invited_at = unix_millis().max(latest.saturating_add(1));
         self.0.write(&invited_at_name(cluster), &invited_at.to_string())
@@ -105,12 +105,14 @@ impl KeyStore {
         let settings = &cluster.shared.settings;
         let has_tls = |url: &String| url.starts_with("https:");
         let Some(responding_url) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
-        let mut nodes: Vec<String> = identity.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
-        // A client that connects indirectly, e.g. through a proxy, cannot reach the members at their advertised
-        // addresses. Record the addresses that it was configured with instead.
-        if !nodes.contains(&responding_url) {
-            nodes = settings.nodes.iter().map(|node| node.url.clone()).filter(has_tls).collect();
-        }
+        let advertised_urls: Vec<String> = identity.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
+        let nodes = if advertised_urls.contains(&responding_url) {
+            advertised_urls
+        } else {
+            // A client that connects indirectly, e.g. through a proxy, cannot reach the members at their advertised
+            // addresses. Record the addresses that the client was configured with instead.
+            settings.nodes.iter().map(|node| node.url.clone()).filter(has_tls).collect()
+        };
 
         let saved = self.find_cluster(identity.cluster_id)?;
         let mut ca_certs = settings.credentials.authorities.clone();

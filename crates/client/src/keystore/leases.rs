@@ -126,9 +126,9 @@ impl<'a> ViewLeaseStore<'a> {
     /// Returns the key for a view that was already spent, unless all leases have expired.
     pub(crate) fn key(&self, image: ImageId, now: UnixMillis) -> Result<ViewKey, ViewLeaseError> {
         let stored = self.get(image)?.ok_or(ViewLeaseError::None)?;
-        let until = stored.leases.iter().map(|lease| lease.until).max().ok_or(ViewLeaseError::None)?;
-        if until <= now {
-            return Err(ViewLeaseError::Expired { until });
+        let last_expiry = stored.leases.iter().map(|lease| lease.until).max().ok_or(ViewLeaseError::None)?;
+        if last_expiry <= now {
+            return Err(ViewLeaseError::Expired { until: last_expiry });
         }
         Ok(stored.released)
     }
@@ -185,7 +185,7 @@ impl<'a> ViewLeaseStore<'a> {
 
     /// Reseals all leases to the user's new key. Returns the store's file lock, which prevents other processes from
     /// writing a lease under the old key.
-    pub(super) fn reseal(&self, recipient_key: &PublicKey) -> Result<File, ViewLeaseError> {
+    pub(super) fn lock_and_reseal(&self, recipient_key: &PublicKey) -> Result<File, ViewLeaseError> {
         let lock = self.directory.lock()?;
         for image in self.directory.names()?.iter().filter_map(|name| name.parse().ok()) {
             match self.read(image) {

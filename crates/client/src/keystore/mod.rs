@@ -65,7 +65,7 @@ pub struct UserIdentity {
     file: UserIdentityFile,
     signer: UserRequestSigner,
     passphrase: Option<Passphrase>,
-    /// The new keys of a pending rotation.
+    /// The new private keys of a pending rotation.
     next: Option<UserPrivateKeys>,
     /// Replaced keys, newest first. They unseal older data, and become current again if the cluster is restored from an
     /// older backup. Loaded lazily because passphrase key derivation is slow.
@@ -220,14 +220,14 @@ impl UserIdentity {
         prompt: PassphrasePrompt<'_>,
     ) -> Result<UserIdentity, SecretsError> {
         let passphrase = if file.is_encrypted() { Some(prompt(&file.name)?) } else { None };
-        let next = if directory.has(ROTATING_FILE) {
+        let next_secret = if directory.has(ROTATING_FILE) {
             Some(read_keys(&directory.path(ROTATING_FILE), passphrase.as_ref())?)
         } else {
             None
         };
         let current = decrypt_keys(&file, passphrase.as_ref())?;
         let signer = UserRequestSigner::new(file.cluster, file.user, current);
-        Ok(UserIdentity { directory, file, signer, passphrase, next, replaced: OnceLock::new() })
+        Ok(UserIdentity { directory, file, signer, passphrase, next: next_secret, replaced: OnceLock::new() })
     }
 
     pub fn signer(&self) -> &UserRequestSigner {
@@ -279,6 +279,7 @@ impl UserIdentity {
     fn replaced_files(&self) -> Vec<String> {
         let mut names = self.directory.names().unwrap_or_default();
         names.retain(|name| name.starts_with(REPLACED_KEY_PREFIX) && name.ends_with(".toml"));
+        // The directory lists its names in sorted order, and these names differ only in their timestamp.
         names.reverse();
         names
     }
@@ -332,8 +333,8 @@ impl UserIdentity {
     /// Generates new keys and persists them next to the current ones. The keys of a pending rotation are reused because
     /// the cluster may already have accepted them.
     pub fn prepare_rotation(&mut self) -> Result<UserPublicKeys, SecretsError> {
-        if let Some(next) = self.next() {
-            return Ok(next);
+        if let Some(public_keys) = self.next() {
+            return Ok(public_keys);
         }
         let _lock = self.directory.lock()?;
         if self.directory.has(ROTATING_FILE) {
@@ -343,10 +344,10 @@ impl UserIdentity {
         let UserIdentityFile { cluster, user, name, .. } = &self.file;
         let file = UserIdentityFile::new(*cluster, *user, name, &bytes, self.passphrase.as_ref())?;
         self.directory.write(ROTATING_FILE, &file.text())?;
-        let next = UserPrivateKeys::from_bytes(&bytes);
-        let keys = next.public();
-        self.next = Some(next);
-        Ok(keys)
+        let next_secret = UserPrivateKeys::from_bytes(&bytes);
+        let public_keys = next_secret.public();
+        self.next = Some(next_secret);
+        Ok(public_keys)
     }
 
     /// Replaces the current keys with the new ones and reseals the leases. Call this once the cluster has accepted the
@@ -355,7 +356,7 @@ impl UserIdentity {
     /// # Errors
     /// Fails on an I/O error or if a lease cannot be read.
     pub fn finish_rotation(&mut self) -> Result<(), ViewLeaseError> {
-        let Some(next) = self.next.clone() else { return Ok(()) };
+        let Some(next_secret) = self.next.clone() else { return Ok(()) };
         let _lock = self.directory.lock()?;
         // Another process may have finished this rotation and started the next one.
         let replaced_error = || ViewLeaseError::KeysReplaced { name: self.file.name.clone() };
@@ -363,16 +364,20 @@ impl UserIdentity {
             return Err(replaced_error());
         }
         let file = read_identity_file(&self.directory.path(ROTATING_FILE))?;
-        if decrypt_keys(&file, self.passphrase.as_ref())? != next {
+        if decrypt_keys(&file, self.passphrase.as_ref())? != next_secret {
             return Err(replaced_error());
         }
 
-        let _lease_lock = ViewLeaseStore::open(self)?.reseal(&next.public().agreement)?;
+        // Reseal the leases to the new keys. The leases stay locked until those keys are current.
+        let leases = ViewLeaseStore::open(self)?;
+        let encryption_key = next_secret.public().agreement;
+        let _lease_lock = leases.lock_and_reseal(&encryption_key)?;
+
         // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
         let replaced_name = format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis());
         self.directory.write(&replaced_name, &self.file.text())?;
         self.directory.rename(ROTATING_FILE, IDENTITY_FILE)?;
-        self.signer = UserRequestSigner::new(file.cluster, file.user, next);
+        self.signer = UserRequestSigner::new(file.cluster, file.user, next_secret);
         self.file = file;
         self.next = None;
         self.replaced = OnceLock::new();

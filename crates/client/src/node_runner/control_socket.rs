@@ -93,10 +93,10 @@ impl ControlServer {
 
     /// Serves requests forever. Stops the nodes if the directory disappears, because no command could reach them.
     pub async fn serve(&self, runner: Arc<NodeRunner>) {
-        tokio::join!(self.accept_connections(&runner), self.stop_nodes_when_unreachable(&runner));
+        tokio::join!(self.accept_connections(&runner), self.stop_nodes_when_directory_is_gone(&runner));
     }
 
-    async fn stop_nodes_when_unreachable(&self, runner: &NodeRunner) {
+    async fn stop_nodes_when_directory_is_gone(&self, runner: &NodeRunner) {
         let mut interval = Ticker::new(DIRECTORY_CHECK_INTERVAL);
         while !self.is_lock_displaced().await {
             interval.tick().await;
@@ -138,13 +138,13 @@ impl ControlServer {
 
 async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<NodeRunner>) -> io::Result<()> {
     let (reader, mut writer) = tokio::io::split(stream);
-    let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
-    let (progress, mut lines) = channel::<String>(MAX_QUEUED_LINES);
+    let Some(request_json) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
+    let (progress, mut progress_lines) = channel::<String>(MAX_QUEUED_LINES);
     // The runner's process waits for this `Arc` to be dropped before it exits. Move only a reference into `execute`, so
     // that the process stays alive until the final response is written.
     let runner = &runner;
     let execute = async move {
-        let success = match serde_json::from_str(&line) {
+        let success = match serde_json::from_str(&request_json) {
             Ok(request) => dispatch(runner, &request, &progress).await,
             Err(error) => {
                 let message = format!(
@@ -160,7 +160,7 @@ async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<Node
     };
     // Ignore write errors, so that the request runs to completion even if the client disconnects.
     let forward = async {
-        while let Some(line) = lines.recv().await {
+        while let Some(line) = progress_lines.recv().await {
             let _ = write_response(&mut writer, &RunnerControlResponse::Line(line)).await;
         }
         writer

@@ -93,7 +93,7 @@ impl LinkAddress {
                 "--link-address differs from links.address ({configured}) in {origin}; hint: remove that setting"
             ))));
         }
-        if Self::saved(config).is_ok_and(|saved| saved.as_ref() == Some(self)) {
+        if Self::read_saved(config).is_ok_and(|saved| saved.as_ref() == Some(self)) {
             return Ok(false);
         }
         write_file(&address_path(config), &format!("{self}\n"))?;
@@ -102,12 +102,13 @@ impl LinkAddress {
         Ok(changes_address)
     }
 
-    /// Returns the address to run a proxy for, or `None` if none was saved. `links.address` takes precedence.
+    /// Returns the address to run a proxy for, or `None` if `--link-address` has not saved one. If an address is
+    /// both saved and configured, the configured `links.address` is used.
     ///
     /// # Errors
     /// Fails if the saved address is unreadable or invalid.
     pub fn for_proxy(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
-        let Some(saved) = Self::saved(config)? else { return Ok(None) };
+        let Some(saved) = Self::read_saved(config)? else { return Ok(None) };
         match &config.links.address {
             Some(configured) => Ok(configured.parse().ok()),
             None => Ok(Some(saved)),
@@ -120,7 +121,7 @@ impl LinkAddress {
     /// Fails if the saved address is unreadable or invalid.
     pub fn apply_saved(config: &mut ClusterConfig) -> Result<(), ConfigError> {
         if config.links.address.is_none()
-            && let Some(saved) = Self::saved(config)?
+            && let Some(saved) = Self::read_saved(config)?
         {
             let path = address_path(config);
             config.links.address = Some(saved.to_string());
@@ -129,7 +130,7 @@ impl LinkAddress {
         Ok(())
     }
 
-    fn saved(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
+    fn read_saved(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
         let path = address_path(config);
         // An inaccessible data directory also counts as having no address. The node reports that problem more clearly
         // when it opens the directory.

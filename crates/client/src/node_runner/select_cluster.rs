@@ -56,24 +56,35 @@ impl SelectedCluster {
         count: u16,
     ) -> Result<SelectedCluster, NodeRunnerError> {
         let mut selected = SelectedCluster::load(config_path, data)?;
-        let configured = selected.config.nodes.len();
+        let configured_count = selected.config.nodes.len();
+        let requested_count = usize::from(count);
         let has_data = selected.count_nodes_with_data()? > 0;
-        if has_data && usize::from(count) > configured {
-            return Err(NodeRunnerError::FewerNodes { data: selected.config.data, known: configured });
-        }
-        if !has_data && usize::from(count) != configured {
-            let text = ClusterConfig::text_with_nodes(config_path, count)?;
-            let file = selected.directory().join(GENERATED_CONFIG_FILE);
-            let file_error = |source| NodeRunnerError::File { path: file.clone(), source };
-            create_directory(&selected.directory()).map_err(file_error)?;
-            fs::write(&file, text).map_err(file_error)?;
-            selected = SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) };
+
+        if has_data {
+            // An existing cluster can start some of its nodes, but cannot grow this way.
+            if requested_count > configured_count {
+                return Err(NodeRunnerError::FewerNodes { data: selected.config.data, known: configured_count });
+            }
+        } else if requested_count != configured_count {
+            // A new cluster gets a configuration of the requested size.
+            selected = Self::generate(&selected.directory(), config_path, count)?;
             if let Some(data) = data {
                 selected.config.data = data.to_owned();
             }
         }
-        selected.config.nodes.truncate(usize::from(count));
+        selected.config.nodes.truncate(requested_count);
         Ok(selected)
+    }
+
+    /// Writes a configuration of `count` nodes into `directory`, with the other settings of `template`, and loads it.
+    /// Unlike `load_file`, skips [`JoinedNode::apply`], which would replace those nodes with the one joined node.
+    fn generate(directory: &Path, template: Option<&Path>, count: u16) -> Result<SelectedCluster, NodeRunnerError> {
+        let text = ClusterConfig::text_with_nodes(template, count)?;
+        let file = directory.join(GENERATED_CONFIG_FILE);
+        let file_error = |source| NodeRunnerError::File { path: file.clone(), source };
+        create_directory(directory).map_err(file_error)?;
+        fs::write(&file, text).map_err(file_error)?;
+        Ok(SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) })
     }
 
     /// Returns the addresses of all known nodes. A node that has joined a cluster also knows those on other computers.

@@ -68,7 +68,7 @@ struct NodeRunnerState {
     /// Whether a stop of all nodes was requested. No node is started after that.
     is_shutting_down: bool,
     /// Whether the runner itself cannot continue.
-    has_failed: bool,
+    has_runner_failed: bool,
     processes: NodeProcesses,
     nodes: BTreeMap<NodeId, SupervisedNode>,
 }
@@ -82,7 +82,7 @@ impl NodeRunnerState {
     }
 
     fn has_any_failure(&self) -> bool {
-        self.has_failed || self.nodes.values().any(|supervised| supervised.has_failed) || self.are_all_removed()
+        self.has_runner_failed || self.nodes.values().any(|supervised| supervised.has_failed) || self.are_all_removed()
     }
 
     fn starting_nodes(&self) -> Vec<NodeId> {
@@ -198,7 +198,7 @@ impl NodeRunner {
         let mut last_probe = start;
         let mut interval = Ticker::new(PROCESS_POLL_INTERVAL);
         loop {
-            self.check_processes();
+            self.reap_and_restart();
             let starting = {
                 let state = self.state();
                 if state.is_finished(start) {
@@ -237,15 +237,15 @@ impl NodeRunner {
     }
 
     /// Reaps exited nodes and restarts those whose backoff has elapsed.
-    fn check_processes(&self) {
+    fn reap_and_restart(&self) {
         let mut state = self.state();
         for (node, status) in state.processes.reap() {
             let Some(supervised) = state.nodes.get_mut(&node) else { continue };
-            supervised.phase = if supervised.phase == NodeProcessPhase::Stopping {
-                NodeProcessPhase::Down
+            if supervised.phase == NodeProcessPhase::Stopping {
+                supervised.phase = NodeProcessPhase::Down;
             } else {
-                self.phase_after_exit(node, status, supervised)
-            };
+                self.handle_unexpected_exit(node, status, supervised);
+            }
         }
 
         for node in state.nodes_due_for_restart() {
@@ -268,7 +268,7 @@ impl NodeRunner {
     }
 
     /// Applies the restart policy to a node that exited unexpectedly, and logs the decision.
-    fn phase_after_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) -> NodeProcessPhase {
+    fn handle_unexpected_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) {
         supervised.is_removed = status.code() == Some(REMOVED_EXIT_CODE);
         supervised.has_failed = !supervised.is_removed;
         let (action, phase) = match supervised.restart_policy.on_exit(status.code()) {
@@ -284,7 +284,7 @@ impl NodeRunner {
             }
         };
         self.options.log.write_runner_line(&format!("node {node} exited ({status}), {action}"));
-        phase
+        supervised.phase = phase;
     }
 
     fn spawn(&self, state: &mut NodeRunnerState, node: NodeId) -> std::io::Result<()> {
@@ -302,7 +302,8 @@ impl NodeRunner {
             return Err(error);
         }
         supervised.phase = NodeProcessPhase::Starting;
-        self.options.log.follow(node, reader, None)
+        let no_separate_file = None;
+        self.options.log.follow(node, reader, no_separate_file)
     }
 
     /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
@@ -313,18 +314,16 @@ impl NodeRunner {
         let mut pending = Vec::new();
         let mut success = true;
         for &node in nodes {
-            let line = match self.start_node(node).await {
-                Ok(NodeStart::Spawned) => {
-                    pending.push(node);
-                    continue;
+            match self.start_node(node).await {
+                Ok(NodeStart::Spawned) => pending.push(node),
+                Ok(NodeStart::AlreadyRunning { message }) => {
+                    let _ = progress.send(message).await;
                 }
-                Ok(NodeStart::AlreadyRunning { message }) => message,
-                Err(line) => {
+                Err(message) => {
                     success = false;
-                    format_error(line)
+                    let _ = progress.send(format_error(message)).await;
                 }
-            };
-            let _ = progress.send(line).await;
+            }
         }
         self.state().exits_with_last_node = true;
         let are_all_ready = self.wait_until_ready(pending, progress).await;
@@ -562,7 +561,7 @@ impl NodeRunner {
     /// Logs `error`, stops all nodes, and makes [`supervise`](Self::supervise) report a failure.
     pub(super) async fn stop_with_error(&self, error: &str) {
         self.options.log.write_runner_line(&format_error(error));
-        self.state().has_failed = true;
+        self.state().has_runner_failed = true;
         let running = self.state().processes.running();
         for node in running {
             // Kill a node whose data is gone. It has nothing to save, and a graceful shutdown would only delay the
@@ -608,14 +607,13 @@ impl NodeRunner {
         nodes.sort_by_key(|node| Some(*node) == coordinator);
         for node in nodes {
             let is_running = self.state().processes.pid(node).is_some();
-            if !is_running && restart_all {
-                // The node was stopped during the rolling restart.
-                continue;
-            }
             if is_running {
                 // Keep the runner alive in case this is its only node.
                 self.state().exits_with_last_node = false;
                 self.stop(Some(&[node]), progress).await;
+            } else if restart_all {
+                // The node was stopped during the rolling restart.
+                continue;
             }
             let has_started = self.start(&[node], progress).await;
             // `start` also succeeds for a node that runs outside this runner. It has no PID here and was not restarted.

@@ -156,7 +156,8 @@ fn lacks_recovered_blobs(other: &BlobStatus, leaving: Option<&BlobStatus>) -> bo
     // Equal counts can hide different sets of lost blobs, which the checksums reveal.
     let Some(leaving_checksum) = leaving.lost_checksum else { return false };
     let Some(other_checksum) = other.lost_checksum else { return false };
-    other.lost > 0 && other.lost == leaving.lost && other_checksum != leaving_checksum
+    let have_lost_equally_many = other.lost > 0 && other.lost == leaving.lost;
+    have_lost_equally_many && other_checksum != leaving_checksum
 }
 
 /// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status, or
@@ -175,7 +176,11 @@ pub async fn wait_for_own_copies(
     let mut seen_at = now();
     loop {
         match cluster.blob_status_at(url).await {
-            Ok(Some(status)) if !status.is_complete() => {
+            Ok(None) => return Ok(None),
+            Ok(Some(status)) => {
+                if status.is_complete() {
+                    return Ok(Some(status));
+                }
                 seen_at = now();
                 let state = format!("node {node} is {}", describe_blob_progress(&status));
                 let has_stalled = timer.record_and_check(seen_at, status.stored);
@@ -184,9 +189,11 @@ pub async fn wait_for_own_copies(
                 }
                 on_progress(&state);
             }
-            Ok(status) => return Ok(status),
-            Err(error) if now().since(seen_at) >= OUTAGE_TIMEOUT => return Err(error.into()),
-            Err(_) => {}
+            Err(error) => {
+                if now().since(seen_at) >= OUTAGE_TIMEOUT {
+                    return Err(error.into());
+                }
+            }
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -103,7 +103,7 @@ impl ClusterOverview {
                 lines.push(format!("node {node} is on standby; hint: run `client restart {node}` to reactivate it"));
             }
         }
-        lines.extend(self.non_member_warnings());
+        lines.extend(self.former_member_warnings());
         lines.extend(self.statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string));
         lines.extend(self.warnings());
         // A new cluster reports the oldest cluster version until its first election, which is not an upgrade.
@@ -244,7 +244,7 @@ impl ClusterOverview {
     }
 
     /// Returns one line for each configured node that is unreachable and not a member.
-    fn non_member_warnings(&self) -> impl Iterator<Item = String> {
+    fn former_member_warnings(&self) -> impl Iterator<Item = String> {
         let former = self.nodes.iter().filter(|row| self.is_former_member(row)).filter_map(|row| row.node);
         let reachable_addresses = self.nodes.iter().filter(|row| row.answers).filter_map(|row| row.address.as_deref());
         let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
@@ -324,24 +324,27 @@ impl ClusterOverview {
             Some(queried) if is_unspecified_address => queried,
             _ => address,
         };
+        if let Some(stale_data) = stale_data {
+            return Some(stale_data.recovery_message(*node, address));
+        }
+
         let all_outsiders = self.statuses().all(|status| status.is_outsider);
-        Some(match stale_data {
-            Some(stale_data) => stale_data.recovery_message(*node, address),
-            None if *role == RaftRole::Learner => {
-                format!(
-                    "node {node} is catching up on the log; hint: if it remains a learner, rerun the command that \
-                     added it"
-                )
-            }
-            None if all_outsiders => {
-                format!("node {node} has not joined the cluster; hint: check again when another node is reachable")
-            }
-            None if self.is_member(*node) => format!(
+        let advice = if *role == RaftRole::Learner {
+            format!(
+                "node {node} is catching up on the log; hint: if it remains a learner, rerun the command that \
+                 added it"
+            )
+        } else if all_outsiders {
+            format!("node {node} has not joined the cluster; hint: check again when another node is reachable")
+        } else if self.is_member(*node) {
+            format!(
                 "node {node} has not joined: its data does not match that of the existing member {node}; hint: run \
                  `client members replace {node} {address}` to replace that member"
-            ),
-            None => format!("node {node} is new and waiting to join; hint: run `client members add {node} {address}`"),
-        })
+            )
+        } else {
+            format!("node {node} is new and waiting to join; hint: run `client members add {node} {address}`")
+        };
+        Some(advice)
     }
 
     /// Formats a one-line summary: the coordinator and its term, or the reason there is none.

@@ -68,7 +68,7 @@ impl ClusterUpgradeStatus {
 
     /// Whether the upgrade is complete.
     pub fn is_finished(&self) -> bool {
-        self.level == self.newest && self.older_than(self.level).is_empty() && self.unreachable.is_empty()
+        self.level == self.newest && self.nodes_not_supporting(self.level).is_empty() && self.unreachable.is_empty()
     }
 
     /// Summarizes the releases, e.g. `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
@@ -95,7 +95,7 @@ impl ClusterUpgradeStatus {
     }
 
     /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
-    fn older_than(&self, version: ClusterVersion) -> Vec<NodeId> {
+    fn nodes_not_supporting(&self, version: ClusterVersion) -> Vec<NodeId> {
         let mut outdated: Vec<_> =
             self.node_versions.iter().filter(|node_release| node_release.max_cluster_version < version).collect();
         outdated.sort_by_key(|node_release| node_release.is_coordinator);
@@ -104,7 +104,7 @@ impl ClusterUpgradeStatus {
 
     /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
     pub fn blocker(&self) -> Option<String> {
-        let outdated = self.older_than(self.newest);
+        let outdated = self.nodes_not_supporting(self.newest);
         if !outdated.is_empty() {
             let verb = if outdated.len() == 1 { "runs" } else { "run" };
             return Some(format!(
@@ -127,8 +127,8 @@ impl ClusterUpgradeStatus {
     /// Describes the upgrade's progress and next step. Returns `None` if there is nothing to report.
     pub fn describe(&self) -> Option<String> {
         let ClusterUpgradeStatus { level: version, newest, .. } = self;
-        let incompatible = self.older_than(*version);
-        let outdated = self.older_than(*newest);
+        let incompatible = self.nodes_not_supporting(*version);
+        let outdated = self.nodes_not_supporting(*newest);
         let releases = self.releases();
         if let Some(node) = incompatible.first() {
             return Some(format!(

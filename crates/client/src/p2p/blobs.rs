@@ -49,25 +49,23 @@ pub async fn fetch_from_cluster(
     let mut limit = ResumeLimit { progress_at: now(), ..ResumeLimit::default() };
     while limit.allows_attempt() {
         let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
-        let result = download_remaining(session, offer.number, &mut partial, progress).await;
-        if let Err(BlobFetchError::Fatal(error)) = result {
-            return Err(error.into());
-        }
-        let timed_out = matches!(result, Ok(DownloadEnd::Interrupted(NodeRequestError::Timeout(_))));
+        let end = download_remaining(session, offer.number, &mut partial, progress).await?;
+        let timed_out = matches!(end, DownloadEnd::Interrupted(NodeRequestError::Timeout(_)));
         limit.record_attempt(now(), partial.received(), timed_out);
+
         if partial.remaining() > 0 {
             let is_empty = partial.received() == 0;
             if is_empty {
                 partial.delete();
             }
-            match result {
+            match end {
                 // The request has already tried every node. If none sent a single byte, do not retry.
-                Err(error) if is_empty => return Err(error),
-                Err(error) => last_error = error,
-                Ok(DownloadEnd::Interrupted(cause)) => {
+                DownloadEnd::NotServed(reason) if is_empty => return Err(unavailable(&reason)),
+                DownloadEnd::NotServed(reason) => last_error = unavailable(&reason),
+                DownloadEnd::Interrupted(cause) => {
                     last_error = unavailable(&format!("the download was interrupted: {cause}"));
                 }
-                Ok(DownloadEnd::Finished) => {}
+                DownloadEnd::Finished => {}
             }
             continue;
         }
@@ -76,17 +74,20 @@ pub async fn fetch_from_cluster(
         let mut content = if partial.has_hash(blob.file.hash) { partial.read_contents()? } else { Vec::new() };
         partial.delete();
 
-        // Split the blob into the file and its metadata. A blob that is too short yields empty metadata.
-        let metadata_start = usize::try_from(metadata_offset(offer.bytes)).unwrap_or(usize::MAX);
-        let encrypted_metadata = content.split_off(metadata_start.min(content.len()));
+        let encrypted_metadata = split_off_metadata(&mut content, offer.bytes);
         let metadata = PreviewMetadata::open(&encrypted_metadata, &key);
-        let Some(image) = key.open(content) else {
-            last_error = unavailable("it is corrupt");
-            continue;
-        };
-        return save_image(session, offer, path, &image, metadata);
+        match key.open(content) {
+            Some(image) => return save_image(session, offer, path, &image, metadata),
+            None => last_error = unavailable("it is corrupt"),
+        }
     }
     Err(last_error)
+}
+
+/// Removes and returns the metadata that follows a file of `file_bytes`. A blob that is too short yields none.
+fn split_off_metadata(blob: &mut Vec<u8>, file_bytes: u64) -> Vec<u8> {
+    let metadata_start = usize::try_from(metadata_offset(file_bytes)).unwrap_or(usize::MAX);
+    blob.split_off(metadata_start.min(blob.len()))
 }
 
 /// Saves the file from a blob if it matches the offer, and caches its preview. Returns the file's final path.
@@ -143,26 +144,31 @@ impl ResumeLimit {
     }
 }
 
-/// How a node's response ended.
+/// How one download attempt ended.
 enum DownloadEnd {
     Finished,
+    /// No node started to send the blob, for this reason.
+    NotServed(String),
     Interrupted(NodeRequestError),
 }
 
-/// Downloads the rest of the blob of offer `number`.
+/// Downloads the rest of the blob of offer `number`. Fails only on a disk error or if the caller cancels.
 async fn download_remaining(
     session: &UserSession,
     number: u64,
     partial: &mut PartialDownload,
     progress: &DownloadProgressFn<'_>,
-) -> Result<DownloadEnd, BlobFetchError> {
+) -> Result<DownloadEnd, P2pTransferError> {
     if partial.remaining() == 0 {
         return Ok(DownloadEnd::Finished);
     }
     let response = session.cluster.download_blob(session.signer(), number, partial.received()).await;
-    let mut response = response.map_err(|error| BlobFetchError::Unavailable(error.reason()))?;
+    let mut response = match response {
+        Ok(response) => response,
+        Err(error) => return Ok(DownloadEnd::NotServed(error.reason())),
+    };
     if response.content_length() != Some(partial.remaining()) {
-        return Err(unavailable("its size does not match the offer"));
+        return Ok(DownloadEnd::NotServed("its size does not match the offer".to_owned()));
     }
     loop {
         let chunk = match session.cluster.read_blob_chunk(&mut response).await {
@@ -172,7 +178,7 @@ async fn download_remaining(
         };
         partial.append(&chunk)?;
         if progress(partial.received()) == ControlFlow::Break(()) {
-            return Err(BlobFetchError::Fatal(P2pTransferError::Stopped { have: partial.received() }));
+            return Err(P2pTransferError::Stopped { have: partial.received() });
         }
     }
 }

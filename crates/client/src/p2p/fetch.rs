@@ -115,41 +115,50 @@ async fn fetch_from_owner(
 }
 
 /// The reason a download attempt failed.
-enum P2pDownloadAttemptError {
+enum AttemptError {
+    Route(RouteError),
+    /// A non-retryable error.
+    Fatal(P2pTransferError),
+}
+
+/// A failure that a retry or another route may avoid.
+enum RouteError {
     /// The connection could not be established or was lost.
     Connection(String),
     /// The peer did not present the owner's key.
     KeyMismatch,
     /// The response stalled or was not valid HTTP, as described by the text. Another route may still work. A valid
     /// response with the wrong contents is `Fatal` instead.
-    BadResponse(&'static str),
+    BrokenResponse(&'static str),
     /// The machine that responded does not have the file, but another of the owner's machines might.
     FileMissing,
-    /// A non-retryable error.
-    Fatal(P2pTransferError),
 }
 
-impl From<P2pTransferError> for P2pDownloadAttemptError {
+impl From<P2pTransferError> for AttemptError {
     fn from(error: P2pTransferError) -> Self {
-        P2pDownloadAttemptError::Fatal(error)
+        AttemptError::Fatal(error)
     }
 }
 
-impl From<reqwest::Error> for P2pDownloadAttemptError {
+impl From<reqwest::Error> for AttemptError {
     fn from(error: reqwest::Error) -> Self {
-        // reqwest wraps TLS errors in connection errors and exposes them only in the `Debug` output.
-        let details = format!("{error:?}");
-        if error.is_connect() {
-            if details.contains("InvalidCertificate") || details.contains("InvalidMessage") {
-                return P2pDownloadAttemptError::KeyMismatch;
-            }
-        } else if error.is_timeout() {
-            return P2pDownloadAttemptError::BadResponse("stopped sending data");
-        } else if details.contains("Parse(") {
-            return P2pDownloadAttemptError::BadResponse("sent an invalid response");
-        }
-        P2pDownloadAttemptError::Connection(root_cause(&error))
+        AttemptError::Route(classify_http_error(&error))
     }
+}
+
+fn classify_http_error(error: &reqwest::Error) -> RouteError {
+    // reqwest wraps TLS errors in connection errors and exposes them only in the `Debug` output.
+    let details = format!("{error:?}");
+    if error.is_connect() {
+        if details.contains("InvalidCertificate") || details.contains("InvalidMessage") {
+            return RouteError::KeyMismatch;
+        }
+    } else if error.is_timeout() {
+        return RouteError::BrokenResponse("stopped sending data");
+    } else if details.contains("Parse(") {
+        return RouteError::BrokenResponse("sent an invalid response");
+    }
+    RouteError::Connection(root_cause(error))
 }
 
 fn root_cause(error: &dyn std::error::Error) -> String {
@@ -182,18 +191,18 @@ async fn download_remaining(
         while partial.remaining() > 0 {
             let received_before = partial.received();
             let result = download_via(&http, &route, session, offer, partial, progress).await;
-            let Err(failure) = result else { continue };
             let made_progress = partial.received() >= received_before + MIN_BYTES_FOR_RETRY;
-            match failure {
-                P2pDownloadAttemptError::Fatal(error) => return Err(error),
-                _ if made_progress => continue,
-                P2pDownloadAttemptError::Connection(cause) => failures.connection = Some(format!("{route}: {cause}")),
-                P2pDownloadAttemptError::KeyMismatch => failures.is_key_mismatch = true,
-                P2pDownloadAttemptError::BadResponse(description) => failures.bad_response = Some(description),
-                P2pDownloadAttemptError::FileMissing => failures.is_file_missing = true,
+            match result {
+                Ok(()) => {}
+                Err(AttemptError::Fatal(error)) => return Err(error),
+                Err(AttemptError::Route(failure)) => {
+                    if !made_progress {
+                        // Give up on this route.
+                        failures.record(&route, failure);
+                        break;
+                    }
+                }
             }
-            // Give up on this route.
-            break;
         }
         if partial.remaining() == 0 {
             return Ok(());
@@ -205,16 +214,25 @@ async fn download_remaining(
 /// The latest failure of each kind on the routes that were tried.
 #[derive(Default)]
 struct RouteFailures {
-    bad_response: Option<&'static str>,
+    broken_response: Option<&'static str>,
     is_file_missing: bool,
     is_key_mismatch: bool,
     connection: Option<String>,
 }
 
 impl RouteFailures {
+    fn record(&mut self, route: &P2pRoute, failure: RouteError) {
+        match failure {
+            RouteError::Connection(cause) => self.connection = Some(format!("{route}: {cause}")),
+            RouteError::KeyMismatch => self.is_key_mismatch = true,
+            RouteError::BrokenResponse(description) => self.broken_response = Some(description),
+            RouteError::FileMissing => self.is_file_missing = true,
+        }
+    }
+
     /// Returns the most specific failure of a download that stopped after `received` bytes.
     fn into_error(self, offer: &IncomingOffer, received: u64) -> P2pTransferError {
-        if let Some(description) = self.bad_response {
+        if let Some(description) = self.broken_response {
             return offer.bad_response(description);
         }
         let owner = offer.owner.name.clone();
@@ -281,14 +299,15 @@ async fn download_via(
     offer: &IncomingOffer,
     partial: &mut PartialDownload,
     progress: &DownloadProgressFn<'_>,
-) -> Result<(), P2pDownloadAttemptError> {
+) -> Result<(), AttemptError> {
     let url = |address: &HostAndPort| format!("https://{address}{}", offer_path(offer.number, partial.received()));
     let request = match route {
         P2pRoute::Direct(address) => http.get(url(address)),
         // Each image uses its own relay, which the node holds until it is closed, so disable keep-alive.
         P2pRoute::Relay(node) => {
-            let relay_address =
-                relay::dial(session, *node, offer.number).await.map_err(P2pDownloadAttemptError::Connection)?;
+            let relay_address = relay::dial(session, *node, offer.number)
+                .await
+                .map_err(|cause| AttemptError::Route(RouteError::Connection(cause)))?;
             http.get(url(&relay_address.into())).header(CONNECTION, "close")
         }
     };
@@ -297,9 +316,10 @@ async fn download_via(
     match response.status() {
         StatusCode::OK => {}
         StatusCode::FORBIDDEN => return Err(P2pTransferError::Denied { owner: offer.owner.name.clone() }.into()),
-        StatusCode::GONE => return Err(P2pDownloadAttemptError::FileMissing),
+        StatusCode::GONE => return Err(AttemptError::Route(RouteError::FileMissing)),
         StatusCode::SERVICE_UNAVAILABLE => {
-            return Err(P2pDownloadAttemptError::Connection("the owner's client cannot reach the cluster".to_owned()));
+            let cause = "the owner's client cannot reach the cluster".to_owned();
+            return Err(AttemptError::Route(RouteError::Connection(cause)));
         }
         status => return Err(offer.bad_response(format!("responded with status {status}")).into()),
     }

@@ -140,7 +140,8 @@ impl P2pServer {
         let items = self.session.inbox().await.unwrap_or_default();
         let mut presences =
             items.into_iter().filter(|item| item.letter.from.id == user).filter_map(|item| item.letter.presence);
-        if presences.all(|presence| presence.addresses == addresses) {
+        let is_own_announcement = presences.all(|presence| presence.addresses == addresses);
+        if is_own_announcement {
             // Best effort: the last announcement expires within three minutes.
             let offline = UserPresence::default();
             let _ = self.session.send_inbox_request(&InboxRequest::Appear(offline)).await;

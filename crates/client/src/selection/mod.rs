@@ -36,7 +36,7 @@ use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, NodeAddress};
 
 /// The `selected_at` of a cluster whose remote nodes are in the configuration. It sorts as newer than any record.
-const CONFIGURED: u64 = u64::MAX;
+const ALWAYS_NEWEST: u64 = u64::MAX;
 
 /// The number of digits with which messages show a cluster ID.
 const SHORT_ID_LEN: usize = 12;
@@ -103,7 +103,7 @@ struct KnownCluster {
     secrets: Option<PathBuf>,
     /// The record in the key store. `None` for the cluster of this directory.
     joined: Option<ClusterConnectionDetails>,
-    /// When it was last started here or joined with a join code, in Unix milliseconds, or [`CONFIGURED`].
+    /// When it was last started here or joined with a join code, in Unix milliseconds, or [`ALWAYS_NEWEST`].
     selected_at: Option<u64>,
     /// When it was last joined with an invitation.
     invited_at: Option<u64>,
@@ -183,13 +183,13 @@ impl ClusterOptions {
         let (mut cluster, others) = if self.cluster.is_some() {
             (self.find_by_id(&local, &given)?, Vec::new())
         } else if !given.is_empty() {
-            self.find_owner(local, &given)?
+            self.find_by_addresses(local, &given)?
         } else if self.config.is_some() {
             (local, Vec::new())
         } else if lists_remote_nodes {
-            self.choose(KnownCluster { selected_at: Some(CONFIGURED), ..local })?
+            self.choose_default(KnownCluster { selected_at: Some(ALWAYS_NEWEST), ..local })?
         } else {
-            self.choose(local)?
+            self.choose_default(local)?
         };
         self.remove_foreign_cas(&mut cluster)?;
 
@@ -232,23 +232,23 @@ impl ClusterOptions {
     }
 
     /// Returns the cluster to use if the user has given neither an ID nor addresses, and the alternatives.
-    fn choose(&self, local: KnownCluster) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
+    fn choose_default(&self, local: KnownCluster) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
         let (store, mut known) = match self.known_clusters(&local) {
             // Configured nodes outrank whatever the damaged records say.
-            Err(_) if local.is_configured() => return Ok((local, Vec::new())),
+            Err(_) if local.has_configured_remote_nodes() => return Ok((local, Vec::new())),
             known => known?,
         };
         self.retain_specified_ca(&mut known);
         if let Some(token) = self.specified_token() {
             // The configured cluster stays first, followed by the clusters that the token belongs to.
-            known.sort_by_key(|cluster| Reverse((cluster.is_configured(), cluster.has_token(&token))));
+            known.sort_by_key(|cluster| Reverse((cluster.has_configured_remote_nodes(), cluster.has_token(&token))));
         }
         if known.is_empty() {
             return Ok((local, Vec::new()));
         }
         if known[0].is_administered() {
             let mut cluster = known.remove(0);
-            cluster.refresh(store.as_ref(), &cluster.nodes.clone());
+            cluster.refresh_addresses(store.as_ref(), &cluster.nodes.clone());
             let alternatives = alternatives_to(&cluster, known);
             return Ok((cluster, alternatives));
         }
@@ -281,13 +281,13 @@ impl ClusterOptions {
         }
         let nodes = if given.is_empty() { cluster.nodes.clone() } else { given.to_vec() };
         if cluster.is_administered() {
-            cluster.refresh(store.as_ref(), &nodes);
+            cluster.refresh_addresses(store.as_ref(), &nodes);
         }
         Ok(if given.is_empty() { cluster } else { cluster.with_nodes(given) })
     }
 
     /// Returns the cluster that owns the `given` addresses, and the other clusters whose records have one of them.
-    fn find_owner(
+    fn find_by_addresses(
         &self,
         local: KnownCluster,
         given: &[NodeAddress],
@@ -312,7 +312,8 @@ impl ClusterOptions {
         let owners = owner_indices(&known, given);
         // If no cluster owns the addresses, assume that they belong to the preferred one.
         let chosen = owners.first().copied().unwrap_or(0);
-        if owners.iter().any(|&index| known[index].authorities != known[chosen].authorities) {
+        let is_ambiguous = owners.iter().any(|&index| known[index].authorities != known[chosen].authorities);
+        if is_ambiguous {
             let choices = owners.iter().map(|&index| known[index].format_choice(store.as_ref()));
             return Err(SelectionError::SeveralOwners(choices.collect()));
         }
@@ -321,18 +322,13 @@ impl ClusterOptions {
         others.retain(|other| other.has_any_node(given));
 
         let uses_stored_secrets = owner.is_administered() && self.ca.is_none() && self.admin_token_file.is_none();
-        if uses_stored_secrets {
-            let has_responded = owner.refresh(store.as_ref(), given);
-            if has_responded {
-                return Ok((owner.with_nodes(given), others));
-            }
-        }
+        let has_responded = if uses_stored_secrets { owner.refresh_addresses(store.as_ref(), given) } else { false };
+
         // If the given nodes of a joined cluster are all down, fall back to all of its recorded addresses.
         let are_joined_nodes = owner.has_any_node(given) && !local.has_any_node(given);
-        if are_joined_nodes && given.iter().all(|node| !is_reachable(&node.url)) {
-            return Ok((owner, others));
-        }
-        Ok((owner.with_nodes(given), others))
+        let needs_fallback = are_joined_nodes && !has_responded && given.iter().all(|node| !is_reachable(&node.url));
+        let cluster = if needs_fallback { owner } else { owner.with_nodes(given) };
+        Ok((cluster, others))
     }
 
     /// Drops the clusters that the specified CA certificate rules out.
@@ -340,7 +336,7 @@ impl ClusterOptions {
         let beside_token = self.admin_token_file.as_ref().map(|token| token.with_file_name(CA_CERT_FILE));
         let Some(ca_path) = self.ca.clone().or(beside_token) else { return };
         let Ok(authorities) = read_certificates(&ca_path) else { return };
-        known.retain(|cluster| cluster.has_any_ca(&authorities) || cluster.is_configured());
+        known.retain(|cluster| cluster.has_any_ca(&authorities) || cluster.has_configured_remote_nodes());
     }
 
     fn specified_token(&self) -> Option<AdminToken> {
@@ -437,8 +433,8 @@ impl KnownCluster {
     }
 
     /// Whether this directory's configuration lists its nodes on other computers (rule 2).
-    fn is_configured(&self) -> bool {
-        self.selected_at == Some(CONFIGURED)
+    fn has_configured_remote_nodes(&self) -> bool {
+        self.selected_at == Some(ALWAYS_NEWEST)
     }
 
     fn is_administered(&self) -> bool {
@@ -523,7 +519,7 @@ impl KnownCluster {
 
     /// Updates the addresses of a joined cluster by asking `nodes` for its members. Returns whether one of `nodes`
     /// responded as a member of this cluster.
-    fn refresh(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
+    fn refresh_addresses(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
         let Some(store) = store else { return false };
         let Some(joined) = &self.joined else { return false };
         let Some(urls) = store.refresh(joined, &to_urls(nodes)) else { return false };

@@ -77,24 +77,34 @@ fn run(
         let mut command = Command::new(program);
         command.args(arguments).current_dir(&directory.path);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
-        let child = match command.spawn() {
+        match command.spawn() {
+            Ok(child) => return wait_for_output(child, program, &directory.path.join(output), &log, timeout),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error.into()),
-            Ok(child) => child,
-        };
-        let Some(status) = wait_or_kill(child, timeout)? else {
-            return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
-        };
-        if let Ok(converted) = read_prefix(&directory.path.join(output), MAX_OUTPUT_BYTES)
-            && status.success()
-        {
-            return Ok(converted);
         }
-        let stderr = read_prefix(&log, MAX_LOG_BYTES)?;
-        let reason = last_line(&stderr).unwrap_or_else(|| status.to_string());
-        return Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")));
     }
     Err(ConversionError::NotInstalled)
+}
+
+/// Waits for a converter and reads its `output` file. If the converter fails, the error quotes its `log`.
+fn wait_for_output(
+    child: Child,
+    program: &str,
+    output: &Path,
+    log: &Path,
+    timeout: Duration,
+) -> Result<Vec<u8>, ConversionError> {
+    let Some(status) = wait_or_kill(child, timeout)? else {
+        return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
+    };
+    if let Ok(converted) = read_at_most(output, MAX_OUTPUT_BYTES)
+        && status.success()
+    {
+        return Ok(converted);
+    }
+    let stderr = read_at_most(log, MAX_LOG_BYTES)?;
+    let reason = last_line(&stderr).unwrap_or_else(|| status.to_string());
+    Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")))
 }
 
 /// Returns `None` if the process was killed because it did not exit within `timeout`.
@@ -111,7 +121,7 @@ fn wait_or_kill(mut child: Child, timeout: Duration) -> io::Result<Option<ExitSt
     Ok(None)
 }
 
-fn read_prefix(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+fn read_at_most(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut contents = Vec::new();
     File::open(path)?.take(max_bytes).read_to_end(&mut contents)?;
     Ok(contents)

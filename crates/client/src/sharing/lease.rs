@@ -39,13 +39,13 @@ impl UserSession {
         views: u64,
         duration: Duration,
     ) -> Result<ViewLeaseReceipt, SharingError> {
-        let (receipt, entry) = self.store_lease(file, views, duration).await?;
+        let (receipt, entry) = self.request_and_store_lease(file, views, duration).await?;
         entry.close()?;
         Ok(receipt)
     }
 
     /// Requests and stores a lease. Until the caller closes the journal entry, a retry gets the same lease.
-    async fn store_lease(
+    async fn request_and_store_lease(
         &self,
         file: &SealedImageFile,
         views: u64,
@@ -166,7 +166,7 @@ impl<'a> LeaseBatch<'a> {
                 return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
             }
         }
-        let (receipt, entry) = self.store_usable_lease(&file).await?;
+        let (receipt, entry) = self.obtain_unexpired_lease(&file).await?;
         let response = ImageRightsActionResponse { key: None, ..receipt.answer };
         let recorded = RecordedLease { id: entry.id, action: entry.action, until: receipt.until, response };
         self.record.note_durably(&record_key, &recorded)?;
@@ -176,17 +176,17 @@ impl<'a> LeaseBatch<'a> {
 
     /// Requests and stores a lease. If that resumes a pending request whose lease has already expired, requests a new
     /// one.
-    async fn store_usable_lease(
+    async fn obtain_unexpired_lease(
         &self,
         file: &SealedImageFile,
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
-        let (receipt, entry) = self.session.store_lease(file, self.views, self.duration).await?;
-        let is_stale = entry.is_repeated && receipt.until.0 <= unix_millis();
-        if !is_stale {
-            return Ok((receipt, entry));
+        let (receipt, entry) = self.session.request_and_store_lease(file, self.views, self.duration).await?;
+        let resumed_expired_lease = entry.is_repeated && receipt.until.0 <= unix_millis();
+        if resumed_expired_lease {
+            entry.close()?;
+            return self.session.request_and_store_lease(file, self.views, self.duration).await;
         }
-        entry.close()?;
-        self.session.store_lease(file, self.views, self.duration).await
+        Ok((receipt, entry))
     }
 }
 

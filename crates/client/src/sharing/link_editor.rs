@@ -157,17 +157,17 @@ impl UserSession {
         link: &DecryptedShareLink,
         views: Option<u64>,
     ) -> Result<ShareLinkEditor<'_>, SharingError> {
-        let replaces_list = false;
-        self.open_share_link(link, views, replaces_list).await
+        let removes_all_images = false;
+        self.open_share_link(link, views, removes_all_images).await
     }
 
-    /// Like [`edit_share_link`](Self::edit_share_link). With `replaces_list`, the edit removes all images, and avoids
+    /// Like [`edit_share_link`](Self::edit_share_link). With `removes_all_images`, the edit starts empty and avoids
     /// reading the link's manifest, which may be lost.
     pub(super) async fn open_share_link(
         &self,
         link: &DecryptedShareLink,
         views: Option<u64>,
-        replaces_list: bool,
+        removes_all_images: bool,
     ) -> Result<ShareLinkEditor<'_>, SharingError> {
         let secret = link.secret()?;
         let listing = self.cluster.describe_share_links(self.signer()).await?;
@@ -177,19 +177,19 @@ impl UserSession {
         let link = DecryptedShareLink { until: current.until, rights: current.pictures, ..link.clone() };
 
         let current_hash = listing.lists.get(&link.number).copied();
-        let (published_manifest, manifest_hash) = match current_hash {
-            // Only an editable link can start from an empty manifest. Other links must keep their erased entries.
-            Some(hash) if replaces_list && listing.is_editable => (None, hash),
-            _ => {
-                let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
-                (Some(manifest), hash)
-            }
+        // Only an editable link can start from an empty manifest. Other links must keep their erased entries.
+        let can_start_empty = removes_all_images && listing.is_editable;
+        let (published_manifest, manifest_hash) = if can_start_empty && let Some(hash) = current_hash {
+            (None, hash)
+        } else {
+            let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
+            (Some(manifest), hash)
         };
         let mut manifest = match &published_manifest {
             Some(manifest) => manifest.clone(),
             None => self.empty_manifest(link.name.clone().unwrap_or_default()),
         };
-        if replaces_list {
+        if removes_all_images {
             for entry in &mut manifest.images {
                 entry.erase();
             }
@@ -420,16 +420,18 @@ impl ShareLinkEditor<'_> {
         self.revoke_removed_images().await?;
         // Concurrent calls of `add` may together have exceeded the limit, so check the images that are already added.
         self.check_room(0)?;
-        self.prepare_view_reset().await?;
+        self.prepare_or_apply_view_reset().await?;
         let removed = self.removed_images();
         let (uploads, records) = self.finish_manifest();
 
-        if let Some(published) = &self.published {
-            if !self.differs_from(published) {
-                return Ok(self.unchanged(published));
-            }
+        if let Some(published) = &self.published
+            && !self.differs_from(published)
+        {
+            return Ok(self.unchanged_result(published));
+        }
+        if !self.is_new() {
             // The recipient of an existing link can open the added images as soon as they are published. Save their
-            // records as retired first, so that the images can be revoked even if this call is interrupted then.
+            // records as retired first, so that the images can be revoked even if this call is interrupted.
             for record in &records {
                 identity.save_retired_record(record)?;
             }
@@ -440,23 +442,25 @@ impl ShareLinkEditor<'_> {
 
         let response = match self.publish(uploads, removed).await {
             Ok(response) => response,
-            Err(error) => {
-                // Release 0.2.0 rejects a request that adds no images.
-                let may_be_unsupported = records.is_empty() && !self.is_editable();
-                if may_be_unsupported
-                    && error.problem_code() == Some(ProblemCode::BadRequest)
-                    && let Some(published) = &self.published
-                {
-                    return Ok(CommittedShareLink { is_list_outdated: true, ..self.unchanged(published) });
-                }
-                return Err(error);
-            }
+            Err(error) if records.is_empty() => return self.tolerate_outdated_node(error),
+            Err(error) => return Err(error),
         };
         // Catalog entries let commands look up images by their original file names.
         for record in &records {
             identity.save_catalog_entry(record)?;
         }
-        Ok(self.committed(response))
+        Ok(self.commit_result(response))
+    }
+
+    /// Handles the failure to publish an edit that adds no images. Release 0.2.0 rejects every such edit, but the
+    /// removed images are already revoked, so the commit succeeds with an outdated manifest. Other errors are returned.
+    fn tolerate_outdated_node(&self, error: SharingError) -> Result<CommittedShareLink, SharingError> {
+        let Some(published) = &self.published else { return Err(error) };
+        let is_from_outdated_node = !self.is_editable() && error.problem_code() == Some(ProblemCode::BadRequest);
+        if !is_from_outdated_node {
+            return Err(error);
+        }
+        Ok(CommittedShareLink { is_list_outdated: true, ..self.unchanged_result(published) })
     }
 
     /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.
@@ -484,7 +488,7 @@ impl ShareLinkEditor<'_> {
     fn differs_from(&self, published: &PublishedLink) -> bool {
         let has_new_manifest = published.manifest.as_ref() != Some(&self.manifest);
         let has_new_expiry = self.until != published.link.until;
-        // Before cluster version 9, `prepare_view_reset` has already set the views.
+        // Before cluster version 9, `prepare_or_apply_view_reset` has already set the views.
         let has_new_views = self.resets_views && self.is_editable();
         has_new_manifest || has_new_expiry || has_new_views
     }
@@ -544,9 +548,11 @@ impl ShareLinkEditor<'_> {
         Ok(())
     }
 
-    /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if no image's views would
-    /// change.
-    async fn prepare_view_reset(&mut self) -> Result<(), SharingError> {
+    /// Handles the reset that [`set_views`](Self::set_views) asked for:
+    /// - If no image's views would change, cancels the reset.
+    /// - For an editable link, removes the revoked images, and leaves the reset itself to `publish`.
+    /// - On an older cluster, applies the reset now.
+    async fn prepare_or_apply_view_reset(&mut self) -> Result<(), SharingError> {
         let session = self.session;
         let id = self.id();
         if !self.resets_views || self.is_new() {
@@ -559,7 +565,7 @@ impl ShareLinkEditor<'_> {
         let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
         let target_views = self.views.unwrap_or(MAX_VIEWS);
         let mut revoked = BTreeMap::new();
-        let mut changed = Vec::new();
+        let mut to_reset = Vec::new();
         for (image, right) in rights {
             if !retained.contains(&image) || right.left == target_views {
                 continue;
@@ -567,11 +573,11 @@ impl ShareLinkEditor<'_> {
             if right.is_revoked {
                 revoked.insert(image, right);
             } else {
-                changed.push(image);
+                to_reset.push(image);
             }
         }
 
-        if changed.is_empty() {
+        if to_reset.is_empty() {
             self.resets_views = false;
             return Ok(());
         }
@@ -588,7 +594,7 @@ impl ShareLinkEditor<'_> {
             // reset, because such a cluster allows them only if they were unlimited before.
             let action = ImageRightsAction::SetQuota { user: id, left };
             let limits = ImageSizeLimits::default();
-            for image in changed {
+            for image in to_reset {
                 session.act_by_id(image, action, new_request_id(), &limits).await?;
             }
         }
@@ -596,18 +602,18 @@ impl ShareLinkEditor<'_> {
     }
 
     /// Returns the result of a commit that published nothing.
-    fn unchanged(&self, published: &PublishedLink) -> CommittedShareLink {
+    fn unchanged_result(&self, published: &PublishedLink) -> CommittedShareLink {
         // Only the response to publishing says whether the link is public, so infer it. A node without a configured
         // public address uses a loopback URL.
         let is_public = !published.base_url.starts_with("http://127.0.0.1:");
-        self.committed(CreateShareLinkResponse {
+        self.commit_result(CreateShareLinkResponse {
             number: published.link.number,
             address: published.base_url.clone(),
             is_public,
         })
     }
 
-    fn committed(&self, response: CreateShareLinkResponse) -> CommittedShareLink {
+    fn commit_result(&self, response: CreateShareLinkResponse) -> CommittedShareLink {
         let url = format!("{}#{}", response.address, self.secret.encode());
         let link = CreatedShareLink { number: response.number, url, is_public: response.is_public };
         CommittedShareLink { link, id: self.id(), is_list_outdated: false }

@@ -76,7 +76,7 @@ impl ShareLinkImageCopy {
             match decoded {
                 DecodedPhoto::Still(image) => copy.convert_to_jpeg(&image),
                 // An animation, or an image that could not be decoded, keeps its format.
-                other => copy.remove_location(format, other)?,
+                other => copy.strip_metadata_and_warn(format, other)?,
             }
         }
         limits.check_original(copy.size())?;
@@ -97,7 +97,7 @@ impl ShareLinkImageCopy {
     }
 
     /// Strips the metadata of a file that keeps its format, and records what the sender needs to know.
-    fn remove_location(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ImageError> {
+    fn strip_metadata_and_warn(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ImageError> {
         // Some camera raw formats are TIFF files with another extension. Their sensor data is in the metadata, so they
         // cannot be stripped.
         let is_raw = format == ImageFileFormat::Tiff && !format.extension(&self.name).starts_with("tif");
@@ -111,14 +111,17 @@ impl ShareLinkImageCopy {
             self.warn(WarningKind::LocationRetained);
         }
 
-        // JPEG is listed because ordinary JPEGs are converted. Only a variant that could not be decoded gets here.
-        let may_not_display = matches!(format, ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg);
         if format == ImageFileFormat::Heic
             && let DecodedPhoto::Unconverted(error) = decoded
         {
             self.warn(WarningKind::Unconverted(error));
-        } else if is_stripped && may_not_display {
-            // Only a stripped file needs this warning. `LocationRetained` already mentions the display problem.
+            return Ok(());
+        }
+
+        // JPEG is listed because ordinary JPEGs are converted. Only a variant that could not be decoded gets here.
+        let may_not_display = matches!(format, ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg);
+        // Only a stripped file needs this warning. `LocationRetained` already mentions the display problem.
+        if is_stripped && may_not_display {
             self.warn(WarningKind::MayNotDisplay);
         }
         Ok(())

@@ -120,7 +120,7 @@ impl UserSession {
         let identity = load_identity(store, cluster_identity.cluster_id, user, prompt)?;
         let mut session = UserSession { cluster, about: cluster_identity, identity };
         // A process may have crashed during a key rotation. Finish the rotation if the cluster has the new keys.
-        if session.has_rotated().await? {
+        if session.cluster_has_new_keys().await? {
             session.identity.finish_rotation()?;
         }
         session.revert_keys_if_restored().await?;
@@ -275,7 +275,7 @@ impl UserSession {
         if let Err(error) = self.cluster.rotate_keys(self.signer(), new_request_id(), new_keys).await {
             // If an earlier attempt succeeded but its response was lost, the retry is rejected because it is signed
             // with the old keys.
-            if !self.has_rotated().await? {
+            if !self.cluster_has_new_keys().await? {
                 return Err(error.into());
             }
         }
@@ -284,7 +284,7 @@ impl UserSession {
     }
 
     /// Whether the cluster already has the new keys of a pending rotation.
-    async fn has_rotated(&self) -> Result<bool, SharingError> {
+    async fn cluster_has_new_keys(&self) -> Result<bool, SharingError> {
         match self.identity.next_signer() {
             Some(next) => self.is_registered_key(&next).await,
             None => Ok(false),

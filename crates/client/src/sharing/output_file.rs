@@ -94,19 +94,25 @@ impl OutputDestination {
             return Ok(OutputDestination::Stream(path.to_owned()));
         }
         // `metadata` follows symlinks, so this is the target's file type.
-        match fs::metadata(path).map(|metadata| metadata.file_type()) {
-            Ok(file_type) if file_type.is_dir() => {
-                return Err(OutputWriteError::Directory { path: path.to_owned() });
+        match fs::metadata(path) {
+            Ok(metadata) => {
+                if metadata.is_dir() {
+                    return Err(OutputWriteError::Directory { path: path.to_owned() });
+                }
+                // A special file, such as a block device, is written in place, but only if overwriting is allowed.
+                let is_special_file = !metadata.is_file();
+                if is_special_file && overwrite == OverwritePolicy::Replace {
+                    return Ok(OutputDestination::Stream(path.to_owned()));
+                }
             }
-            Err(error) if error.kind() == ErrorKind::NotFound && !has_parent_directory(path) => {
-                return Err(write_error(path, error));
+            Err(error) => {
+                let is_directory_missing = error.kind() == ErrorKind::NotFound && !parent_directory_exists(path);
+                if is_directory_missing {
+                    return Err(write_error(path, error));
+                }
             }
-            // Writing to a block device destroys its contents, so it requires `OverwritePolicy::Replace`.
-            Ok(file_type) if !file_type.is_file() && overwrite == OverwritePolicy::Replace => {
-                return Ok(OutputDestination::Stream(path.to_owned()));
-            }
-            _ => {}
         }
+
         match overwrite {
             OverwritePolicy::Replace => Ok(OutputDestination::Replace(path.to_owned())),
             OverwritePolicy::Refuse if path.symlink_metadata().is_ok() => Err(exists_error(path)),
@@ -268,14 +274,15 @@ impl TempFile {
                 OutputFilePermissions::Private => create_private_file(&temp_path),
             };
             let file = file.map_err(|error| write_error(path, error))?;
-            // The lock marks the file as in use. Just before it was locked, another process may have deleted the file
+            // The lock marks the file as in use. Before the lock was taken, another process may have deleted the file
             // as abandoned. In that case, try again with a new file. Where locks are unsupported, no process deletes
             // abandoned files.
             let is_locked = file.lock().is_ok();
             let was_deleted = is_locked && !temp_path.exists();
-            if !was_deleted {
-                return Ok(TempFile { path: temp_path, file, permissions });
+            if was_deleted {
+                continue;
             }
+            return Ok(TempFile { path: temp_path, file, permissions });
         }
     }
 
@@ -484,7 +491,7 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
     path
 }
 
-fn has_parent_directory(path: &Path) -> bool {
+fn parent_directory_exists(path: &Path) -> bool {
     // An empty parent means the current directory.
     path.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir())
 }

@@ -75,8 +75,8 @@ impl UserSession {
         let is_revocation = matches!(action, ImageRightsAction::Revoke { .. });
         let balance = match result {
             Ok(ImageRightsActionResponse { right: Some(balance), .. }) => *balance,
-            // The permission may have been lost in a restore. Note the revocation anyway, so that no album grants the
-            // permission again.
+            // The cluster has no permission to revoke, perhaps because a restore lost it. Note the revocation anyway,
+            // so that no album grants the permission again.
             Err(error) if is_revocation && error.problem_code() == Some(ProblemCode::NotFound) => {
                 // The error has no balance, so the new note builds on the previous one, which must be readable.
                 let Ok(noted) = &previous_note else { return };
@@ -85,20 +85,23 @@ impl UserSession {
             _ => return,
         };
 
-        let needs_note = match previous_note {
-            // A permission gets its first note when access is taken away, so sharing new images writes no notes.
-            // `is_revoked` means that all access is revoked, and `revoked` counts the views that were taken away.
-            Ok(None) => balance.is_revoked || balance.revoked > 0,
-            Ok(Some(noted)) => noted != balance,
-            // Replace an unreadable note.
-            Err(_) => true,
-        };
-        if !needs_note {
+        if !needs_new_note(&previous_note, balance) {
             return;
         }
         if let Err(error) = self.identity.note_permission(image, user, balance) {
             warn_not_noted(error);
         }
+    }
+}
+
+fn needs_new_note(previous_note: &Result<Option<ViewBalance>, SecretsError>, balance: ViewBalance) -> bool {
+    match previous_note {
+        // A permission gets its first note when access is taken away, so sharing new images writes no notes.
+        // `is_revoked` means that all access is revoked, and `revoked` counts the views that were taken away.
+        Ok(None) => balance.is_revoked || balance.revoked > 0,
+        Ok(Some(noted)) => *noted != balance,
+        // Replace an unreadable note.
+        Err(_) => true,
     }
 }
 

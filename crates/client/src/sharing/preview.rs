@@ -164,7 +164,9 @@ impl UserSession {
         if response.content_length().is_none_or(|bytes| bytes > MAX_METADATA_BYTES) {
             return Ok(None);
         }
-        let Ok(Ok(sealed)) = timeout(FETCH_TIMEOUT, self.cluster.read_blob(response)).await else { return Ok(None) };
+        // The preview is optional, so a slow or failed read is not an error.
+        let Ok(read_result) = timeout(FETCH_TIMEOUT, self.cluster.read_blob(response)).await else { return Ok(None) };
+        let Ok(sealed) = read_result else { return Ok(None) };
         let metadata = PreviewMetadata::open(&sealed, &key);
         if let Some(metadata) = &metadata {
             self.identity.save_preview_metadata(image, metadata)?;

@@ -75,14 +75,17 @@ pub async fn join(
     }
     match register(cluster, cluster_identity, store, options, prompt).await {
         Ok((identity, _)) => Ok(identity),
-        Err(error) => Err(match error.problem_code() {
-            // The cluster deletes both expired and used invitations, so only the expiry time tells them apart.
-            Some(ProblemCode::Denied) if expires_at <= cluster_identity.now => {
-                SharingError::InvitationEnded { name, until: expires_at }
-            }
-            Some(ProblemCode::Denied | ProblemCode::Conflict) => SharingError::JoinedAlready { name },
-            _ => error,
-        }),
+        Err(error) => Err(explain_join_error(error, name, expires_at, cluster_identity.now)),
+    }
+}
+
+/// Replaces a rejection of the invitation or the name with a more specific error.
+fn explain_join_error(error: SharingError, name: String, expires_at: UnixMillis, now: UnixMillis) -> SharingError {
+    match error.problem_code() {
+        // The cluster deletes both expired and used invitations, so only the expiry time tells them apart.
+        Some(ProblemCode::Denied) if expires_at <= now => SharingError::InvitationEnded { name, until: expires_at },
+        Some(ProblemCode::Denied | ProblemCode::Conflict) => SharingError::JoinedAlready { name },
+        _ => error,
     }
 }
 
@@ -116,7 +119,7 @@ pub async fn register(
     };
 
     // If the name or the invitation is taken, a retry cannot succeed, so the new keys should be deleted. But an earlier
-    // attempt with these keys may be what took it, so first check that the keys are not registered.
+    // attempt may have registered these same keys, so delete them only if the cluster does not know them.
     if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
         let lookup = cluster.user(Some(&signer), new_request_id(), &identity.user().to_string()).await;
         let is_unregistered = match &lookup {

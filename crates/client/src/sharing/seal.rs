@@ -68,22 +68,20 @@ pub async fn seal_on_node(
     let start = now();
     loop {
         let job = Job { id, image: original.clone(), name: name.to_owned(), work: work.clone() };
-        let error = match cluster.run(job).await {
-            Ok(output) => return Ok(output),
-            Err(error) => error,
-        };
-        // A node reports an unknown recipient as not found, and refuses the signature of an unknown owner.
-        let is_unknown_user = match &error.last {
-            NodeRequestError::Refused(problem) => {
-                matches!(problem.code, ProblemCode::NotFound | ProblemCode::SignatureRefused)
-            }
-            _ => false,
-        };
-        if !is_unknown_user || now().since(start) > USER_PROPAGATION_TIMEOUT {
-            return Err(error);
+        let result = cluster.run(job).await;
+        let should_retry =
+            result.as_ref().is_err_and(is_unknown_user) && now().since(start) <= USER_PROPAGATION_TIMEOUT;
+        if !should_retry {
+            return result;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// A node reports an unknown recipient as not found, and refuses the signature of an unknown owner.
+fn is_unknown_user(error: &JobError) -> bool {
+    let NodeRequestError::Refused(problem) = &error.last else { return false };
+    matches!(problem.code, ProblemCode::NotFound | ProblemCode::SignatureRefused)
 }
 
 impl UserSession {

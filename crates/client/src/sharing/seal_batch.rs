@@ -123,7 +123,7 @@ impl<'a> SealBatch<'a> {
         let hash = OriginalImageHash::from_bytes(&original);
         // The key includes the hash, so that an image that was edited since the earlier run is sealed again.
         let record_key = format!("{:?} {hash:?}", canonical(input));
-        let (sealed, output, details) = match self.earlier_result(&record_key) {
+        let (sealed, output, details) = match self.read_reusable_result(&record_key) {
             Some(earlier) => earlier,
             None => {
                 let (sealed, details) = self.sealer.seal(input, original.clone(), self.inputs).await?;
@@ -139,7 +139,7 @@ impl<'a> SealBatch<'a> {
     }
 
     /// Returns the sealed file of an earlier run, if it is intact and its permissions have not expired.
-    fn earlier_result(&self, record_key: &str) -> Option<(Bytes, OutputDestination, SealDetails)> {
+    fn read_reusable_result(&self, record_key: &str) -> Option<(Bytes, OutputDestination, SealDetails)> {
         let (file, details) = self.record.earlier_result(record_key)?;
         if details.expires.is_some_and(|expires| expires.0 <= unix_millis()) {
             return None;

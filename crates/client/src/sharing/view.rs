@@ -195,18 +195,18 @@ pub(super) fn spend_leased_view(
     save: impl FnOnce(&[u8], &ViewKey) -> Result<OutputDestination, SharingError>,
 ) -> Result<SavedOfflineView, SharingError> {
     let leases = ViewLeaseStore::open(identity)?;
-    // `spend` discards the closure's result if it fails afterwards, so remember the file for the rollback.
-    let mut written = None;
+    // `spend` runs the closure, and then deducts the view. If the deduction fails, the closure's result is lost.
+    let mut file_to_roll_back = None;
     let result = leases.spend(file.image, UnixMillis(unix_millis()), |key| {
         let original = file.open(key)?;
         let place = save(&original, key)?;
-        written = Some(place.clone());
+        file_to_roll_back = Some(place.clone());
         Ok((place, original.len()))
     });
     match result {
         Ok(((place, bytes), left)) => Ok(SavedOfflineView { place, bytes, left }),
         Err(error) => {
-            if let Some(place) = written {
+            if let Some(place) = file_to_roll_back {
                 place.roll_back();
             }
             Err(error)

@@ -128,14 +128,16 @@ impl<'a> ViewBatch<'a> {
         self.record.settle(result)
     }
 
-    /// Reuses an earlier run's output if it is intact, or else its view if that was collected. Otherwise, spends a
-    /// view.
+    /// Takes the first of these ways that is possible:
+    /// 1. Keep the file that an earlier run saved, if that file is intact.
+    /// 2. Save the image again for free, if an earlier run collected the view.
+    /// 3. Spend a view.
     async fn view_file(&self, file: &SealedImageFile, turn: &Turn) -> Result<ViewedImage, SharingError> {
         let earlier = self.record.earlier_result(&file.image.to_string());
         if let Some(earlier) = earlier
             && let Some((output, contents)) = earlier.file.read_if_intact(self.outputs)
         {
-            return self.finish_earlier(file.image, earlier.clone(), output, contents.len());
+            return self.finish_earlier_view(file.image, earlier.clone(), output, contents.len());
         }
 
         // Check that the input is intact and the directory is writable before spending a view. The output name is a
@@ -148,12 +150,12 @@ impl<'a> ViewBatch<'a> {
             return self.save_again(file, earlier.payment, writer, turn).await;
         }
         match self.viewer {
-            Viewer::Online(session) => self.spend_view(session, file, writer, turn).await,
-            Viewer::Offline(identity) => self.spend_lease(identity, file, writer),
+            Viewer::Online(session) => self.view_online(session, file, writer, turn).await,
+            Viewer::Offline(identity) => self.view_from_lease(identity, file, writer),
         }
     }
 
-    async fn spend_view(
+    async fn view_online(
         &self,
         session: &UserSession,
         file: &SealedImageFile,
@@ -164,31 +166,30 @@ impl<'a> ViewBatch<'a> {
         turn.wait().await;
         let payment = Payment::Request { id: opened.id(), right: opened.right };
         let unsealed = Unsealed { image: file.image, original: &opened.original, key: &opened.released, payment };
-        let (output, recorded) = self.save(&unsealed, writer)?;
-        self.collect(file.image, recorded)?;
+        let (output, recorded) = self.record_and_save(&unsealed, writer)?;
+        self.mark_collected(file.image, recorded)?;
         let viewed = ViewedImage { output, bytes: opened.original.len(), left: ViewsLeft::InCluster(opened.right) };
         opened.close()?;
         Ok(viewed)
     }
 
-    /// Takes no `Turn`, because an offline view has no request to wait for, during which a later image could overtake
-    /// it.
-    fn spend_lease(
+    /// Needs no `Turn`: offline views never wait, so they already finish in input order.
+    fn view_from_lease(
         &self,
         identity: &UserIdentity,
         file: &SealedImageFile,
         writer: PendingOutputWriter,
     ) -> Result<ViewedImage, SharingError> {
-        let mut saved_entry = None;
+        let mut view_to_collect = None;
         let saved = spend_leased_view(identity, file, |original, key| {
             let unsealed = Unsealed { image: file.image, original, key, payment: Payment::Lease };
-            let (output, recorded) = self.save(&unsealed, writer)?;
-            saved_entry = Some(recorded);
+            let (output, recorded) = self.record_and_save(&unsealed, writer)?;
+            view_to_collect = Some(recorded);
             Ok(output)
         })?;
         // The leased view is spent only after the closure returns, so it cannot be collected earlier.
-        if let Some(recorded) = saved_entry {
-            self.collect(file.image, recorded)?;
+        if let Some(recorded) = view_to_collect {
+            self.mark_collected(file.image, recorded)?;
         }
         Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::Leased(saved.left) })
     }
@@ -212,12 +213,12 @@ impl<'a> ViewBatch<'a> {
         let original = file.open(&key)?;
         turn.wait().await;
         let unsealed = Unsealed { image: file.image, original: &original, key: &key, payment };
-        let (output, recorded) = self.save(&unsealed, writer)?;
-        self.finish_earlier(file.image, recorded, output, original.len())
+        let (output, recorded) = self.record_and_save(&unsealed, writer)?;
+        self.finish_earlier_view(file.image, recorded, output, original.len())
     }
 
     /// Completes the steps that an earlier run may have missed after it saved the image.
-    fn finish_earlier(
+    fn finish_earlier_view(
         &self,
         image: ImageId,
         recorded: RecordedView,
@@ -227,7 +228,7 @@ impl<'a> ViewBatch<'a> {
         let identity = self.viewer.identity();
         let payment = recorded.payment;
         if !recorded.is_collected {
-            self.collect(image, recorded)?;
+            self.mark_collected(image, recorded)?;
         }
         let left = match payment {
             Payment::Request { id, right } => {
@@ -243,7 +244,7 @@ impl<'a> ViewBatch<'a> {
     }
 
     /// Adds the image to the batch's record, and then writes its file.
-    fn save(
+    fn record_and_save(
         &self,
         unsealed: &Unsealed<'_>,
         writer: PendingOutputWriter,
@@ -263,7 +264,7 @@ impl<'a> ViewBatch<'a> {
     }
 
     /// Durably records that the image was saved, so that its view now belongs to this batch.
-    fn collect(&self, image: ImageId, recorded: RecordedView) -> Result<(), SharingError> {
+    fn mark_collected(&self, image: ImageId, recorded: RecordedView) -> Result<(), SharingError> {
         let recorded = RecordedView { is_collected: true, ..recorded };
         Ok(self.record.note_durably(&image.to_string(), &recorded)?)
     }

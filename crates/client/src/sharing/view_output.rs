@@ -103,19 +103,25 @@ impl ViewOutputTarget {
         }
     }
 
-    /// Like [`outputs`](Self::outputs) with the user's overwrite policy, but also replaces an earlier cover at `path`.
-    fn outputs_replacing_cover(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
-        // A cover from an earlier denial may always be replaced. It is recognized as a second file with the contents of
-        // the input. If the input is a pipe, a file with those contents may be the only copy, so it does not count.
-        let is_earlier_cover = self.sealed_path.is_file() && has_contents(path, sealed) && !self.is_sealed_input(path);
-        let overwrite = if is_earlier_cover { OverwritePolicy::Replace } else { self.overwrite };
-        self.outputs(overwrite)
+    /// Returns a saver that may replace an earlier cover at `path`, and otherwise obeys the user's overwrite policy.
+    fn saver_replacing_cover(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
+        let overwrite = if self.is_earlier_cover(path, sealed) { OverwritePolicy::Replace } else { self.overwrite };
+        self.saver(overwrite)
     }
 
-    /// Returns a [`BatchOutputs`] that never overwrites the sealed input.
-    fn outputs(&self, overwrite: OverwritePolicy) -> BatchOutputs {
+    /// Returns a saver: a [`BatchOutputs`] for this one image, which never overwrites the sealed input.
+    fn saver(&self, overwrite: OverwritePolicy) -> BatchOutputs {
         let current_directory = Path::new("");
         BatchOutputs::new(current_directory, overwrite, [self.sealed_path.as_path()])
+    }
+
+    /// Whether `path` holds the cover from an earlier denial, i.e. a second file with the contents of the input.
+    fn is_earlier_cover(&self, path: &Path, sealed: &[u8]) -> bool {
+        if !self.sealed_path.is_file() {
+            // The input is a pipe, so a file with the same contents may be the only copy of the image.
+            return false;
+        }
+        has_contents(path, sealed) && !self.is_sealed_input(path)
     }
 
     fn is_sealed_input(&self, path: &Path) -> bool {
@@ -126,7 +132,7 @@ impl ViewOutputTarget {
     fn open_pending(&self, sealed: &[u8]) -> Result<PendingOutputWriter, OutputWriteError> {
         let path = &self.base_path;
         match self.naming {
-            OutputFileNaming::Explicit => self.outputs_replacing_cover(path, sealed).check_named(path)?.open(),
+            OutputFileNaming::Explicit => self.saver_replacing_cover(path, sealed).check_named(path)?.open(),
             _ => OutputDestination::Numbered(path.clone()).open(),
         }
     }
@@ -142,7 +148,7 @@ impl ViewOutputTarget {
         let publish = |destination: &OutputDestination| pending.publish(original, destination);
         match self.naming {
             OutputFileNaming::Explicit => {
-                let destination = self.outputs_replacing_cover(&self.base_path, sealed).check_named(&self.base_path)?;
+                let destination = self.saver_replacing_cover(&self.base_path, sealed).check_named(&self.base_path)?;
                 publish(&destination)
             }
             OutputFileNaming::Default => {
@@ -151,12 +157,12 @@ impl ViewOutputTarget {
                     None => "bin",
                 };
                 let path = self.path(extension);
-                self.outputs_replacing_cover(&path, sealed).save_with(&path, publish)
+                self.saver_replacing_cover(&path, sealed).save_with(&path, publish)
             }
             OutputFileNaming::Original | OutputFileNaming::OriginalOrCover => {
                 let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
                 // Covers are not saved under the original name, so there is none to replace.
-                self.outputs(self.overwrite).save_with(&path, publish)
+                self.saver(self.overwrite).save_with(&path, publish)
             }
         }
     }

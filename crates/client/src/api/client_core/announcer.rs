@@ -8,7 +8,7 @@
 //!
 //! All nodes' responses to one job are collected in that job's [`Round`], from which `placement.rs` picks the node.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
@@ -106,6 +106,29 @@ impl Announcer {
             Purpose::Report => next_poll,
         }
     }
+
+    /// Passes the node's result to the call of each announced job, and adds the calls that can now continue to `ready`.
+    fn deliver_result(
+        &mut self,
+        now: MonotonicTime,
+        node: NodeIndex,
+        result: &AnnouncementResult,
+        calls: &mut BTreeMap<CallId, Box<Call>>,
+        ready: &mut BTreeSet<CallId>,
+    ) {
+        for (position, item) in self.batch.drain(..).enumerate() {
+            let Some(call) = calls.get_mut(&item.call) else { continue };
+            let has_moved_on = call.unsent_attempt != item.attempt;
+            if has_moved_on {
+                continue;
+            }
+            let Some(round) = &mut call.round else { continue };
+            round.record_result(node, result, position);
+            if !round.is_waiting_for_coordinator(now) {
+                ready.insert(item.call);
+            }
+        }
+    }
 }
 
 impl ClientCore {
@@ -168,7 +191,8 @@ impl ClientCore {
     }
 
     pub(super) fn send_announcements(&mut self, now: MonotonicTime) {
-        if self.announce_at.is_none_or(|time| time > now) {
+        let is_any_due = self.announce_at.is_some_and(|time| time <= now);
+        if !is_any_due {
             return;
         }
         // The announcers are moved out during the loop, because `send_batch` borrows all of `self`.
@@ -232,7 +256,8 @@ impl ClientCore {
     fn placement_hints(&self, now: MonotonicTime, recipient: NodeIndex, batch: &[QueuedJob]) -> PlacementHints {
         let chosen = batch.iter().map(QueuedJob::chosen_node).collect();
         let mut hints = PlacementHints { chosen, runs_trials: true, nodes: Vec::new() };
-        if self.nodes.coordinator().is_none_or(|coordinator| coordinator == recipient) {
+        let may_be_coordinator = self.nodes.coordinator().is_none_or(|coordinator| coordinator == recipient);
+        if may_be_coordinator {
             hints.nodes = self.nodes.listed().filter_map(|(_, node)| self.nodes.hint(now, node)).collect();
             // A trial is a copy of a job that measures a slow node again. If this client cannot run trials now, the
             // coordinator must test slow nodes instead.
@@ -243,21 +268,23 @@ impl ClientCore {
 
     /// Marks the node of a late announcement for probing, and cancels an announcement that hangs at a silent node.
     pub(super) fn check_announcements(&mut self, now: MonotonicTime) {
+        let late_after = self.settings.announce_timeout;
+        let cancel_after = self.settings.announce_hang;
         let mut hung = Vec::new();
         for (node, announcer) in &mut self.announcers {
             let Some(id) = announcer.in_flight else { continue };
             let age = now.since(announcer.sent_at);
             let contact = &mut self.nodes[*node].contact;
-            if age >= self.settings.announce_timeout {
+            if age >= late_after {
                 announcer.is_late = true;
                 contact.watch(id);
             }
-            if age >= self.settings.announce_hang && contact.is_silent() {
+            if age >= cancel_after && contact.is_silent() {
                 hung.push(*node);
             }
         }
         for node in hung {
-            self.cancel_announcement(now, node, NodeRequestError::Timeout(self.settings.announce_hang));
+            self.cancel_announcement(now, node, NodeRequestError::Timeout(cancel_after));
         }
     }
 
@@ -295,18 +322,7 @@ impl ClientCore {
             Err(_) => {}
         }
 
-        // Pass each job's result to its call, and wake the calls that can now continue.
-        for (position, item) in announcer.batch.drain(..).enumerate() {
-            if let Some(call) = self.calls.get_mut(&item.call)
-                && call.unsent_attempt == item.attempt
-                && let Some(round) = &mut call.round
-            {
-                round.record_result(index, &result, position);
-                if !round.is_waiting_for_coordinator(now) {
-                    self.ready.insert(item.call);
-                }
-            }
-        }
+        announcer.deliver_result(now, index, &result, &mut self.calls, &mut self.ready);
         self.ready.append(&mut announcer.report_waiters);
 
         let probe_interval = self.settings.probe_interval;

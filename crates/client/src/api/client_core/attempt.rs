@@ -122,7 +122,7 @@ pub(super) struct OpenAttempt {
     /// The number of the client's jobs at the node when the attempt was sent.
     pub concurrency: usize,
     /// The attempt's position in the call's log.
-    pub entry: usize,
+    pub log_index: usize,
     pub assessment: Assessment,
 }
 
@@ -201,7 +201,8 @@ impl ClientCore {
     fn overdue_status(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Status {
         let Some(transfer) = self.transfers.get(attempt.id) else { return Status::Stalled };
         let contact = &self.nodes[attempt.node].contact;
-        if !self.transfers.is_on_link(transfer) || contact.is_silent() {
+        let waits_for_network = self.transfers.is_on_link(transfer);
+        if !waits_for_network || contact.is_silent() {
             return Status::Stalled;
         }
         let is_congested = self.nodes.is_congested(now);
@@ -225,8 +226,8 @@ impl ClientCore {
         advanced_at: MonotonicTime,
     ) -> Duration {
         let age = now.since(attempt.sent_at);
-        // Despite its name, `attempt_timeout` ends nothing. It is the age below which a job is not judged.
-        if age < self.settings.attempt_timeout || !self.transfers.is_progress_visible(transfer) {
+        let is_too_early_to_judge = age < self.settings.attempt_timeout;
+        if is_too_early_to_judge || !self.transfers.is_progress_visible(transfer) {
             return Duration::ZERO;
         }
         let node = &self.nodes[attempt.node];
@@ -238,11 +239,9 @@ impl ClientCore {
             return time_without_advancing / 2;
         }
 
-        let mut delay = Duration::ZERO;
-        if stall >= STALL_TIMEOUT || !self.is_presumed_moving(now, transfer) {
-            // TCP doubles its pauses, so the stall may last as long again.
-            delay = stall;
-        }
+        // TCP doubles its pauses, so a transfer that has stopped may stay stalled for as long again.
+        let has_stopped = stall >= STALL_TIMEOUT || !self.is_presumed_moving(now, transfer);
+        let expected_stall = if has_stopped { stall } else { Duration::ZERO };
 
         // If packets queue on the way to every node, the slow link is the client's own, and no other node would help.
         let is_own_link_slow = self.transfers.window.has_queue;
@@ -250,9 +249,9 @@ impl ClientCore {
         if has_shown_rate && !is_own_link_slow {
             // The link's rate varies, so only half of the time at that rate counts.
             let time = node.link.measured(now).transfer_time(transfer.bytes_to_come());
-            delay = delay.max(seconds(time / 2.0));
+            return expected_stall.max(seconds(time / 2.0));
         }
-        delay
+        expected_stall
     }
 
     /// Whether it is too early to conclude that a transfer has stopped. The client learns of progress with a delay, so
@@ -280,6 +279,7 @@ impl ClientCore {
     /// silent node that was tried as the last resort gets time to respond.
     pub(super) fn health_of(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Health {
         let health = self.nodes.health(now, attempt.node);
-        if now < attempt.sent_at + self.settings.probe_interval { health.min(Health::Late) } else { health }
+        let was_just_sent = now < attempt.sent_at + self.settings.probe_interval;
+        if was_just_sent && health > Health::Late { Health::Late } else { health }
     }
 }

@@ -173,6 +173,11 @@ impl Call {
         self.wake_at = self.wake_at.min(time);
     }
 
+    /// Whether the call is an image job, or a trial of one.
+    pub fn is_job(&self) -> bool {
+        self.job_size().is_some()
+    }
+
     pub fn is_trial(&self) -> bool {
         matches!(self.kind, CallKind::Trial(_))
     }
@@ -205,7 +210,7 @@ impl Call {
 
     /// Whether the call is a job whose latest failure was at a node where it had already failed before.
     pub fn has_failed_twice_at_one_node(&self) -> bool {
-        if self.job_size().is_none() {
+        if !self.is_job() {
             return false;
         }
         let mut failed_nodes = self.log.iter().filter(|entry| entry.failure.is_some()).filter_map(|entry| entry.node);
@@ -241,35 +246,43 @@ impl Call {
     pub fn candidates(&self, nodes: &NodeTable) -> Vec<NodeIndex> {
         let mut candidates: Vec<_> = self.eligible(nodes).filter(|index| !nodes[*index].contact.is_silent()).collect();
         // Skip a node that has just responded with `Busy`. If it is out of memory, its load can still look idle.
-        if let Some(LogEntry { node: Some(busy), failure: Some((_, error)), .. }) = self.log.last()
-            && error.problem_code() == Some(ProblemCode::Busy)
+        if let Some(busy) = self.node_that_was_just_busy()
             && self.balanced_job().is_some()
             && candidates.len() > 1
         {
-            candidates.retain(|index| index != busy);
+            candidates.retain(|index| *index != busy);
         }
         candidates
     }
 
+    fn node_that_was_just_busy(&self) -> Option<NodeIndex> {
+        let latest = self.log.last()?;
+        let (_, error) = latest.failure.as_ref()?;
+        if error.problem_code() == Some(ProblemCode::Busy) { latest.node } else { None }
+    }
+
     /// Returns the error for a call that has reached its deadline. A recent rejection says more than a timeout.
     pub fn timeout_failure(&self, now: MonotonicTime) -> Failure {
-        if let Some((failed_at, (node, error))) = &self.last_failure {
-            let explains_timeout = if self.open.is_empty() {
-                // Nothing has been sent since that failure, so it caused the timeout, unless a full link held up the
-                // retry.
-                let waits_for_link = self.unsent_attempt.is_some() && self.round.is_none();
-                !waits_for_link
-            } else {
-                // An attempt is still open. `NotFound` from another node explains nothing, because the open attempt's
-                // node may have the resource.
-                let is_recent = now.since(*failed_at) <= REJECTION_TTL;
-                is_recent && error.is_diagnostic() && !is_not_found(error)
-            };
-            if explains_timeout {
-                return (*node, error.clone());
-            }
+        if let Some((failed_at, (node, error))) = &self.last_failure
+            && self.explains_timeout(error, now.since(*failed_at))
+        {
+            return (*node, error.clone());
         }
         (self.open.first().map(|attempt| attempt.node), NodeRequestError::Timeout(self.rules.deadline))
+    }
+
+    /// Whether the call's last error, which occurred `age` ago, is the likely reason for its timeout.
+    fn explains_timeout(&self, error: &NodeRequestError, age: Duration) -> bool {
+        if self.open.is_empty() {
+            // Nothing has been sent since the error, so the error is the reason, unless a full link held up the retry.
+            let waits_for_link = self.unsent_attempt.is_some() && self.round.is_none();
+            return !waits_for_link;
+        }
+        // `NotFound` from another node explains nothing, because the open attempt's node may have the resource.
+        if is_not_found(error) {
+            return false;
+        }
+        age <= REJECTION_TTL && error.is_diagnostic()
     }
 
     /// Returns the error for a call that has no node left to try, or `None` if the call should keep waiting.
@@ -295,11 +308,23 @@ impl Call {
             }
         }
         // No node has named a cause, so the error is attributed to no single node.
-        match self.exclusions.values().next_back() {
-            Some(exclusion) if are_attempts_lost => Some((None, exclusion.error.clone())),
-            None if self.open.is_empty() => Some((None, NodeRequestError::NoNode)),
-            _ => None,
+        let no_node = None;
+        if let Some(exclusion) = self.exclusions.values().next_back() {
+            return if are_attempts_lost { Some((no_node, exclusion.error.clone())) } else { None };
         }
+        if self.open.is_empty() { Some((no_node, NodeRequestError::NoNode)) } else { None }
+    }
+
+    /// Gives all nodes another chance after none could be chosen, and returns how the call continues. Fails instead if
+    /// a node's rejection was final, and no open attempt can still succeed.
+    fn reset_after_failed_placement(&mut self, error: &NodeRequestError) -> Result<Recovery, Failure> {
+        if self.open.is_empty()
+            && let Some(rejection) = &self.final_rejection
+        {
+            return Err(rejection.clone());
+        }
+        self.exclusions.clear();
+        Ok(if error.is_retryable() { Recovery::Backoff } else { Recovery::Fail })
     }
 
     /// Excludes the node that caused an error. An error without a node excludes nothing.
@@ -357,26 +382,19 @@ impl ClientCore {
             return Err(failure);
         }
 
-        let recovery = if node.is_some() {
-            (call.rules.recovery)(&error)
-        } else {
-            // No node could be chosen. Unless a rejection is final, all nodes get another chance.
-            if call.open.is_empty()
-                && let Some(rejection) = &call.final_rejection
-            {
-                return Err(rejection.clone());
-            }
-            call.exclusions.clear();
-            if error.is_retryable() { Recovery::Backoff } else { Recovery::Fail }
+        let recovery = match node {
+            Some(_) => (call.rules.recovery)(&error),
+            None => call.reset_after_failed_placement(&error)?,
         };
-
         match recovery {
             Recovery::Fail => return Err(failure),
             Recovery::NextNode => call.exclude(node, Exclusion { since: now, error }),
             Recovery::OtherNodesOnly => {
                 // Each remaining node gets one chance. If none succeeds, the call ends with the first such rejection.
                 call.rules.outlasts_outages = false;
-                call.final_rejection.get_or_insert(failure);
+                if call.final_rejection.is_none() {
+                    call.final_rejection = Some(failure);
+                }
                 call.exclude(node, Exclusion { since: now, error });
             }
             Recovery::Redirect(url) => {

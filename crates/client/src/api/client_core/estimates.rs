@@ -41,7 +41,7 @@ const FULL_LOAD: u32 = 100;
 
 impl NodeTable {
     /// Describes a node for the model. Its backlog consists of this client's jobs and those of other clients.
-    fn candidate(&self, now: MonotonicTime, node: &Node) -> Candidate {
+    fn describe_for_model(&self, now: MonotonicTime, node: &Node) -> Candidate {
         let others = node.report.others;
         let jobs = others.jobs.saturating_add(node.open_jobs.len() as u32);
         Candidate {
@@ -54,8 +54,8 @@ impl NodeTable {
         }
     }
 
-    /// Estimates a node's link. A client that is alone ignores differences that may be noise. With other clients, it
-    /// uses the raw measurements, which show their traffic sooner than the nodes report it.
+    /// Estimates a node's link. If other clients are present, the estimate uses the raw measurements, which reveal
+    /// those clients' traffic sooner than the nodes' reports do. Otherwise, it ignores differences that may be noise.
     fn link_estimate(&self, now: MonotonicTime, node: &Node) -> LinkEstimate {
         let link = &node.link;
         // An unanswered request shows that the round trip is now at least this long.
@@ -78,7 +78,7 @@ impl NodeTable {
         let is_down = node.contact.is_silent() || is_known_inactive;
         Some(NodeHint {
             node: node.id?,
-            link: self.candidate(now, node).link,
+            link: self.describe_for_model(now, node).link,
             open_jobs: node.open_jobs.len() as u32,
             open_work: JobWork(node.open_work),
             jobs_ended: node.report.jobs_ended,
@@ -145,7 +145,7 @@ impl NodeTable {
     /// Describes a node so that it wins a tie if this client has just freed one of its workers. That worker is known to
     /// be free, whereas other nodes may only look idle between the jobs of other clients.
     fn candidate_with_tiebreak(&self, now: MonotonicTime, index: NodeIndex) -> Candidate {
-        let mut candidate = self.candidate(now, &self[index]);
+        let mut candidate = self.describe_for_model(now, &self[index]);
         let has_freed_worker = self.freed == Some(index) && candidate.backlog.jobs < candidate.workers;
         if has_freed_worker && self.has_other_clients(now) {
             // The model gives a tie to the least recently used node.
@@ -170,7 +170,7 @@ impl NodeTable {
         }
 
         // Predict the job as if the node had no other load than that.
-        let mut candidate = self.candidate(now, node);
+        let mut candidate = self.describe_for_model(now, node);
         candidate.backlog.jobs = jobs_ahead;
         candidate.backlog.work = JobWork(work_ahead);
         candidate.extra_load = NodeLoad::default();
@@ -188,9 +188,9 @@ impl NodeTable {
     pub fn due_trial(&self, now: MonotonicTime, job: JobSize, has_room: bool) -> Option<NodeIndex> {
         let last_slowdown_at = self.all.iter().map(|node| node.link.slowed_at).max()?;
         // Load that all nodes have, e.g. because they run on one busy computer, counts against none of them.
-        let shared_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
+        let common_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
         self.active()
-            .filter(|(_, node)| is_idle(node, shared_load))
+            .filter(|(_, node)| is_idle(node, common_load))
             .filter(|(index, _)| self.is_trial_due(now, *index, job, last_slowdown_at, has_room))
             .min_by_key(|(_, node)| node.last_job_at)
             .map(|(index, _)| index)
@@ -209,17 +209,18 @@ impl NodeTable {
         let unused_for = now.since(node.last_job_at);
         // If another link has slowed down since this one was measured, this one may have changed too.
         let measured_at = node.last_job_at.max(node.link.slowed_at);
-        let may_have_changed = measured_at < last_slowdown_at && !self.is_congested(now);
-        if unused_for < MIN_TRIAL_INTERVAL && !may_have_changed {
+        let is_measurement_suspect = measured_at < last_slowdown_at && !self.is_congested(now);
+        if unused_for < MIN_TRIAL_INTERVAL && !is_measurement_suspect {
             return false;
         }
-        if node.reported_at.is_none() || self.health_for(now, index, job.work) != Health::Live {
+        let is_known_healthy = node.reported_at.is_some() && self.health_for(now, index, job.work) == Health::Live;
+        if !is_known_healthy {
             return false;
         }
 
         // Only a node that seems slower than the best one needs a trial. `alone` is the job's time without queueing.
         let model = self.model();
-        let predict = |node: &Node| model.predict(&self.candidate(now, node), job);
+        let predict = |node: &Node| model.predict(&self.describe_for_model(now, node), job);
         let prediction = predict(node);
         let best_time = self.active().map(|(_, other)| predict(other).alone).fold(f64::MAX, f64::min);
         if !prediction.is_slower_than(best_time) {
@@ -235,7 +236,7 @@ impl NodeTable {
         // Routine trials take at most half of the node's time.
         let routine_interval = seconds(2.0 * prediction.alone);
         let is_routine_due = self.jobs_since_trial >= JOBS_PER_ROUTINE_TRIAL && unused_for >= routine_interval;
-        has_room && (is_routine_due || may_have_changed)
+        has_room && (is_routine_due || is_measurement_suspect)
     }
 
     fn model(&self) -> CompletionModel {
@@ -244,10 +245,10 @@ impl NodeTable {
     }
 }
 
-/// Whether a node has no jobs of this client, and little load beyond the `shared_load` of all nodes (in hundredths).
-fn is_idle(node: &Node, shared_load: u32) -> bool {
-    let own_load = node.report.extra_load.hundredths() - shared_load;
-    node.open_jobs.is_empty() && own_load < FULL_LOAD
+/// Whether a node has no jobs of this client, and little load beyond the `common_load` of all nodes (in hundredths).
+fn is_idle(node: &Node, common_load: u32) -> bool {
+    let excess_load = node.report.extra_load.hundredths() - common_load;
+    node.open_jobs.is_empty() && excess_load < FULL_LOAD
 }
 
 /// Converts predicted seconds to a duration. A faulty node can make a prediction arbitrarily long, so the result

@@ -26,7 +26,7 @@ use crate::api::placement_policy::PlacementPolicy;
 impl ClientCore {
     /// Takes a call as far as it can go now. It runs again whenever something happens that the call may wait for.
     fn advance_call(&mut self, now: MonotonicTime, call: &mut Call) -> Result<(), Failure> {
-        self.record_activity(now, call);
+        self.postpone_stall_timeout(now, call);
         if now >= call.deadline() {
             return Err(call.timeout_failure(now));
         }
@@ -93,8 +93,8 @@ impl ClientCore {
         self.transfers.admit(now)
     }
 
-    /// Postpones a stall timeout while bytes move.
-    fn record_activity(&self, now: MonotonicTime, call: &mut Call) {
+    /// Makes the call's stall timeout count from the latest progress of any of its attempts.
+    fn postpone_stall_timeout(&self, now: MonotonicTime, call: &mut Call) {
         for id in call.open.iter().map(|attempt| attempt.id).chain(call.unsent_attempt) {
             call.active_at = call.active_at.max(self.transfers.active_at(now, id));
         }
@@ -131,6 +131,7 @@ impl ClientCore {
     /// if it has room, and `None` while it must wait.
     fn reserve_link(&mut self, now: MonotonicTime, call: &mut Call, next: &NextAttempt) -> Option<ExchangeId> {
         let (bytes, processing_time) = match &call.kind {
+            // A small request needs no room.
             CallKind::Request => return Some(self.next_id()),
             CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time),
             CallKind::Job(job, _) | CallKind::Trial(job) => (job.request.size_bytes, Duration::ZERO),
@@ -149,7 +150,7 @@ impl ClientCore {
             let id = self.next_id();
             let demand = Demand {
                 bytes,
-                has_download: call.job_size().is_some(),
+                has_download: call.is_job(),
                 skips_window,
                 since: call.started_at,
                 deadline: call.fixed_deadline(),
@@ -184,9 +185,9 @@ impl ClientCore {
         id: ExchangeId,
         next: &NextAttempt,
     ) -> Result<(), Failure> {
-        let needs_announcement = call.balanced_job().is_some() && call.round.is_none();
+        let is_unannounced_job = call.balanced_job().is_some() && call.round.is_none();
         // The nodes are about to be compared, which needs the current backlog of each link.
-        if needs_announcement && !next.targets_faster_node {
+        if is_unannounced_job && !next.targets_faster_node {
             self.transfers.update_link_queues(now, &mut self.nodes);
         }
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
@@ -202,11 +203,11 @@ impl ClientCore {
             Placement::Pending { look_again_at: None } => {}
             Placement::Node(node, placed_by) => {
                 // The coordinator was not asked, so inform it of the client's choice.
-                if needs_announcement && let Some(node_id) = self.nodes[node].id {
+                if is_unannounced_job && let Some(node_id) = self.nodes[node].id {
                     self.announce(now, call, Purpose::Choice(node_id));
                 }
                 call.log.push(LogEntry { node: Some(node), placed_by, started_at, sent_at: now, failure: None });
-                self.record_hedge(call, id, next);
+                self.account_for_hedge(call, id, next);
                 self.cancel_stuck_attempt(now, call, node);
                 self.send(now, call, id, node);
             }
@@ -219,7 +220,8 @@ impl ClientCore {
                     failure: Some((now, error.clone())),
                 });
                 self.abandon_unsent_attempt(call);
-                self.recover(now, call, (None, error))?;
+                let responsible_node = None;
+                self.recover(now, call, (responsible_node, error))?;
             }
         }
         Ok(())
@@ -227,7 +229,7 @@ impl ClientCore {
 
     /// Pays for the hedge `id`, and records which overdue attempts it competes with. Does nothing if no attempt is
     /// open.
-    fn record_hedge(&mut self, call: &mut Call, id: ExchangeId, next: &NextAttempt) {
+    fn account_for_hedge(&mut self, call: &mut Call, id: ExchangeId, next: &NextAttempt) {
         if next.spends_budget {
             debug_assert!(!call.open.is_empty(), "a call's only attempt is free");
             self.budget.spend();
@@ -276,7 +278,7 @@ impl ClientCore {
             node,
             sent_at: now,
             concurrency: self.nodes[node].open_jobs.len(),
-            entry: call.log.len() - 1,
+            log_index: call.log.len() - 1,
             assessment: Assessment::new(now),
         });
         let first_assessment_at = now + self.settings.probe_interval / 2;

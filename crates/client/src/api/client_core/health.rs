@@ -72,14 +72,23 @@ impl Node {
             return None;
         }
         // A probe for an upload's progress may already be unanswered. Part of that wait counts toward the silence.
-        let mut observed = Duration::ZERO;
-        if contact.is_probe_open
-            && let Some(sent_at) = contact.probed_at
-            && contact.heard_at.is_none_or(|heard_at| heard_at < sent_at)
-        {
-            observed = now.since(sent_at).min(JITTER);
+        Some(Silence { since: now, observed: self.unanswered_probe_age(now).min(JITTER) })
+    }
+
+    /// The age of the open probe. It is zero if none is open, or if the node has since shown another sign of life.
+    fn unanswered_probe_age(&self, now: MonotonicTime) -> Duration {
+        if !self.contact.is_probe_open {
+            return Duration::ZERO;
         }
-        Some(Silence { since: now, observed })
+        let Some(sent_at) = self.contact.probed_at else { return Duration::ZERO };
+        let has_responded_since = self.contact.heard_at.is_some_and(|heard_at| heard_at >= sent_at);
+        if has_responded_since { Duration::ZERO } else { now.since(sent_at) }
+    }
+
+    fn forget_verdict(&mut self) {
+        self.contact.verdict = Health::Live;
+        self.contact.silence = None;
+        self.contact.last_probe = None;
     }
 
     /// Whether the client may probe the node, if only as a witness.
@@ -91,12 +100,13 @@ impl Node {
         if self.contact.is_watched() {
             return true;
         }
-        let is_in_doubt = self.contact.is_silent() || self.contact.silence.is_some();
+        let has_bad_verdict = self.contact.is_silent();
+        let lacks_signs_of_life = self.contact.silence.is_some();
         // After one slow response, a second probe shows whether the node is distant or was only paused.
         // `current_round_trip` is the shorter of the last two round trips.
         let is_slower_than_previous = self.link.last_round_trip > self.link.current_round_trip + JITTER;
         let has_slowed = self.contact.last_probe.is_some() && is_slower_than_previous;
-        self.is_listed && (is_in_doubt || has_slowed)
+        self.is_listed && (has_bad_verdict || lacks_signs_of_life || has_slowed)
     }
 }
 
@@ -179,23 +189,22 @@ impl NodeTable {
         let mut needs_witness = false;
         for index in 0..self.all.len() {
             let node = &mut self.all[index];
-            // Forget the verdict on a node that is no longer probed, because nothing could correct it.
+            // Forget the verdict on a node that is no longer probed, because nothing could correct that verdict.
             if is_idle || !node.may_be_probed() {
-                node.contact.verdict = Health::Live;
-                node.contact.silence = None;
-                node.contact.last_probe = None;
+                node.forget_verdict();
             }
-            let Some(mut silence) = node.contact.silence else {
-                node.contact.silence = node.new_silence(now, self.probe_interval);
-                continue;
-            };
-            silence.observed += elapsed;
-            node.contact.silence = Some(silence);
-            let verdict = self.judge(now, &self[index], silence, &last_probes);
-            self.set_verdict(index, verdict);
-            // The silence is longer than jitter explains, but not yet judged. Probe the other nodes as witnesses.
-            if verdict == Health::Live && silence.observed >= JITTER {
-                needs_witness = true;
+            match node.contact.silence {
+                None => node.contact.silence = node.new_silence(now, self.probe_interval),
+                Some(previous) => {
+                    let silence = Silence { since: previous.since, observed: previous.observed + elapsed };
+                    node.contact.silence = Some(silence);
+                    let verdict = self.judge(now, &self[index], silence, &last_probes);
+                    self.set_verdict(index, verdict);
+                    // The silence is longer than jitter explains, but unproven. Probe the other nodes as witnesses.
+                    if verdict == Health::Live && silence.observed >= JITTER {
+                        needs_witness = true;
+                    }
+                }
             }
         }
         self.start_probes(now, needs_witness)

@@ -94,8 +94,9 @@ impl ClientCore {
 
     fn choose_action(&self, now: MonotonicTime, call: &Call) -> Action {
         let candidates = call.candidates(&self.nodes);
-        // A trial is pointless if its own node is unavailable.
-        if call.is_trial() && candidates.first() != call.preferred.as_ref() {
+        // A trial is pointless without its preferred node, which is the one to measure.
+        let is_preferred_available = candidates.first() == call.preferred.as_ref();
+        if call.is_trial() && !is_preferred_available {
             return Action::GiveUp(call.timeout_failure(now));
         }
         // No responsive node is left: none to try, and none with an open attempt.
@@ -127,17 +128,13 @@ impl ClientCore {
 
         // The hedge must beat the most promising open attempt.
         let remaining = call.open.iter().map(|attempt| attempt.assessment.remaining).min()?;
-        let mut targets_faster_node = false;
-        match remaining {
+        let candidates = match remaining {
             Remaining::Little => return None,
-            Remaining::About(time) => {
-                let node = self.much_faster_node(now, call, time, candidates)?;
-                candidates = vec![node];
-                targets_faster_node = true;
-            }
+            Remaining::About(time) => vec![self.much_faster_node(now, call, time, candidates)?],
             // Any candidate is better than waiting, so the usual placement chooses among them.
-            Remaining::Unlimited => {}
-        }
+            Remaining::Unlimited => candidates,
+        };
+        let targets_faster_node = matches!(remaining, Remaining::About(_));
 
         let spends_budget = !self.is_free(now, call);
         if spends_budget && !self.budget.allows_hedge() {
@@ -164,6 +161,11 @@ impl ClientCore {
 
         // The remaining cases rest on weaker evidence, so they apply only while a single attempt is open.
         let [attempt] = &call.open[..] else { return false };
+        self.is_node_probably_at_fault(now, attempt)
+    }
+
+    /// Whether the attempt is probably held up by its node, and not by a crowded link.
+    fn is_node_probably_at_fault(&self, now: MonotonicTime, attempt: &OpenAttempt) -> bool {
         // A late or silent node has probably failed, unless congestion delays its responses.
         if self.health_of(now, attempt) >= Health::Late && !self.nodes.is_congested(now) {
             return true;
@@ -197,13 +199,19 @@ impl ClientCore {
         let size = call.job_size()?;
         candidates.retain(|node| self.nodes.health_for(now, *node, size.work) != Health::Failing);
         let (node, prediction) = self.nodes.earliest(now, size, &candidates)?;
-        let time = self.hedge_time(now, call, node, prediction)?;
+        let time = self.predicted_hedge_seconds(now, call, node, prediction)?;
         let limit = remaining.div_f64(MIN_SPEEDUP).min(remaining.saturating_sub(TIMING_NOISE));
         (time <= limit.as_secs_f64()).then_some(node)
     }
 
     /// The seconds that a hedge at this node would take: its prediction, corrected by what the latest attempt shows.
-    fn hedge_time(&self, now: MonotonicTime, call: &Call, node: NodeIndex, prediction: Prediction) -> Option<f64> {
+    fn predicted_hedge_seconds(
+        &self,
+        now: MonotonicTime,
+        call: &Call,
+        node: NodeIndex,
+        prediction: Prediction,
+    ) -> Option<f64> {
         let size = call.job_size()?;
         let latest = call.open.last()?;
         let target = &self.nodes[node];
@@ -214,18 +222,19 @@ impl ClientCore {
             // That rate is ignored.
             let is_measured = target.link.measured_micros_per_mb(now).is_some();
             let link_time = if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
-            let usual_time = self.usual_time(size)?;
-            return Some(usual_time.max(link_time) + prediction.worker_wait);
+            let usual_seconds = self.usual_seconds(size)?;
+            return Some(usual_seconds.max(link_time) + prediction.worker_wait);
         }
 
         let has_waited_long = latest.status().is_overdue() && now.since(latest.sent_at) >= STALL_TIMEOUT;
         if has_waited_long && prediction.worker_wait == 0.0 {
             // An idle node's measurements may be missing, or date from a fault, so its prediction is capped at the time
             // of a usual job.
-            let optimistic_time = match self.usual_time(size) {
+            let has_reported_speed = target.report.others.service_time.is_some();
+            let optimistic_time = match self.usual_seconds(size) {
                 Some(usual) => usual,
-                None if target.report.others.service_time.is_none() => UNMEASURED_JOB_TIME.as_secs_f64(),
-                None => prediction.completion,
+                None if has_reported_speed => prediction.completion,
+                None => UNMEASURED_JOB_TIME.as_secs_f64(),
             };
             return Some(prediction.completion.min(optimistic_time));
         }
@@ -236,7 +245,7 @@ impl ClientCore {
     }
 
     /// The median time of the latest jobs in seconds, scaled up to this size.
-    fn usual_time(&self, size: JobSize) -> Option<f64> {
+    fn usual_seconds(&self, size: JobSize) -> Option<f64> {
         let mut times: Vec<f64> = self
             .finished_jobs
             .iter()
@@ -249,7 +258,7 @@ impl ClientCore {
 
     /// Ends a trial whose link is still slow or stuck, because it occupies the link and prevents the next trial.
     fn review_trial(&self, now: MonotonicTime, call: &Call, attempt: &OpenAttempt) -> Action {
-        let Some(usual) = call.job_size().and_then(|size| self.usual_time(size)) else { return Action::Wait };
+        let Some(usual) = call.job_size().and_then(|size| self.usual_seconds(size)) else { return Action::Wait };
         let is_slow = now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(MIN_TRIAL_TIME);
         let is_on_link = self.transfers.get(attempt.id).is_some_and(|transfer| self.transfers.is_on_link(transfer));
         if is_slow && is_on_link { Action::GiveUp(call.timeout_failure(now)) } else { Action::Wait }
@@ -259,25 +268,24 @@ impl ClientCore {
     fn last_resort(&self, now: MonotonicTime, call: &Call) -> Action {
         // Silent nodes are tried only if no attempt is open, so that a call waits at no more than one of them.
         let untried = if call.open.is_empty() { call.eligible(&self.nodes).collect() } else { Vec::new() };
-        let should_retry_failed_nodes = if untried.is_empty() {
-            // The only option is to retry the excluded nodes, which have already failed this call.
-            call.excluded().next().is_some()
-        } else {
+        let may_start_over = call.rules.outlasts_outages;
+        if !untried.is_empty() {
             // The untried nodes are all silent. A node that rejected the call but still responds is more promising.
-            call.excluded().any(|node| !self.nodes[node].contact.is_silent())
-        };
-        if call.rules.outlasts_outages && should_retry_failed_nodes {
+            let has_responsive_node = call.excluded().any(|node| !self.nodes[node].contact.is_silent());
+            if may_start_over && has_responsive_node {
+                return Action::StartOver;
+            }
+            let next = NextAttempt { candidates: untried, targets_faster_node: false, spends_budget: false };
+            return Action::Start(next);
+        }
+
+        // The only option is to retry the excluded nodes, which have already failed this call.
+        let has_excluded_nodes = call.excluded().next().is_some();
+        if may_start_over && has_excluded_nodes {
             return Action::StartOver;
         }
-        if !untried.is_empty() {
-            return Action::Start(NextAttempt {
-                candidates: untried,
-                targets_faster_node: false,
-                spends_budget: false,
-            });
-        }
-        let are_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
-        match call.final_failure(are_lost) {
+        let are_attempts_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
+        match call.final_failure(are_attempts_lost) {
             Some(failure) => Action::GiveUp(failure),
             None => Action::Wait,
         }

@@ -53,10 +53,10 @@ pub(super) struct Link {
     /// When a packet loss was last detected.
     lost_at: Option<MonotonicTime>,
     /// The times of one-way transfers.
-    transfers: Samples,
+    transfer_times: Samples,
     micros_per_mb: u32,
     /// When an unfinished transfer was last measured, which is more precise than a job's total time.
-    progress_at: MonotonicTime,
+    progress_measured_at: MonotonicTime,
     /// When the link last became much slower.
     pub slowed_at: MonotonicTime,
     /// The `micros_per_mb` of the client's fastest link, which is assumed until this link is known to be slower.
@@ -91,10 +91,14 @@ impl Link {
     fn was_last_response_retransmitted(&self, new_round_trip: Duration) -> bool {
         let prompt_limit = self.base_round_trip + MIN_QUEUE_DELAY;
         let was_last_slow = self.last_round_trip >= new_round_trip + MIN_RETRANSMISSION_DELAY;
-        // If the last round trip was slow, the shorter of the last two is the one before it.
-        let was_prompt_before = self.current_round_trip < prompt_limit;
+        if !was_last_slow {
+            return false;
+        }
+        // The last round trip was slow, so a prompt one among the last two can only be the one before it.
+        let shorter_of_last_two = self.current_round_trip;
+        let was_prompt_before = shorter_of_last_two < prompt_limit;
         let is_prompt_again = new_round_trip < prompt_limit;
-        was_prompt_before && was_last_slow && is_prompt_again
+        was_prompt_before && is_prompt_again
     }
 
     pub fn has_loss(&self, now: MonotonicTime) -> bool {
@@ -124,26 +128,26 @@ impl Link {
 
         // A measurement of progress during the job is more precise, so it takes precedence. The exception is a much
         // faster job, which shows that the measured progress was held up by a pause, and not by the link.
-        let has_measured_progress = self.progress_at > sent_at;
+        let has_measured_progress = self.progress_measured_at > sent_at;
         if has_measured_progress && !self.is_much_faster(now, one_way, bytes) {
             return;
         }
 
         // Concurrent jobs slow each other down, so one job alone would need at most its share of the total time.
         let share_of_total = total.div_f64(concurrency.max(1.0));
-        self.record(now, one_way.min(share_of_total), bytes);
+        self.add_transfer_sample(now, one_way.min(share_of_total), bytes);
     }
 
     /// Records that the link has carried `bytes` in `time`, and was busy throughout.
     pub fn record_progress(&mut self, now: MonotonicTime, bytes: u64, time: Duration) {
         // Up to one TLS record may have arrived without being visible yet.
         let bytes = bytes.max(RECORD_BYTES);
-        if self.transfers.is_known(now) && self.slowdown(now, time, bytes) > CHANGE_FACTOR {
-            self.transfers = Samples::default();
+        if self.transfer_times.is_known(now) && self.slowdown(now, time, bytes) > CHANGE_FACTOR {
+            self.transfer_times = Samples::default();
             self.slowed_at = now;
         }
-        self.record(now, time, bytes);
-        self.progress_at = now;
+        self.add_transfer_sample(now, time, bytes);
+        self.progress_measured_at = now;
     }
 
     fn is_much_faster(&self, now: MonotonicTime, time: Duration, bytes: u64) -> bool {
@@ -155,18 +159,18 @@ impl Link {
         time.as_secs_f64() / self.measured(now).transfer_time(bytes)
     }
 
-    fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
+    fn add_transfer_sample(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
         // A much faster sample shows that the progress just measured was held up by a pause, so start afresh.
-        let has_recent_progress = now < self.progress_at + CHANGE_WINDOW;
+        let has_recent_progress = now < self.progress_measured_at + CHANGE_WINDOW;
         if has_recent_progress && self.is_much_faster(now, time, bytes) {
-            self.transfers = Samples::default();
+            self.transfer_times = Samples::default();
         }
-        self.transfers.push(Sample { at: now, time, units: bytes });
-        self.micros_per_mb = (seconds_per_unit(self.transfers.recent()) * TO_MICROS_PER_MB) as u32;
+        self.transfer_times.push(Sample { at: now, time, units: bytes });
+        self.micros_per_mb = (seconds_per_unit(self.transfer_times.recent()) * TO_MICROS_PER_MB) as u32;
     }
 
     pub fn measured_micros_per_mb(&self, now: MonotonicTime) -> Option<u32> {
-        self.transfers.is_known(now).then_some(self.micros_per_mb)
+        self.transfer_times.is_known(now).then_some(self.micros_per_mb)
     }
 
     /// The latest measurements, however noisy. They predict how long a transfer on this link takes.
@@ -181,24 +185,25 @@ impl Link {
     /// unless the samples prove it worse than one of them. In that case, its [`measured`](Self::measured) value is
     /// used.
     pub fn without_noise<'a>(&self, now: MonotonicTime, all: impl Iterator<Item = &'a Link>) -> LinkEstimate {
-        let mut is_farther = false;
-        let mut is_slower = now < self.slowed_at + CHANGE_WINDOW;
-        let mut nearest = self.shortest_round_trip;
+        let mut has_longer_round_trip = false;
+        let has_just_slowed = now < self.slowed_at + CHANGE_WINDOW;
+        let mut has_lower_bandwidth = has_just_slowed;
+        let mut best_round_trip = self.shortest_round_trip;
         for other in all {
             if self.round_trips.is_slower_than(now, &other.round_trips) {
-                is_farther = true;
+                has_longer_round_trip = true;
             }
-            if self.transfers.is_slower_than(now, &other.transfers) {
-                is_slower = true;
+            if self.transfer_times.is_slower_than(now, &other.transfer_times) {
+                has_lower_bandwidth = true;
             }
             if other.round_trips.is_known(now) {
-                nearest = nearest.min(other.shortest_round_trip);
+                best_round_trip = best_round_trip.min(other.shortest_round_trip);
             }
         }
         let measured = self.measured(now);
         LinkEstimate {
-            round_trip_micros: if is_farther { measured.round_trip_micros } else { micros(nearest) },
-            micros_per_mb: if is_slower { measured.micros_per_mb } else { self.assumed_micros_per_mb },
+            round_trip_micros: if has_longer_round_trip { measured.round_trip_micros } else { micros(best_round_trip) },
+            micros_per_mb: if has_lower_bandwidth { measured.micros_per_mb } else { self.assumed_micros_per_mb },
         }
     }
 

@@ -31,16 +31,27 @@ impl ClientCore {
         let Some(mut call) = self.calls.remove(&call_id) else { return };
         self.timers.remove(&(call.wake_at, call.id));
         self.nodes.record_result(now, attempt.node, &result);
-        let Err(error) = result else {
-            self.learn_from_success(now, &call, &attempt);
-            self.finish(now, &mut call, Ok(attempt));
-            return;
-        };
+        match result {
+            Ok(()) => {
+                self.learn_from_success(now, &call, &attempt);
+                self.finish(now, &mut call, Ok(attempt));
+            }
+            Err(error) => self.retry_or_give_up(now, call, attempt, error),
+        }
+    }
 
-        let error = self.explain_time_limit(now, id, error);
+    /// Handles a failed attempt. The call is put back into `self.calls` if it can continue, and is finished otherwise.
+    fn retry_or_give_up(
+        &mut self,
+        now: MonotonicTime,
+        mut call: Box<Call>,
+        attempt: OpenAttempt,
+        error: NodeRequestError,
+    ) {
+        let error = self.explain_time_limit(now, attempt.id, error);
         let is_down = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Broken(_))
             || error.problem_code() == Some(ProblemCode::NotActive);
-        if is_down && call.job_size().is_some() {
+        if is_down && call.is_job() {
             // Keep jobs away from the node until its next report shows that it is active.
             self.nodes[attempt.node].report.is_active = false;
         }
@@ -67,7 +78,11 @@ impl ClientCore {
         let error = NodeRequestError::Broken("this computer's address has changed".to_owned());
         // The calls are moved out during the loop, because `fail_attempt` borrows all of `self`.
         let mut calls = std::mem::take(&mut self.calls);
-        for call in calls.values_mut().filter(|call| call.rules.hedging != Hedging::Never) {
+        for call in calls.values_mut() {
+            let is_idempotent = call.rules.hedging != Hedging::Never;
+            if !is_idempotent {
+                continue;
+            }
             let Some(attempt) = call.attempt_at(node) else { continue };
             self.effects.push(ClientEffect::Cancel(Some(call.id), attempt.id));
             self.fail_attempt(now, call, &attempt, error.clone());
@@ -97,9 +112,9 @@ impl ClientCore {
         if error.is_outcome_unknown() {
             call.outcome_unknown = true;
         }
-        call.log[attempt.entry].failure = Some((now, error));
+        call.log[attempt.log_index].failure = Some((now, error));
         call.open.retain(|open| open.id != attempt.id);
-        self.close(attempt);
+        self.release_attempt(attempt);
     }
 
     /// Updates the budget and the measurements, and records which nodes did worse than the `winner`.
@@ -167,8 +182,8 @@ impl ClientCore {
             self.nodes[node].last_job_at = now;
         }
 
-        let winning_entry = result.as_ref().ok().map(|winner| winner.entry);
-        let attempts = self.attempt_records(now, call, winning_entry);
+        let winner_index = result.as_ref().ok().map(|winner| winner.log_index);
+        let attempts = self.attempt_records(now, call, winner_index);
         let url_of = |node: NodeIndex| self.nodes[node].url.clone();
         let outcome_unknown = call.outcome_unknown || !call.open.is_empty();
         let result = match result {
@@ -191,7 +206,7 @@ impl ClientCore {
 
     /// Lists a job's attempts for the caller. `winner` is the position of the successful attempt in the call's log.
     fn attempt_records(&self, now: MonotonicTime, call: &Call, winner: Option<usize>) -> Vec<JobAttempt> {
-        if call.job_size().is_none() {
+        if !call.is_job() {
             return Vec::new();
         }
         let mut attempts = Vec::with_capacity(call.log.len());
@@ -222,11 +237,11 @@ impl ClientCore {
         self.timers.remove(&(call.wake_at, call.id));
         self.abandon_unsent_attempt(call);
         for attempt in &call.open {
-            self.close(attempt);
+            self.release_attempt(attempt);
         }
     }
 
-    fn close(&mut self, attempt: &OpenAttempt) {
+    fn release_attempt(&mut self, attempt: &OpenAttempt) {
         self.nodes[attempt.node].contact.unwatch(attempt.id);
         self.nodes.close_job(attempt.node, attempt.id);
         self.transfers.end(attempt.id);
@@ -237,6 +252,6 @@ impl ClientCore {
 fn was_cancelled(call: &Call, position: usize, winner: Option<usize>) -> bool {
     let Some(winner) = winner else { return false };
     let started_after_winner = position > winner;
-    let was_on_time = call.open.iter().any(|attempt| attempt.entry == position && !attempt.status().is_overdue());
+    let was_on_time = call.open.iter().any(|attempt| attempt.log_index == position && !attempt.status().is_overdue());
     started_after_winner || was_on_time
 }

@@ -60,9 +60,12 @@ impl ClientCore {
             };
         }
         let node = match &call.kind {
-            CallKind::Job(_, PlacementPolicy::RoundRobin) => nth_listed(candidates, self.round_robin_turn),
+            CallKind::Job(_, PlacementPolicy::RoundRobin) => candidate_for_turn(candidates, self.round_robin_turn),
             // The remaining policy is `Single`, which always takes the first node.
-            CallKind::Job(..) => nth_listed(candidates, 0),
+            CallKind::Job(..) => {
+                let first_turn = 0;
+                candidate_for_turn(candidates, first_turn)
+            }
             _ => candidates[0],
         };
         Placement::Node(node, JobPlacementSource::Client)
@@ -80,7 +83,7 @@ impl ClientCore {
             return own_choice;
         }
 
-        // Asking is cheap if the job would wait for a worker anyway, or if the job takes much longer than asking.
+        // Do not ask if that would outlast the job's wait for a worker, and add noticeably to the job's own time.
         let worker_wait = self.expected_worker_wait(prediction);
         let link = &self.nodes[coordinator].link;
         let cost = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
@@ -122,7 +125,8 @@ impl ClientCore {
     fn expected_worker_wait(&self, prediction: Prediction) -> f64 {
         // On a busy computer, a queue moves more slowly than predicted, so the waits of recent jobs count too.
         let measured = self.transfers.window.queue_time().min(self.settings.announce_timeout.as_secs_f64());
-        if prediction.worker_wait > 0.0 { prediction.worker_wait.max(measured) } else { 0.0 }
+        let would_queue = prediction.worker_wait > 0.0;
+        if would_queue { prediction.worker_wait.max(measured) } else { 0.0 }
     }
 
     /// Follows the coordinator's placement as soon as it arrives. Without one, the client chooses once no useful
@@ -141,7 +145,8 @@ impl ClientCore {
         }
 
         let mut known = candidates.to_vec();
-        if round.awaited.is_none() {
+        let waits_for_all_nodes = round.awaited.is_none();
+        if waits_for_all_nodes {
             // The client knew too little to choose before this round, so it considers only nodes that have responded.
             known.retain(|node| !round.pending.contains(node));
         }
@@ -152,16 +157,7 @@ impl ClientCore {
         if let Some(node) = assigned {
             return Placement::Node(node, JobPlacementSource::Coordinator);
         }
-
-        // No node can take the job so far. Report a rejection, or else wait for any late responses.
-        let has_active_node = round.responses.iter().any(|response| response.state == NodeState::Active);
-        if !has_active_node && let Some(rejection) = &round.rejection {
-            return Placement::Failed(rejection.clone());
-        }
-        if candidates.iter().any(|node| round.pending.contains(node)) {
-            return Placement::Pending { look_again_at: None };
-        }
-        Placement::Failed(NodeRequestError::NoNode)
+        fail_or_keep_waiting(round, candidates)
     }
 
     /// Returns when the last useful response of a round is due, or `None` if none is outstanding.
@@ -189,8 +185,20 @@ impl ClientCore {
     }
 }
 
+/// Decides for a job that no node can take so far: reports a rejection, or else waits for any late responses.
+fn fail_or_keep_waiting(round: &Round, candidates: &[NodeIndex]) -> Placement {
+    let has_active_node = round.responses.iter().any(|response| response.state == NodeState::Active);
+    if !has_active_node && let Some(rejection) = &round.rejection {
+        return Placement::Failed(rejection.clone());
+    }
+    if candidates.iter().any(|node| round.pending.contains(node)) {
+        return Placement::Pending { look_again_at: None };
+    }
+    Placement::Failed(NodeRequestError::NoNode)
+}
+
 /// Returns the candidate whose turn it is, in the order in which the client was given the nodes.
-fn nth_listed(candidates: &[NodeIndex], turn: usize) -> NodeIndex {
+fn candidate_for_turn(candidates: &[NodeIndex], turn: usize) -> NodeIndex {
     let mut sorted = candidates.to_vec();
     sorted.sort_unstable();
     sorted[turn % sorted.len()]

@@ -74,7 +74,7 @@ pub(super) struct Transfers {
     /// tick clears it, and so do events that may change the decision.
     is_admission_paused: bool,
     /// When any transfer last moved.
-    moved_at: MonotonicTime,
+    link_moved_at: MonotonicTime,
     /// When the window last held a transfer.
     busy_at: MonotonicTime,
     /// When the latest responses began, newest first.
@@ -93,7 +93,7 @@ impl Transfers {
             open: BTreeMap::new(),
             queried: BTreeMap::new(),
             is_admission_paused: false,
-            moved_at: MonotonicTime::default(),
+            link_moved_at: MonotonicTime::default(),
             busy_at: MonotonicTime::default(),
             recent_responses: VecDeque::new(),
             last_upload_time: STALL_TIMEOUT,
@@ -113,7 +113,7 @@ impl Transfers {
         let Some(transfer) = self.get(id) else { return MonotonicTime::default() };
         match transfer.phase {
             // Waiting for room is not a stall as long as any other transfer moves.
-            Phase::Waiting => self.moved_at,
+            Phase::Waiting => self.link_moved_at,
             // The time that the node is allowed for processing is not a stall either.
             Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
             // An older node does not report progress, so it may already be processing the upload.
@@ -206,7 +206,7 @@ impl Transfers {
         };
 
         self.waiting.remove(&(order, id));
-        let link_moved_at = self.moved_at;
+        let link_moved_at = self.link_moved_at;
         let admitted = self.update(id, |transfer| {
             transfer.phase = Phase::Admitted;
             transfer.link_wait = now.since(transfer.started_at);
@@ -347,10 +347,11 @@ impl Transfers {
         nodes: &mut NodeTable,
     ) {
         let ids = self.queried.remove(&node).unwrap_or_default();
-        if report.is_none() && !ids.is_empty() {
+        let expected_report = !ids.is_empty();
+        if expected_report && report.is_none() {
             self.has_older_node = true;
         }
-        let UploadReport { received, limits } = report.unwrap_or_default();
+        let UploadReport { received: received_per_upload, limits } = report.unwrap_or_default();
         if let Some(limits) = limits {
             self.connection_limit = Some(Duration::from_millis(limits.connection_ms));
             self.window.upload_time_limit =
@@ -359,24 +360,19 @@ impl Transfers {
 
         let sent_at = nodes[node].contact.probed_at.unwrap_or(now);
         let mut oldest_unfinished = None;
-        for (id, received) in ids.into_iter().zip(received) {
+        for (id, received) in ids.into_iter().zip(received_per_upload) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
             transfer.is_known_to_node = received.is_some();
             transfer.queried_at = sent_at;
-            match received {
-                // The node no longer has the job, so it has sent the response at some time after the previous probe.
-                // Time the download from that probe.
-                None if transfer.phase == Phase::AtNode && !transfer.has_left_node => {
-                    transfer.has_left_node = true;
-                    transfer.phase_started_at = transfer.probed_at;
+            let Some(bytes) = received else {
+                transfer.record_absence_from_node();
+                continue;
+            };
+            if transfer.phase == Phase::Uploading && bytes > 0 {
+                if bytes < transfer.total && oldest_unfinished.is_none() {
+                    oldest_unfinished = Some(id);
                 }
-                Some(bytes) if transfer.phase == Phase::Uploading && bytes > 0 => {
-                    if bytes < transfer.total && oldest_unfinished.is_none() {
-                        oldest_unfinished = Some(id);
-                    }
-                    self.record_reported_total(now, id, bytes, nodes);
-                }
-                _ => {}
+                self.record_reported_total(now, id, bytes, nodes);
             }
         }
 
@@ -416,14 +412,14 @@ impl Transfers {
         self.is_admission_paused = false;
 
         let upload_interval = self.upload_probe_interval(nodes);
-        let stall_timeout = self.stall_timeout();
+        let room_timeout = self.room_timeout();
         let is_congested = nodes.is_congested(now);
         let mut probed = Vec::new();
         for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
             let contact = &mut nodes[transfer.node].contact;
             // A slow transfer keeps its room, because a further upload would crowd the link even more.
             let is_slow = is_congested && transfer.is_trickling(contact);
-            let has_stalled = !is_slow && transfer.stall(contact) >= stall_timeout;
+            let has_stalled = !is_slow && transfer.stall(contact) >= room_timeout;
             if contact.is_silent() || has_stalled {
                 transfer.remove_from(&mut self.window);
                 transfer.continuity = Continuity::Interrupted;
@@ -465,7 +461,7 @@ impl Transfers {
     }
 
     /// The time without progress after which a transfer loses its room.
-    fn stall_timeout(&self) -> Duration {
+    fn room_timeout(&self) -> Duration {
         if self.has_older_node
             && let Some(rate) = self.window.up.rate()
         {
@@ -509,16 +505,10 @@ impl Transfers {
         // Progress is a sign of life, like a successful request.
         nodes.record_result(now, transfer.node, &Ok(()));
 
-        // Progress gives a stalled transfer its room back. The window's sums must exclude the transfer while it
-        // changes.
+        // The window's sums must exclude the transfer while the transfer changes.
         transfer.remove_from(&mut self.window);
-        if transfer.continuity == Continuity::Interrupted {
-            transfer.continuity = Continuity::Resumed;
-        }
-        transfer.has_yielded_room = false;
-        transfer.arrived += bytes;
-        transfer.moved_at = now;
-        self.moved_at = now;
+        transfer.record_progress(now, bytes);
+        self.link_moved_at = now;
         if transfer.phase == Phase::Uploading && transfer.arrived == transfer.total {
             transfer.phase = Phase::AtNode;
             self.last_upload_time = arrived_at.since(transfer.started_at);

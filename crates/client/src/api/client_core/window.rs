@@ -160,7 +160,10 @@ impl Window {
     }
 
     pub fn has_room(&self) -> bool {
-        !self.is_size_used_up() || (self.uploads() as f64) < self.width(&self.up)
+        if !self.is_size_used_up() {
+            return true;
+        }
+        (self.uploads() as f64) < self.width(&self.up)
     }
 
     pub fn is_size_used_up(&self) -> bool {
@@ -186,30 +189,37 @@ impl Window {
         }
 
         let Some(forecast) = self.forecast() else { return Some(first) };
+
+        // An idle link admits any job, because its measurements may be outdated, and only an upload renews them.
         let is_saturated = now < self.saturated_until;
-        let (key, job) = if is_saturated {
-            self.choose_by_slack(now, &forecast, waiting)?
+        if is_saturated {
+            let (key, job) = self.choose_by_slack(now, &forecast, waiting)?;
+            if has_been_idle {
+                return Some(key);
+            }
+            let running_jobs = running.map(|other| self.remaining_job(now, other)).collect();
+            self.fits_saturated_link(&forecast, job, running_jobs).then_some(key)
         } else {
-            (first, self.unstarted(now, demand))
-        };
-        // The measurements of an idle link may be outdated, and only an upload renews them.
-        if has_been_idle {
-            return Some(key);
+            let job = self.unstarted_job(now, demand);
+            let may_start = has_been_idle || self.fits_downlink(&forecast, &job);
+            may_start.then_some(first)
         }
+    }
 
-        // Some queueing on the downlink is allowed, so that new jobs can upload while earlier ones download.
-        let fits_downlink = self.download_wait(&forecast, &job) <= self.max_download_wait();
-        if !is_saturated {
-            return fits_downlink.then_some(key);
+    /// Whether `new_job` may start beside the running `jobs` on a full link.
+    fn fits_saturated_link(&self, forecast: &Forecast, new_job: RemainingJob, mut jobs: Vec<RemainingJob>) -> bool {
+        if self.should_try_another_node(forecast, &new_job, &jobs) {
+            return true;
         }
+        // `is_safe` expects the new job at the end of the list.
+        jobs.push(new_job);
+        self.fits_downlink(forecast, &new_job) && self.fits_upload_limit(&new_job) && forecast.is_safe(&jobs)
+    }
 
-        let mut jobs: Vec<RemainingJob> = running.map(|other| self.remainder(now, other)).collect();
-        if self.should_try_another_node(&forecast, &job, &jobs) {
-            return Some(key);
-        }
-        jobs.push(job);
-        let may_start = fits_downlink && self.fits_upload_limit(&job) && forecast.is_safe(&jobs);
-        may_start.then_some(key)
+    /// Whether the job's response would queue only briefly. Some queueing is allowed, so that new jobs can upload while
+    /// earlier ones download.
+    fn fits_downlink(&self, forecast: &Forecast, job: &RemainingJob) -> bool {
+        self.download_wait(forecast, job) <= self.max_download_wait()
     }
 
     /// Returns the first job that would comfortably meet its deadline, or else the one with the most time to spare.
@@ -223,7 +233,7 @@ impl Window {
         let mut best = None;
         let mut best_slack = 0.0;
         for (key, demand) in waiting {
-            let job = self.unstarted(now, demand);
+            let job = self.unstarted_job(now, demand);
             let time_alone = forecast.alone(&job).completion;
             let time_with_waits = time_alone + self.queue_time() + self.max_download_wait();
             // Sharing the link may double the time.
@@ -320,15 +330,7 @@ impl Window {
     /// The number of transfers that may run, however large they are.
     fn width(&self, direction: &Direction) -> f64 {
         if self.is_limited_by_loss() {
-            // Rates under loss are noisy, so the width is based on the peak parallelism. If packets already queue, the
-            // width is twice that, as usual.
-            if self.has_queue {
-                return 2.0 * direction.peak_parallelism.max(1.0);
-            }
-            // Without a queue, the width is four times the parallelism. A connection is twice as fast until its first
-            // losses, which inflates the best rate of one connection, so the measured parallelism is only half of the
-            // real one. The uplink is measured first, so its parallelism also serves as a minimum for the downlink.
-            return 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism);
+            return self.width_under_loss(direction);
         }
         if self.has_queue {
             // The link is full, so the width stops doubling. Each node may still have a link of its own.
@@ -337,6 +339,18 @@ impl Window {
             return direction.width().min(useful);
         }
         direction.width()
+    }
+
+    /// The width on a lossy link. Rates under loss are noisy, so this width is based on the peak parallelism.
+    fn width_under_loss(&self, direction: &Direction) -> f64 {
+        if self.has_queue {
+            return 2.0 * direction.peak_parallelism.max(1.0);
+        }
+        // The uplink is measured first, so its parallelism also serves as a minimum for the downlink.
+        let measured_parallelism = self.up.peak_parallelism.max(direction.peak_parallelism);
+        // A connection is twice as fast until its first losses, which inflates the best rate of one connection. The
+        // measured parallelism is therefore only half of the real one, and the usual factor of two becomes four.
+        4.0 * measured_parallelism
     }
 
     /// Whether packet loss slows each connection, so that more of them raise the rate.
@@ -362,13 +376,13 @@ impl Window {
         Some(Forecast { capacities: [up, Capacity::UNLIMITED_WORKERS, down] })
     }
 
-    fn unstarted(&self, now: MonotonicTime, demand: Demand) -> RemainingJob {
-        self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
+    fn unstarted_job(&self, now: MonotonicTime, demand: Demand) -> RemainingJob {
+        self.remaining_job(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
     }
 
     /// Converts a transfer to the forecast's terms: what is left of its upload, work and download, and of its time
     /// limits.
-    fn remainder(&self, now: MonotonicTime, running: Running) -> RemainingJob {
+    fn remaining_job(&self, now: MonotonicTime, running: Running) -> RemainingJob {
         let Running { demand, started_at, upload, download } = running;
         let response = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
         let amounts = match download {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
-use futures::future::{BoxFuture, abortable};
+use futures::future::{Aborted, BoxFuture, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use image_cloud_base::time::{MonotonicTime, now};
@@ -177,11 +177,13 @@ impl Driver {
                         // If this task was not polled in time, the core may have timed the call out although a response
                         // has arrived. Use that response. Image jobs are the exception, because their outcome lists the
                         // attempts, and would show the successful one as failed.
-                        let lists_attempts = !outcome.attempts.is_empty();
-                        if outcome.result.is_err()
-                            && !lists_attempts
-                            && let Some((attempt, result)) = attempts.next().now_or_never().flatten()
-                            && matches!(result, Ok(Ok(())))
+                        let is_image_job = !outcome.attempts.is_empty();
+                        if outcome.result.is_ok() || is_image_job {
+                            return outcome;
+                        }
+                        let already_ended = attempts.next().now_or_never().flatten();
+                        if let Some((attempt, Ok(result))) = already_ended
+                            && result.is_ok()
                         {
                             outcome.result = Ok(attempt.url);
                         }
@@ -191,8 +193,11 @@ impl Driver {
                     ClientEffect::Announce(_) | ClientEffect::Probe(_) => {}
                 },
                 Some((Attempt { id, url, .. }, result)) = attempts.next() => {
-                    // The outer error means that the core has cancelled the attempt, and expects no result.
-                    let Ok(result) = result else { continue };
+                    let result = match result {
+                        Ok(result) => result,
+                        // The core has cancelled the attempt, and expects no result.
+                        Err(Aborted) => continue,
+                    };
                     if let Err(error) = &result {
                         verbose!("{url}: {error}");
                     }

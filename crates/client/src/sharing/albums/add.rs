@@ -54,15 +54,14 @@ impl AlbumContext<'_> {
         changes: &mut Changes,
         removals: &mut Vec<AlbumRemoval>,
     ) -> Result<BTreeMap<ImageId, AddedImage<'s>>, ShareError> {
-        let sharer = self.sharer;
-        // The edit's expiry applies to links only, so seal with a second `Sharer` whose request has none. Progress and
-        // failures are still reported through the first one.
-        let request = ShareRequest { expires_in: None, ..sharer.request.clone() };
-        let sealer = Sharer::new(sharer.session, &request, &|_event| ());
+        // The edit's expiry applies to links only, so the images are sealed by a `Sharer` whose request has none.
+        let request = ShareRequest { expires_in: None, ..self.sharer.request.clone() };
+        let sharer_without_expiry = Sharer::new(self.sharer.session, &request, &|_event| ());
         let known = self.known_images();
         let sources = ImageSource::distinct(sources);
-        let seal = async |source: &&'s ImageSource| self.seal_image(source, &sealer, &known).await;
-        let results = sharer.for_each(&sources, seal).await?;
+        let seal_source =
+            async |source: &&'s ImageSource| self.seal_image(source, &sharer_without_expiry, &known).await;
+        let results = self.sharer.for_each(&sources, seal_source).await?;
         // Add all successful images first, because `record_replacements` needs the complete set.
         changes.add_images.extend(results.iter().flatten().map(|outcome| outcome.image));
 
@@ -71,7 +70,7 @@ impl AlbumContext<'_> {
             let outcome = match result {
                 Ok(outcome) => outcome,
                 Err(error) => {
-                    sharer.fail(Some(source.label()), error);
+                    self.sharer.fail(Some(source.label()), error);
                     continue;
                 }
             };
@@ -79,7 +78,7 @@ impl AlbumContext<'_> {
             if let Some(details) = outcome.added {
                 added.insert(outcome.image, details);
             }
-            if let Some(entry) = sharer.session.identity.catalog_entry(outcome.image)? {
+            if let Some(entry) = self.sharer.session.identity.catalog_entry(outcome.image)? {
                 self.catalog.insert(outcome.image, entry);
             }
         }
@@ -96,16 +95,16 @@ impl AlbumContext<'_> {
         KnownImages { in_album, in_catalog, by_name }
     }
 
-    /// Seals one input with `sealer`, unless the album already has it.
+    /// Seals one input, unless the album already has it.
     async fn seal_image<'s>(
         &self,
         source: &'s ImageSource,
-        sealer: &Sharer<'_>,
+        sharer_without_expiry: &Sharer<'_>,
         known: &KnownImages<'_>,
     ) -> Result<SealOutcome<'s>, ShareError> {
         // Inputs with the same output name take turns, so that their files are numbered in order.
-        let _name_lock = sealer.wait_for_namesakes(source).await;
-        let contents = source.read(&sealer.request.limits).await?;
+        let _name_lock = sharer_without_expiry.wait_for_namesakes(source).await;
+        let contents = source.read(&self.sharer.request.limits).await?;
         let hash = OriginalImageHash::from_bytes(&contents);
         let is_original = !image_cloud_image::has_sealed_prefix(&contents);
 
@@ -130,19 +129,20 @@ impl AlbumContext<'_> {
         }
 
         let no_quotas = BTreeMap::new();
-        let sealed = sealer.seal_or_reuse(source, contents, &no_quotas, &known.in_catalog).await?;
+        let sealed = sharer_without_expiry.seal_or_reuse(source, contents, &no_quotas, &known.in_catalog).await?;
         let image = sealed.file.image;
         let album = &self.record.album;
         // Cache the preview, so that recipients who are added later get the same one.
         if sealed.metadata.preview.is_some() {
             let metadata = PreviewMetadata { album: Some(album.name.clone()), ..sealed.metadata };
-            sealer.session.identity.save_preview_metadata(image, &metadata)?;
+            self.sharer.session.identity.save_preview_metadata(image, &metadata)?;
         }
-        // Any album image with the same contents has lost its sealed file, or it would have been reused above. The new
-        // image replaces it.
-        if !album.pictures.contains(&image)
-            && let Some(entry) = same_contents.first()
-        {
+
+        // `seal_or_reuse` can return an image that the album already has, e.g. if the input is a sealed file.
+        let is_new_to_album = !album.pictures.contains(&image);
+        // A new image replaces an album image with the same contents. That one has lost its sealed file, or it would
+        // have been reused above.
+        if is_new_to_album && let Some(entry) = same_contents.first() {
             replaced.push(ReplacedImage { image: entry.image, noun: "copy" });
         }
         let added = AddedImage { shared: sealed.shared, original: is_original.then_some(source) };

@@ -35,6 +35,10 @@ use crate::sharing::{
 /// The number of offered images between two saves of the album. An interruption repeats at most this many offers.
 const CHECKPOINT_INTERVAL: usize = 100;
 
+/// Marks a failure that concerns a whole link instead of one image.
+const NO_IMAGE: Option<ImageId> = None;
+
+/// The state of an edit that is ready to give access.
 pub struct AlbumDelivery<'a> {
     pub context: &'a AlbumContext<'a>,
     pub sharer: &'a Sharer<'a>,
@@ -46,7 +50,7 @@ pub struct AlbumDelivery<'a> {
 struct LinkUpload<'a> {
     update: &'a LinkUpdate,
     draft: LinkDraft<'a>,
-    wanted: BTreeSet<ImageId>,
+    images_to_add: BTreeSet<ImageId>,
     /// The link's copy of each uploaded image.
     copies: Mutex<BTreeMap<ImageId, UploadedCopy>>,
 }
@@ -71,7 +75,7 @@ impl AlbumDelivery<'_> {
     pub async fn deliver(&self, plan: &Plan) -> Result<(), ShareError> {
         let mut record = self.context.record.clone();
         for link in plan.prune_links.iter().filter_map(|id| self.context.link(*id)) {
-            if let Err(error) = self.prune(link, &record).await {
+            if let Err(error) = self.remove_stale_copies(link, &record).await {
                 self.sharer.warn(ShareWarning::LinkListNotUpdated { link: link.number, reason: error.to_string() });
             }
         }
@@ -104,7 +108,7 @@ impl AlbumDelivery<'_> {
     }
 
     /// Removes the copies that are already revoked from a link's image list, which frees their storage.
-    async fn prune(&self, link: &DecryptedShareLink, record: &AlbumRecord) -> Result<(), SharingError> {
+    async fn remove_stale_copies(&self, link: &DecryptedShareLink, record: &AlbumRecord) -> Result<(), SharingError> {
         let Some(state) = record.state.links.get(&link.id) else { return Ok(()) };
         let retained: BTreeSet<&ImageId> = state.copies.values().collect();
         let mut editor = self.sharer.session.edit_share_link(link, state.views).await?;
@@ -123,7 +127,7 @@ impl AlbumDelivery<'_> {
         Ok(())
     }
 
-    fn user(&self, name: &str) -> Result<&User, ShareError> {
+    fn active_user(&self, name: &str) -> Result<&User, ShareError> {
         let user = self.context.users.get(name).filter(|user| !user.is_expelled);
         user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album_name().to_owned() })
     }
@@ -134,12 +138,12 @@ impl AlbumDelivery<'_> {
 
     /// Grants the planned views, and returns the grants that failed.
     async fn grant_views(&self, plan: &Plan) -> Result<BTreeSet<PermissionKey>, ShareError> {
-        let results = self.sharer.for_each(&plan.grant, async |((holder, image), left)| match holder {
-            Holder::User(name) => self.set_quota(*image, self.user(name)?.id, *left).await,
+        let pending_results = self.sharer.for_each(&plan.grant, async |((holder, image), left)| match holder {
+            Holder::User(name) => self.set_quota(*image, self.active_user(name)?.id, *left).await,
             Holder::Link(id) => self.set_quota(*image, *id, *left).await,
         });
         let mut failed = BTreeSet::new();
-        for ((permission, _), result) in plan.grant.iter().zip(results.await?) {
+        for ((permission, _), result) in plan.grant.iter().zip(pending_results.await?) {
             if let Err(error) = result {
                 let (holder, image) = permission;
                 let is_requested = matches!(holder, Holder::User(name) if self.is_named(name));
@@ -163,7 +167,7 @@ impl AlbumDelivery<'_> {
             .report_each(
                 offers,
                 async |offer| {
-                    let shared = self.offer(offer.image, &offer.recipients, quotas).await?;
+                    let shared = self.send_offer(offer.image, &offer.recipients, quotas).await?;
                     self.record_offer(offer, &mut progress.lock())?;
                     Ok(shared)
                 },
@@ -197,7 +201,7 @@ impl AlbumDelivery<'_> {
     }
 
     /// Offers one image to the users in `names`. `quotas` has each user's views per image.
-    async fn offer(
+    async fn send_offer(
         &self,
         image: ImageId,
         names: &[String],
@@ -212,7 +216,7 @@ impl AlbumDelivery<'_> {
         }
         let mut recipients = Vec::new();
         for name in names {
-            recipients.push((self.user(name)?.clone(), quotas[name]));
+            recipients.push((self.active_user(name)?.clone(), quotas[name]));
         }
 
         let (file, path) = self.read_sealed(image).await?;
@@ -269,10 +273,10 @@ impl AlbumDelivery<'_> {
     /// Creates and changes links. Each image is prepared once for all of them.
     async fn update_links(&self, updates: &[LinkUpdate], record: &mut AlbumRecord) -> Result<(), ShareError> {
         let uploads = self.draft_links(updates, record).await?;
-        let images: BTreeSet<ImageId> = uploads.iter().flat_map(|upload| &upload.wanted).copied().collect();
+        let images: BTreeSet<ImageId> = uploads.iter().flat_map(|upload| &upload.images_to_add).copied().collect();
         let images: Vec<ImageId> = images.into_iter().collect();
-        let links_of = |image: ImageId| uploads.iter().filter(move |upload| upload.wanted.contains(&image));
-        let results = self.sharer.for_each(&images, async |image| {
+        let links_of = |image: ImageId| uploads.iter().filter(move |upload| upload.images_to_add.contains(&image));
+        let pending_results = self.sharer.for_each(&images, async |image| {
             let copy = self.prepare_link_copy(*image).await?;
             for upload in links_of(*image) {
                 let id = self.sharer.upload(&upload.draft, &copy).await?;
@@ -282,7 +286,7 @@ impl AlbumDelivery<'_> {
             }
             Ok(())
         });
-        for (image, result) in images.iter().zip(results.await?) {
+        for (image, result) in images.iter().zip(pending_results.await?) {
             if let Err(error) = result {
                 let is_requested = links_of(*image).any(|upload| upload.update.is_named);
                 self.fail_or_warn(Some(*image), error, is_requested);
@@ -315,7 +319,7 @@ impl AlbumDelivery<'_> {
             let mut draft = match draft {
                 Ok(draft) => draft,
                 Err(error) => {
-                    self.fail_or_warn(None, error, is_requested);
+                    self.fail_or_warn(NO_IMAGE, error, is_requested);
                     continue;
                 }
             };
@@ -328,14 +332,14 @@ impl AlbumDelivery<'_> {
             draft.editor.retain(|copy| retained.contains(&copy));
 
             // If the new images do not fit into the link, add none of them, but still make the other changes.
-            let wanted = match draft.editor.check_room(update.add.len()) {
+            let images_to_add = match draft.editor.check_room(update.add.len()) {
                 Ok(()) => update.add.iter().copied().collect(),
                 Err(error) => {
-                    self.fail_or_warn(None, error.into(), is_requested);
+                    self.fail_or_warn(NO_IMAGE, error.into(), is_requested);
                     BTreeSet::new()
                 }
             };
-            uploads.push(LinkUpload { update, draft, wanted, copies: Mutex::default() });
+            uploads.push(LinkUpload { update, draft, images_to_add, copies: Mutex::default() });
         }
         Ok(uploads)
     }

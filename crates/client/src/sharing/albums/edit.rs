@@ -76,10 +76,11 @@ impl UserSession {
         let edit = if edit.delete { &deletion } else { edit };
         let _lock = self.identity.lock_albums()?;
         let stored = self.identity.find_album(name)?;
-        let exists = stored.exists;
+        let album_existed = stored.exists;
         let album = &stored.record.album;
         let no_such_album = || ShareError::NoSuchAlbum { album: name.to_owned() };
-        if !exists && edit.add.is_empty() && !edit.delete {
+        let needs_existing_album = edit.add.is_empty() && !edit.delete;
+        if needs_existing_album && !album_existed {
             return Err(no_such_album());
         }
 
@@ -104,7 +105,7 @@ impl UserSession {
         // The plan for an edit without changes consists of repairs only.
         let repairs = plan(&context.record, &context.current, &Changes::default());
         // A deleted album can be deleted again as long as the cluster has access left to revoke.
-        if edit.delete && !exists && !repairs.restricts() {
+        if edit.delete && !album_existed && !repairs.restricts() {
             return Err(no_such_album());
         }
         let removals = context.resolve_removals(edit).await?;
@@ -120,7 +121,7 @@ impl UserSession {
         for difference in differences {
             sharer.warn(ShareWarning::AlbumDiffered { difference });
         }
-        let result = context.run(edit, &recipients, removals, exists).await;
+        let result = context.run(edit, &recipients, removals, album_existed).await;
         Ok(sharer.finish(result))
     }
 }
@@ -241,17 +242,18 @@ impl AlbumContext<'_> {
         Ok(())
     }
 
-    /// Runs the removals and then the rest of the edit. `exists` is whether the album existed before the edit.
+    /// Runs the removals and then the rest of the edit.
     async fn run(
         mut self,
         edit: &AlbumEdit,
         recipients: &[(User, u64)],
         removals: Removals,
-        exists: bool,
+        album_existed: bool,
     ) -> Result<(), ShareError> {
         let removal_plan = plan(&self.record, &self.current, &removals.changes);
-        // `restrict` also saves the album, so repairs alone must not run it for an album that does not exist.
-        if edit.has_removals() || (exists && removal_plan.restricts()) {
+        // `restrict` also saves the album, so repairing an album that does not exist would create it.
+        let has_repairs = album_existed && removal_plan.restricts();
+        if edit.has_removals() || has_repairs {
             self.restrict(&removal_plan).await?;
         }
         for removal in removals.reports {
@@ -269,7 +271,7 @@ impl AlbumContext<'_> {
         if edit.delete {
             return Ok(());
         }
-        self.add_and_share(edit, recipients, exists).await
+        self.add_and_share(edit, recipients, album_existed).await
     }
 
     /// Runs the second round: encrypts the new images, revokes those that they replace, and gives access.
@@ -277,7 +279,7 @@ impl AlbumContext<'_> {
         &mut self,
         edit: &AlbumEdit,
         recipients: &[(User, u64)],
-        exists: bool,
+        album_existed: bool,
     ) -> Result<(), ShareError> {
         let sharer = self.sharer;
         let sets_expiry = edit.links_expire_in.is_some();
@@ -290,7 +292,7 @@ impl AlbumContext<'_> {
         };
         let mut replaced = Vec::new();
         let added = self.seal_images(&edit.add, &mut changes, &mut replaced).await?;
-        if !exists && added.is_empty() {
+        if !album_existed && added.is_empty() {
             // Every image failed, so do not create an empty album.
             return Ok(());
         }

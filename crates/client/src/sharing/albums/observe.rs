@@ -121,7 +121,7 @@ impl<'a> AlbumContext<'a> {
         images.extend(&changes.add_images);
         // Removed images that have a note are observed too, because restoring a backup may have undone their
         // revocation.
-        let noted = self.read_notes(&images);
+        let noted = self.load_notes(&images);
         images.extend(noted);
         self.observe_images(images, changes, just_sealed).await?;
         self.observe_lost_images().await
@@ -164,7 +164,7 @@ impl<'a> AlbumContext<'a> {
 
     /// Reads the notes about `images`, the former images and the links' copies. Returns the images for which a
     /// recipient has a note.
-    fn read_notes(&mut self, images: &BTreeSet<ImageId>) -> BTreeSet<ImageId> {
+    fn load_notes(&mut self, images: &BTreeSet<ImageId>) -> BTreeSet<ImageId> {
         let state = &self.record.state;
         let copies: BTreeSet<&ImageId> = state.links.values().flat_map(|link| link.copies.values()).collect();
         let is_wanted =
@@ -198,43 +198,44 @@ impl<'a> AlbumContext<'a> {
     ) -> Result<(), ShareError> {
         let session = self.sharer.session;
         self.current.usable_images = just_sealed.clone();
-        let mut unseen = wanted;
-        unseen.retain(|image| !just_sealed.contains(image));
+        // These are the wanted images that have not appeared in the cluster's list so far.
+        let mut unlisted = wanted;
+        unlisted.retain(|image| !just_sealed.contains(image));
         self.current.expiries.clear();
         let has_holders = !self.users.is_empty() || !self.links.is_empty() || !changes.set_links.is_empty();
-        let plan_needs_images = has_holders || !changes.replace_images.is_empty();
-        if unseen.is_empty() || !plan_needs_images {
+        let is_needed_for_plan = has_holders || !changes.replace_images.is_empty();
+        if unlisted.is_empty() || !is_needed_for_plan {
             return Ok(());
         }
 
-        let mut images = Vec::new();
-        for owned in session.cluster.images(session.signer(), new_request_id()).await? {
+        let mut reports = Vec::new();
+        for report in session.cluster.images(session.signer(), new_request_id()).await? {
             // Record the expiry of every image, because the plan also needs those of the links' copies.
-            if let Some(expiry) = owned.expires {
-                self.current.expiries.insert(owned.image, expiry);
+            if let Some(expiry) = report.expires {
+                self.current.expiries.insert(report.image, expiry);
             }
-            let is_wanted = unseen.remove(&owned.image);
+            let is_wanted = unlisted.remove(&report.image);
             if is_wanted {
-                images.push(owned);
+                reports.push(report);
             }
         }
 
         // The cluster lists an image only after its first use, so each remaining image needs its own query. Without
         // users there are no permissions to read, and only replaced images are queried, for their expiry.
         if self.users.is_empty() {
-            unseen.retain(|image| changes.replace_images.contains_key(image));
+            unlisted.retain(|image| changes.replace_images.contains_key(image));
         }
-        let unopened = unseen.iter().filter_map(|image| self.catalog.get(image));
-        images.extend(session.unopened_images(unopened, &self.sharer.request.limits).await?);
+        let unlisted_entries = unlisted.iter().filter_map(|image| self.catalog.get(image));
+        reports.extend(session.unopened_images(unlisted_entries, &self.sharer.request.limits).await?);
 
-        for owned in images {
-            self.current.usable_images.insert(owned.image);
-            if let Some(expiry) = owned.expires {
-                self.current.expiries.insert(owned.image, expiry);
+        for report in reports {
+            self.current.usable_images.insert(report.image);
+            if let Some(expiry) = report.expires {
+                self.current.expiries.insert(report.image, expiry);
             }
             for (name, user) in &self.users {
-                if let Some(balance) = owned.rights.get(&user.id) {
-                    let key = (Holder::User(name.clone()), owned.image);
+                if let Some(balance) = report.rights.get(&user.id) {
+                    let key = (Holder::User(name.clone()), report.image);
                     self.current.permissions.entry(key).or_default().actual = Some(*balance);
                 }
             }

@@ -91,17 +91,20 @@ impl Permission {
     /// is known.
     pub fn intended(&self) -> Option<Allowance> {
         let Some(actual) = self.actual else { return self.noted.map(Allowance::of) };
-        match self.noted {
-            Some(noted) if self.is_behind() => {
-                // Give back the grants that the ledger lacks, but never more views than were left when the note was
-                // written. `is_behind` guarantees that the subtraction does not underflow.
-                let missing_views = noted.granted - actual.granted;
-                let left_after_repair = actual.left.saturating_add(missing_views);
-                let left = left_after_repair.min(noted.left);
-                let stays_revoked = actual.is_revoked && left == 0;
-                if noted.is_revoked || stays_revoked { Some(Allowance::Revoked) } else { Some(Allowance::Views(left)) }
-            }
-            _ => Some(Allowance::of(actual)),
+        let Some(noted) = self.noted else { return Some(Allowance::of(actual)) };
+        if !self.is_behind() {
+            return Some(Allowance::of(actual));
         }
+        if noted.is_revoked {
+            return Some(Allowance::Revoked);
+        }
+
+        // Give back the grants that the ledger lacks, but never more views than were left when the note was written.
+        // `is_behind` guarantees that the subtraction does not underflow.
+        let missing_views = noted.granted - actual.granted;
+        let left_after_repair = actual.left.saturating_add(missing_views);
+        let left = left_after_repair.min(noted.left);
+        let stays_revoked = actual.is_revoked && left == 0;
+        if stays_revoked { Some(Allowance::Revoked) } else { Some(Allowance::Views(left)) }
     }
 }

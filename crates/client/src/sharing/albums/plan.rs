@@ -186,7 +186,7 @@ pub struct Plan {
 /// Returns the work that applies `changes` to `album` and makes the cluster match the result.
 pub fn plan(album: &AlbumRecord, current: &CurrentRights, changes: &Changes) -> Plan {
     let mut plan = Plan { album: album.clone(), ..Plan::default() };
-    plan.change_members(changes);
+    plan.change_images_and_recipients(changes);
     plan.inherit_expiries(current, changes);
     plan.track_direct_shares(album, current);
     plan.plan_revocations(current);
@@ -206,7 +206,7 @@ impl Plan {
     }
 
     /// Adds the edit's images and recipients to the album, and marks those that it removes or replaces.
-    fn change_members(&mut self, changes: &Changes) {
+    fn change_images_and_recipients(&mut self, changes: &Changes) {
         let AlbumRecord { album, state } = &mut self.album;
         for image in &changes.add_images {
             let was_removed = state.removed_images.remove(image);
@@ -250,7 +250,8 @@ impl Plan {
                 continue;
             }
             let is_from_album = before.covers(&access) || current.is_covered_by_other_album(&access);
-            if !is_from_album || current.direct_shares.contains(&access) {
+            let is_known_direct_share = current.direct_shares.contains(&access);
+            if is_known_direct_share || !is_from_album {
                 self.direct_shares.insert(access);
             }
         }
@@ -274,7 +275,7 @@ impl Plan {
 
         for (access, allowance) in restrictions {
             let key = user_key(&access);
-            if exceeds(&current.permission(&key), allowance) {
+            if ledger_exceeds(&current.permission(&key), allowance) {
                 self.add_difference(Difference::Excess, &key);
             }
             self.restrict.push((key, allowance));
@@ -292,7 +293,7 @@ impl Plan {
             let Holder::User(name) = holder else { continue };
             let Some(intended) = permission.intended() else { continue };
             let access = (name.clone(), *image);
-            if !self.album.shares(&access) && exceeds(permission, intended) {
+            if !self.album.shares(&access) && ledger_exceeds(permission, intended) {
                 restrictions.insert(access, intended);
             }
         }
@@ -391,7 +392,7 @@ impl Plan {
         let from_album = match inherited {
             Some(Allowance::Revoked) => Allowance::Revoked,
             Some(views) if !sets_quota => views,
-            _ => quota_of(&self.album, name),
+            Some(_) | None => quota_of(&self.album, name),
         };
         // The recipient keeps any higher allowance from elsewhere (rule 6). Adding an image undoes a revocation, but
         // merely replacing one does not (rule 5).
@@ -438,14 +439,16 @@ impl Plan {
             // target. Otherwise, a later plan would mistake spent views for lost ones, and grant them again.
             permission.intended() == Some(target) && !permission.is_behind()
         };
-        if !is_up_to_date && permission.noted != Some(balance) {
-            self.notes.push((key.clone(), balance));
+        let is_identical_note = permission.noted == Some(balance);
+        if is_up_to_date || is_identical_note {
+            return;
         }
+        self.notes.push((key.clone(), balance));
     }
 
     /// Plans the restriction or grant that brings the ledger's permission to `target`.
     fn plan_ledger_change(&mut self, key: &PermissionKey, permission: &Permission, target: Allowance) {
-        if exceeds(permission, target) {
+        if ledger_exceeds(permission, target) {
             self.add_difference(Difference::Excess, key);
             self.restrict.push((key.clone(), target));
         } else if target.views() > permission.left() {
@@ -467,7 +470,7 @@ fn quota_of(record: &AlbumRecord, recipient: &str) -> Allowance {
 }
 
 /// Whether the ledger allows more than `allowance`.
-fn exceeds(permission: &Permission, allowance: Allowance) -> bool {
+fn ledger_exceeds(permission: &Permission, allowance: Allowance) -> bool {
     permission.actual.is_some_and(|actual| Allowance::of(actual) > allowance)
 }
 

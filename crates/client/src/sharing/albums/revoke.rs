@@ -127,14 +127,17 @@ impl AlbumContext<'_> {
         }
 
         // Hide the catalog entry of a copy that has left its link, so that no command can grant views of that copy.
-        if let Holder::Link(id) = holder
-            && let Some(link) = self.record.state.links.get(id)
-            && !link.copies.values().any(|copy| copy == image)
-            && self.catalog.contains_key(image)
-        {
+        if self.has_left_link(holder, *image) && self.catalog.contains_key(image) {
             session.identity.retire_record(*image)?;
         }
         Ok(())
+    }
+
+    /// Whether `holder` is one of the album's links, and no longer lists `copy`.
+    fn has_left_link(&self, holder: &Holder, copy: ImageId) -> bool {
+        let Holder::Link(id) = holder else { return false };
+        let Some(link) = self.record.state.links.get(id) else { return false };
+        !link.copies.values().any(|listed| *listed == copy)
     }
 
     async fn withdraw_offers(&self, plan: &Plan) -> Result<(), ShareError> {

@@ -50,10 +50,11 @@ impl Scan {
     /// Drops the copies that no recipient can ever open again. Otherwise, each expired share link would make all later
     /// commands on a folder fail. Checks only the copies of originals in folders, and no copy that is an input itself.
     pub async fn drop_closed_copies(&mut self, owner: &UserSession) {
-        let inputs: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
-        let found = self.entries.iter().filter(|entry| entry.folder.is_some()).flat_map(copies);
-        let implied: Vec<ImageId> = found.filter(|image| !inputs.contains(image)).copied().collect();
-        let states = self.query_copies(owner, &implied).await;
+        let inputs: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
+        let copies_in_folders = self.entries.iter().filter(|entry| entry.folder.is_some()).flat_map(copies_of);
+        let copies_to_check: Vec<ImageId> =
+            copies_in_folders.filter(|image| !inputs.contains(image)).copied().collect();
+        let states = self.query_copies(owner, &copies_to_check).await;
         self.retain_copies(|image| !matches!(states.get(image), Some(CopyState::Closed)), SkipReason::Closed);
     }
 
@@ -106,11 +107,12 @@ impl Scan {
         }
 
         // A copy that is an input itself is selected in any case.
-        let mut selected: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
-        // The doubtful copies are selected only if their permissions in the cluster concern the user.
+        let mut selected: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
+        // So is the only copy of an original that must select one. All other copies are doubtful: they are selected
+        // only if their permissions in the cluster concern the grantee.
         let mut doubtful = BTreeSet::new();
         for entry in &self.entries {
-            match copies(entry) {
+            match copies_of(entry) {
                 [only] if must_select_copy(entry, change) => {
                     selected.insert(*only);
                 }
@@ -134,7 +136,7 @@ impl Scan {
     /// Fails each original that must select a copy, if it has several and none of them is selected.
     fn fail_ambiguous_originals(&mut self, selected: &BTreeSet<ImageId>, change: PermissionChange) {
         for entry in &mut self.entries {
-            let candidates = copies(entry);
+            let candidates = copies_of(entry);
             let has_selection = candidates.iter().any(|image| selected.contains(image));
             if must_select_copy(entry, change) && candidates.len() > 1 && !has_selection {
                 let copies = candidates.iter().map(|image| describe_copy(*image, &self.catalog)).collect();
@@ -182,8 +184,8 @@ impl Scan {
         if change == PermissionChange::SetsViews {
             self.prefer_copies_with_same_name();
         }
-        let mut scanned: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
-        scanned.extend(self.entries.iter().flat_map(copies));
+        let mut scanned: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
+        scanned.extend(self.entries.iter().flat_map(copies_of));
         links.retain(|link| link.rights.keys().any(|image| scanned.contains(image)));
         if links.len() > 1 {
             let numbers = links.iter().map(|link| link.number.to_string()).collect();
@@ -193,9 +195,9 @@ impl Scan {
 
         // A sealed input that is not in the link is reported as skipped. If its original is an input too, the original
         // selects the link's copy, so the sealed input counts as represented instead.
-        let with_original: BTreeSet<ImageId> = self.entries.iter().flat_map(copies).copied().collect();
+        let with_original: BTreeSet<ImageId> = self.entries.iter().flat_map(copies_of).copied().collect();
         for entry in &mut self.entries {
-            let Some(image) = direct_image(entry) else { continue };
+            let Some(image) = sealed_input(entry) else { continue };
             if link.rights.contains_key(&image) {
                 continue;
             }
@@ -276,14 +278,14 @@ async fn links_named(owner: &UserSession, name: &str) -> Vec<DecryptedShareLink>
 }
 
 /// Returns the image that an entry identifies directly, as a sealed file or an ID.
-fn direct_image(entry: &Entry) -> Option<ImageId> {
+fn sealed_input(entry: &Entry) -> Option<ImageId> {
     match entry.kind {
         EntryKind::Sealed { image, .. } | EntryKind::Id(image) => Some(image),
         _ => None,
     }
 }
 
-fn copies(entry: &Entry) -> &[ImageId] {
+fn copies_of(entry: &Entry) -> &[ImageId] {
     match &entry.kind {
         EntryKind::Original { copies, .. } => copies,
         _ => &[],

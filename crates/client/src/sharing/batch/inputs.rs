@@ -24,7 +24,7 @@ pub struct BatchInputs {
     failed_paths: Vec<PathBuf>,
     arguments: Vec<PathBuf>,
     has_folder: bool,
-    /// The arguments that stay the same when the command is repeated. See [`may_be_result`].
+    /// The arguments that stay the same when the command is repeated. See [`may_be_earlier_output`].
     stable_arguments: Vec<PathBuf>,
     /// Supplies the options, headers and catalog. Its `entries` are empty, because planning has consumed them.
     scan: Scan,
@@ -49,7 +49,7 @@ impl BatchInputs {
         // An entry that was not found in a folder is an argument.
         for argument in entries.iter().filter(|entry| entry.folder.is_none()) {
             arguments.push(argument.path.clone());
-            if !may_be_result(&argument.kind, scan.options.wanted) {
+            if !may_be_earlier_output(&argument.kind, scan.options.wanted) {
                 stable_arguments.push(argument.path.clone());
             }
             if matches!(argument.kind, EntryKind::Folder) {
@@ -149,8 +149,8 @@ impl BatchInputs {
         if !self.has_folder {
             return Vec::new();
         }
-        let implied = self.images.iter().filter(|image| image.original.is_some());
-        implied.flat_map(|image| self.files_of(image)).filter(|path| path.exists()).collect()
+        let selected_by_original = self.images.iter().filter(|image| image.original.is_some());
+        selected_by_original.flat_map(|image| self.files_of(image)).filter(|path| path.exists()).collect()
     }
 
     /// Returns the IDs of the sealed images.
@@ -178,19 +178,22 @@ impl BatchInputs {
         if let Some(file) = self.scan.piped.get(path) {
             return Ok(file.clone());
         }
-        let is_from_catalog = image.files.is_empty();
-        match read_sealed(path, self.limits()) {
-            Ok(file) if Some(file.image) == image.id => Ok(file),
-            Err(error) if !is_from_catalog => Err(error),
-            // The path now holds another image, or the catalog's path is out of date.
-            _ => Err(BatchError::Moved { location: path.display().to_string() }),
-        }
+        let moved = || BatchError::Moved { location: path.display().to_string() };
+        let is_path_from_catalog = image.files.is_empty();
+        let file = match read_sealed(path, self.limits()) {
+            Ok(file) => file,
+            // The catalog's path is out of date.
+            Err(_) if is_path_from_catalog => return Err(moved()),
+            Err(error) => return Err(error),
+        };
+        let holds_same_image = Some(file.image) == image.id;
+        if holds_same_image { Ok(file) } else { Err(moved()) }
     }
 }
 
 /// Whether the command produces files of this kind. When the command is repeated, a pattern such as `trip/*` also
 /// matches the first run's results, so such arguments must not affect the fingerprint.
-fn may_be_result(kind: &EntryKind, wanted: Wanted) -> bool {
+fn may_be_earlier_output(kind: &EntryKind, wanted: Wanted) -> bool {
     match wanted {
         Wanted::Originals => matches!(kind, EntryKind::Sealed { .. } | EntryKind::Damaged(_)),
         Wanted::Sealed => matches!(kind, EntryKind::Original { .. }),

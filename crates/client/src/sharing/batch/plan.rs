@@ -10,7 +10,7 @@
 //! | An original that leads to sealed images | Selects them | Selects them |
 //! | The unwanted half of a pair of original and sealed file | Ignored | Ignored |
 //! | Another path to a selected image | Skipped, and kept as a fallback | The same |
-//! | Anything else | Skipped | Fails if sealed images are wanted, and is selected otherwise |
+//! | Any other image of the unwanted kind | Skipped | An original fails, and a sealed file is selected |
 //!
 //! If a command wants originals and a folder has none, the folder's sealed images are selected instead, so that
 //! `client share` can offer them. A folder in which nothing is selected fails.
@@ -199,29 +199,39 @@ enum Decision {
 
 fn decide(kind: EntryKind, wanted: Wanted, place: Place) -> Decision {
     let wants_originals = wanted == Wanted::Originals;
+    let skips_sealed_files = wants_originals && place.is_among_originals;
     match kind {
-        EntryKind::Original { file_number, copies, .. } => {
-            if wants_originals {
-                Decision::SelectFile(Identity::Original(file_number))
-            } else if !copies.is_empty() {
-                Decision::SelectCopies(copies)
-            } else if place.is_paired {
+        EntryKind::Original { file_number, copies, .. } => match wanted {
+            Wanted::Originals => Decision::SelectFile(Identity::Original(file_number)),
+            Wanted::Sealed => decide_unwanted_original(copies, place),
+        },
+        EntryKind::Sealed { image, .. } => {
+            if wants_originals && place.is_paired {
                 Decision::Ignore
-            } else if place.is_argument {
-                Decision::Fail(ImageError::NotSealed.into())
+            } else if skips_sealed_files {
+                Decision::Skip(SkipReason::Sealed)
             } else {
-                Decision::Skip(SkipReason::NotSealed)
+                Decision::SelectFile(Identity::Sealed(image))
             }
         }
-        EntryKind::Sealed { .. } if wants_originals && place.is_paired => Decision::Ignore,
-        EntryKind::Sealed { .. } | EntryKind::Damaged(_) if wants_originals && place.is_among_originals => {
-            Decision::Skip(SkipReason::Sealed)
-        }
-        EntryKind::Sealed { image, .. } => Decision::SelectFile(Identity::Sealed(image)),
+        EntryKind::Damaged(_) if skips_sealed_files => Decision::Skip(SkipReason::Sealed),
+        EntryKind::Damaged(error) | EntryKind::Failed(error) => Decision::Fail(error),
         EntryKind::Id(image) => Decision::SelectId(image),
         EntryKind::Folder | EntryKind::Represented => Decision::Ignore,
         EntryKind::Skipped(reason) => Decision::Skip(reason),
-        EntryKind::Damaged(error) | EntryKind::Failed(error) => Decision::Fail(error),
+    }
+}
+
+/// Decides what a command that wants sealed images does with an original. `copies` were sealed from that original.
+fn decide_unwanted_original(copies: Vec<ImageId>, place: Place) -> Decision {
+    if !copies.is_empty() {
+        Decision::SelectCopies(copies)
+    } else if place.is_paired {
+        Decision::Ignore
+    } else if place.is_argument {
+        Decision::Fail(ImageError::NotSealed.into())
+    } else {
+        Decision::Skip(SkipReason::NotSealed)
     }
 }
 
@@ -242,18 +252,33 @@ fn find_pairs(entries: &[Entry], wanted: Wanted) -> BTreeSet<usize> {
         let by_exact_name = originals_by_sealed_path.get(&entry.path);
         let by_numbered_name = without_number(&entry.path).and_then(|path| originals_by_sealed_path.get(&path));
         let candidates = by_exact_name.into_iter().chain(by_numbered_name).flatten();
-        // A file from another user is not in the catalog, so only its name can pair it. That is not enough for a
-        // command that wants originals, such as `share`, which treats the file as a separate image.
-        let is_name_enough = catalog_hash.is_none() && wanted == Wanted::Sealed;
         for &(original_index, original_hash) in candidates {
-            // If the command uses no catalog, both hashes are `None` and therefore match.
-            if catalog_hash == original_hash || is_name_enough {
+            if hashes_allow_pair(catalog_hash.as_ref(), original_hash.as_ref(), wanted) {
                 paired.insert(index);
                 paired.insert(original_index);
             }
         }
     }
     paired
+}
+
+/// Whether a sealed file and an original with matching names are a pair. `catalog_hash` is the hash that the catalog
+/// records for the sealed file's original.
+fn hashes_allow_pair(
+    catalog_hash: Option<&OriginalImageHash>,
+    original_hash: Option<&OriginalImageHash>,
+    wanted: Wanted,
+) -> bool {
+    if catalog_hash.is_some() {
+        return catalog_hash == original_hash;
+    }
+    if original_hash.is_none() {
+        // Neither hash is known, e.g. because the command uses no catalog, so the names decide.
+        return true;
+    }
+    // The catalog does not know the sealed file, which may be another user's. A command that wants originals, such as
+    // `share`, treats that file as a separate image.
+    wanted == Wanted::Sealed
 }
 
 /// Turns `a-2.png` into `a.png`.

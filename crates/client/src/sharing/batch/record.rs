@@ -41,7 +41,7 @@ pub struct BatchRecord<T> {
 struct RecordFile {
     directory: SecretDirectory,
     name: String,
-    file: File,
+    handle: File,
 }
 
 impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
@@ -70,8 +70,8 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         remove_expired(&directory, now)?;
         let name = blake3::hash(fingerprint.as_bytes()).to_string();
         let locked_file = directory.open_locked(&name)?;
-        let file = RecordFile { file: locked_file, directory, name };
-        let earlier = read_or_start(&file.file, now).map_err(|source| file.error(source))?;
+        let file = RecordFile { handle: locked_file, directory, name };
+        let earlier = read_or_start(&file.handle, now).map_err(|source| file.error(source))?;
         Ok(BatchRecord { file: Some(file), earlier, pending_images: AtomicUsize::new(image_count) })
     }
 
@@ -102,14 +102,14 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         // The line break comes first, so that this line is not appended to one that a crash left incomplete.
         let mut line = vec![b'\n'];
         serde_json::to_writer(&mut line, &(key, result)).map_err(|error| file.error(error.into()))?;
-        (&file.file).write_all(&line).map_err(|source| file.error(source))
+        (&file.handle).write_all(&line).map_err(|source| file.error(source))
     }
 
     /// Like [`note`](Self::note), but survives a power loss.
     pub fn note_durably(&self, key: &str, result: &T) -> Result<(), SecretsError> {
         self.note(key, result)?;
         let Some(file) = &self.file else { return Ok(()) };
-        sync_file(&file.file).map_err(|source| file.error(source))
+        sync_file(&file.handle).map_err(|source| file.error(source))
     }
 
     /// Counts an image as finished, unless `result` leaves it pending, and returns `result` unchanged. Removes the
@@ -132,7 +132,7 @@ impl RecordFile {
     fn remove(&self) -> Result<(), SecretsError> {
         // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
         // Empty the file first, so that they do not resume a finished batch.
-        self.file.set_len(0).map_err(|source| self.error(source))?;
+        self.handle.set_len(0).map_err(|source| self.error(source))?;
         self.directory.remove(&self.name)
     }
 
@@ -265,7 +265,7 @@ mod tests {
             let record = open(root.path(), "view", START);
             record.note("a", &11).unwrap();
             record.note("b", &22).unwrap();
-            record.file.unwrap().file.set_len(length as u64).unwrap();
+            record.file.unwrap().handle.set_len(length as u64).unwrap();
             open(root.path(), "view", START).note("c", &33).unwrap();
 
             let mut expected = [11, 22][..whole[..length].matches(']').count()].to_vec();

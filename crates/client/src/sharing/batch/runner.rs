@@ -31,17 +31,20 @@ pub async fn run_in_order<F: Future, B>(
     mut report: impl FnMut(usize, F::Output) -> ControlFlow<B>,
 ) -> ControlFlow<B> {
     // Publishes the number of reported items, for which each `Turn` waits.
-    let turns = watch::Sender::new(0);
+    let reported_sender = watch::Sender::new(0);
     let mut running = FuturesOrdered::new();
     let mut reported = 0;
     while reported < count {
-        let next = reported + running.len();
-        let may_start_another = next < count && running.len() < MAX_UNREPORTED;
-        let finished = if !may_start_another {
+        let next_index = reported + running.len();
+        let is_at_limit = running.len() >= MAX_UNREPORTED;
+        let have_all_started = next_index >= count;
+        let oldest_result = if have_all_started || is_at_limit {
+            // No item can start, so wait for the oldest one.
             running.next().await
         } else if running.is_empty() || link_has_capacity(cluster) {
-            let turn = Turn { index: next, reported: turns.subscribe() };
-            running.push_back(work(next, turn));
+            // Start an item. One item may always run, even if the link is busy.
+            let turn = Turn { index: next_index, reported: reported_sender.subscribe() };
+            running.push_back(work(next_index, turn));
             // Poll once without waiting, so that the new item claims its share of the link before the next check.
             running.next().now_or_never().flatten()
         } else {
@@ -49,10 +52,10 @@ pub async fn run_in_order<F: Future, B>(
             timeout(CAPACITY_CHECK_INTERVAL, running.next()).await.unwrap_or(None)
         };
 
-        if let Some(result) = finished {
+        if let Some(result) = oldest_result {
             report(reported, result)?;
             reported += 1;
-            turns.send_replace(reported);
+            reported_sender.send_replace(reported);
             // Work without network requests never yields, so yield here to let the caller notice Ctrl-C. After the last
             // item, there is nothing left to interrupt.
             if reported < count {

@@ -62,7 +62,7 @@ impl Scan {
         };
         for path in arguments {
             let index = scan.entries.len();
-            let kind = scan.describe_argument(path).unwrap_or_else(EntryKind::Failed);
+            let kind = scan.scan_argument(path).unwrap_or_else(EntryKind::Failed);
             let is_folder = matches!(kind, EntryKind::Folder);
             scan.entries.push(Entry { path: path.clone(), folder: None, kind });
             if is_folder {
@@ -83,12 +83,15 @@ impl Scan {
     /// Finds out which images `owner` has sealed from each original on this machine.
     pub fn match_catalog(&mut self, owner: &UserIdentity) {
         let has_originals = self.entries.iter().any(|entry| matches!(entry.kind, EntryKind::Original { .. }));
-        let has_sealed_files = !self.headers.is_empty();
-        // A command that wants originals needs the catalog only to pair them with sealed files among the inputs.
-        let is_needed = self.options.wanted == Wanted::Sealed || has_sealed_files;
-        if !has_originals || !is_needed {
+        if !has_originals {
             return;
         }
+        let has_sealed_files = !self.headers.is_empty();
+        if self.options.wanted == Wanted::Originals && !has_sealed_files {
+            // Such a command uses the catalog only to pair originals with sealed inputs, and there are none.
+            return;
+        }
+
         let records = owner.readable_catalog_entries();
         self.catalog.extend(records.readable.into_iter().map(|record| (record.image, record)));
         self.add_hashes();
@@ -168,14 +171,16 @@ impl Scan {
 
     /// Returns the ID prefix of an entry that could not be found in the local catalog.
     fn unresolved_id(&self, entry: &Entry) -> Option<String> {
-        match entry.kind {
-            EntryKind::Failed(BatchError::AmbiguousId { .. }) => None,
-            EntryKind::Failed(_) if self.options.store.is_some() => as_id_prefix(&entry.path),
-            _ => None,
+        let EntryKind::Failed(error) = &entry.kind else { return None };
+        if matches!(error, BatchError::AmbiguousId { .. }) {
+            // The catalog has this prefix, several times.
+            return None;
         }
+        let accepts_ids = self.options.store.is_some();
+        if accepts_ids { as_id_prefix(&entry.path) } else { None }
     }
 
-    fn describe_argument(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
+    fn scan_argument(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
         if let Some(store) = &self.options.store
             && let Some(prefix) = as_id_prefix(path)
         {
@@ -185,61 +190,59 @@ impl Scan {
             return Ok(EntryKind::Id(image));
         }
         if is_pipe(path) {
-            return self.describe_pipe(path);
+            return self.scan_pipe(path);
         }
         if path.is_dir() {
             return Ok(EntryKind::Folder);
         }
         let first_bytes = read_prefix(path).map_err(|error| unreadable(path, error))?;
-        Ok(self.describe_file(path, &first_bytes))
+        Ok(self.scan_file(path, &first_bytes))
     }
 
     /// A pipe can be read only once. An original is left unread for the command, and a sealed file is kept in memory.
-    fn describe_pipe(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
+    fn scan_pipe(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
         if self.options.wanted == Wanted::Originals {
-            return Ok(self.describe_original(path));
+            return Ok(self.register_original(path));
         }
         let file = read_sealed(path, &self.options.limits)?;
         self.piped.insert(path.to_owned(), file.clone());
-        Ok(self.describe_sealed(file))
+        Ok(self.register_sealed(file))
     }
 
-    /// Adds an entry for everything in `directory`. `folder` is the entry index of the argument that is being scanned,
+    /// Adds an entry for everything in `directory`. `argument_index` locates the entry of the folder argument,
     /// which is `directory` itself or one of its ancestors.
-    fn add_contents(&mut self, directory: &Path, folder: usize) {
+    fn add_contents(&mut self, directory: &Path, argument_index: usize) {
         let paths = match list_folder(directory) {
             Ok(paths) => paths,
             Err(source) => {
                 let kind = EntryKind::Failed(BatchError::UnreadableFolder { path: directory.to_owned(), source });
-                self.entries.push(Entry { path: directory.to_owned(), folder: Some(folder), kind });
+                self.entries.push(Entry { path: directory.to_owned(), folder: Some(argument_index), kind });
                 return;
             }
         };
         for path in paths {
             let kind = if !path.is_dir() {
-                self.describe_found_file(&path)
+                self.scan_found_file(&path)
             } else if !self.options.is_recursive {
                 EntryKind::Skipped(SkipReason::Subfolder)
             } else if path.is_symlink() {
                 // Symbolic links to folders can form a cycle.
                 EntryKind::Skipped(SkipReason::LinkedFolder)
             } else {
-                self.add_contents(&path, folder);
+                self.add_contents(&path, argument_index);
                 continue;
             };
-            self.entries.push(Entry { path, folder: Some(folder), kind });
+            self.entries.push(Entry { path, folder: Some(argument_index), kind });
         }
     }
 
-    fn describe_found_file(&mut self, path: &Path) -> EntryKind {
+    fn scan_found_file(&mut self, path: &Path) -> EntryKind {
         // Opening a pipe would block.
         if is_pipe(path) {
             return EntryKind::Skipped(SkipReason::Unsupported);
         }
         match read_prefix(path) {
-            Ok(first_bytes) if ImageFileFormat::detect(&first_bytes).is_some() => {
-                self.describe_file(path, &first_bytes)
-            }
+            Ok(first_bytes) if ImageFileFormat::detect(&first_bytes).is_some() => self.scan_file(path, &first_bytes),
             Ok(_) => EntryKind::Skipped(SkipReason::Unsupported),
             Err(_) => EntryKind::Skipped(SkipReason::Unreadable),
         }
@@ -247,25 +250,25 @@ impl Scan {
 
     /// Classifies a file as sealed, damaged or original. A sealed file that other software has re-encoded lacks the
     /// usual first bytes, so only parsing it tells it apart from an original.
-    fn describe_file(&mut self, path: &Path, first_bytes: &[u8]) -> EntryKind {
+    fn scan_file(&mut self, path: &Path, first_bytes: &[u8]) -> EntryKind {
         let may_be_sealed = has_sealed_prefix(first_bytes) || may_be_reencoded(first_bytes);
         if !may_be_sealed {
-            return self.describe_original(path);
+            return self.register_original(path);
         }
         match read_sealed(path, &self.options.limits) {
-            Ok(file) => self.describe_sealed(file),
+            Ok(file) => self.register_sealed(file),
             Err(error) if has_sealed_prefix(first_bytes) => EntryKind::Damaged(error),
-            Err(_) => self.describe_original(path),
+            Err(_) => self.register_original(path),
         }
     }
 
-    fn describe_sealed(&mut self, file: SealedImageFile) -> EntryKind {
+    fn register_sealed(&mut self, file: SealedImageFile) -> EntryKind {
         let image = file.image;
         self.headers.insert(image, SealedImageFile { bytes: Bytes::new(), ..file });
         EntryKind::Sealed { image, original: None }
     }
 
-    fn describe_original(&mut self, path: &Path) -> EntryKind {
+    fn register_original(&mut self, path: &Path) -> EntryKind {
         // A file's number is the index of its first entry.
         let next_index = self.entries.len();
         let file_number = if path.is_file()

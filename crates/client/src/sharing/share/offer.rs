@@ -80,35 +80,46 @@ impl Sharer<'_> {
         let index = SealedImageIndex::new(self.session.identity.catalog_entries()?);
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
         let reused: Mutex<Vec<ImageId>> = Mutex::default();
-        let share = async |source: &ImageSource| {
-            // Images with the same output path ("namesakes") are saved one at a time, so they are numbered in order.
-            let output_path_guard = self.wait_for_namesakes(source).await;
-            let contents = source.read(&self.request.limits).await?;
-            let mut sealed = self.seal_or_reuse(source, contents, &quotas, &index).await?;
-            drop(output_path_guard);
-
-            let is_reused = sealed.shared.encryption.is_none();
-            if is_reused {
-                reused.lock().push(sealed.file.image);
-                self.session.set_quotas(&sealed.file, &quotas).await?;
-            }
-            match self.offer(&mut sealed, recipients).await {
-                Ok(()) => Ok(sealed.shared),
-                Err(error) => Err(self.not_offered_error(sealed.shared, recipients, error)),
-            }
-        };
+        let share =
+            async |source: &ImageSource| self.seal_and_offer_one(source, recipients, &quotas, &index, &reused).await;
         let report = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
             Ok(shared) => self.report_image(shared),
             Err(error) => self.fail(Some(source.label()), error),
         };
-        let finished = self.report_each(images, share, report).await;
+        let share_result = self.report_each(images, share, report).await;
 
         // A reused image may be in an album. Record that it was also shared directly, even if the batch stopped early,
         // so that a removal from the album does not revoke these views.
         let names: Vec<&str> = recipients.iter().map(|(user, _)| user.name.as_str()).collect();
-        let recorded = self.session.identity.record_direct_shares(&reused.into_inner(), &names);
-        finished?;
-        Ok(recorded?)
+        let record_result = self.session.identity.record_direct_shares(&reused.into_inner(), &names);
+        share_result?;
+        Ok(record_result?)
+    }
+
+    /// Shares one image. If an existing sealed file is used, adds the image to `reused`, even if a later step fails.
+    async fn seal_and_offer_one(
+        &self,
+        source: &ImageSource,
+        recipients: &[(User, u64)],
+        quotas: &BTreeMap<UserId, u64>,
+        index: &SealedImageIndex,
+        reused: &Mutex<Vec<ImageId>>,
+    ) -> Result<SharedImage, ShareError> {
+        // Images with the same output path ("namesakes") are saved one at a time, so they are numbered in order.
+        let output_path_guard = self.wait_for_namesakes(source).await;
+        let contents = source.read(&self.request.limits).await?;
+        let mut sealed = self.seal_or_reuse(source, contents, quotas, index).await?;
+        drop(output_path_guard);
+
+        let is_reused = sealed.shared.encryption.is_none();
+        if is_reused {
+            reused.lock().push(sealed.file.image);
+            self.session.set_quotas(&sealed.file, quotas).await?;
+        }
+        match self.offer(&mut sealed, recipients).await {
+            Ok(()) => Ok(sealed.shared),
+            Err(error) => Err(self.not_offered_error(sealed.shared, recipients, error)),
+        }
     }
 
     /// Returns the sealed file for `source`. A new file has `quotas` in its header. For a reused file, the caller must
@@ -124,10 +135,10 @@ impl Sharer<'_> {
         if matches!(ImageFileFormat::detect(&contents), Some(ImageFileFormat::Png | ImageFileFormat::WebP))
             && let Ok(file) = SealedImageFile::parse(contents.clone(), self.request.limits.clone())
         {
-            return self.adopt(source, file).await;
+            return self.adopt_sealed_input(source, file).await;
         }
         let hash = OriginalImageHash::from_bytes(&contents);
-        let mut sealed = match self.find_sealed(source, index.get(&hash)).await? {
+        let mut sealed = match self.claim_reusable_file(source, index.get(&hash)).await? {
             Some((file, path)) => self.add_to_catalog(source, file, path, Some(hash))?,
             None => self.seal(source, &contents, quotas, hash).await?,
         };
@@ -177,7 +188,7 @@ impl Sharer<'_> {
     }
 
     /// Accepts an input that is already sealed, if the user owns it.
-    async fn adopt(&self, source: &ImageSource, file: SealedImageFile) -> Result<SealedImage, ShareError> {
+    async fn adopt_sealed_input(&self, source: &ImageSource, file: SealedImageFile) -> Result<SealedImage, ShareError> {
         if self.request.expires_in.is_some() {
             return Err(ShareError::ExpiryOfEncrypted { image: source.label() });
         }
@@ -208,9 +219,9 @@ impl Sharer<'_> {
         if self.is_expired(file).await? { Ok(Some(ShareWarning::Expired { image })) } else { Ok(None) }
     }
 
-    /// Finds a usable file among `candidates`, the images sealed from the same original. It must be where a new file
+    /// Claims a usable file among `candidates`, the images sealed from the same original. Looks only where a new file
     /// would be saved: under the default name, or under a numbered one.
-    async fn find_sealed(
+    async fn claim_reusable_file(
         &self,
         source: &ImageSource,
         candidates: &[CatalogEntry],

@@ -53,17 +53,18 @@ impl ShareRequest {
         self.expires_in.map(|delay| UnixMillis(unix_millis().saturating_add(millis(delay))))
     }
 
-    /// Returns the expiry of a link that is created now. The cluster checks the maximum lifetime against its own clock,
-    /// so the expiry is capped at that maximum minus the allowed clock skew.
+    /// Returns the expiry of a link that is created now.
     pub(in crate::sharing) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
         let ttl = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
-        let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
-        let until = unix_millis().saturating_add(ttl);
+        let requested = unix_millis().saturating_add(ttl);
         if ttl > MAX_LINK_TTL_MS {
-            // Leave an excessive lifetime uncapped, so that creating the link fails instead of silently shortening it.
-            return UnixMillis(until);
+            // Leave an excessive lifetime as it is, so that creating the link fails instead of silently shortening it.
+            return UnixMillis(requested);
         }
-        UnixMillis(until.min(latest))
+        // The cluster checks the lifetime against its own clock. Keep a margin, so that clock skew cannot push a valid
+        // lifetime over the maximum.
+        let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
+        UnixMillis(requested.min(latest))
     }
 }
 

@@ -159,8 +159,10 @@ async fn simulate_failure(cluster: &Cluster, node: NodeId) -> FaultButtonOutcome
     FaultButtonOutcome::Done(format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()))
 }
 
+type UnreachedNodeNames = Vec<String>;
+
 /// Converts the result of [`apply_link_faults`] to an outcome. Appends the nodes that did not respond to `message`.
-fn link_outcome(result: Result<Vec<String>, String>, message: String) -> FaultButtonOutcome {
+fn link_outcome(result: Result<UnreachedNodeNames, String>, message: String) -> FaultButtonOutcome {
     match result {
         Ok(unreached) if unreached.is_empty() => FaultButtonOutcome::Done(message),
         Ok(unreached) => FaultButtonOutcome::Done(format!(
@@ -236,7 +238,7 @@ enum NetworkChange {
 }
 
 /// Applies `change` on every reachable node, and returns the names of the unreachable nodes.
-async fn apply_link_faults(cluster: &Cluster, change: NetworkChange) -> Result<Vec<String>, String> {
+async fn apply_link_faults(cluster: &Cluster, change: NetworkChange) -> Result<UnreachedNodeNames, String> {
     let reports = cluster.status().await;
     let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
     // Standby nodes have no network links.

@@ -42,7 +42,7 @@ const RATE_SAMPLES: usize = 5;
 pub struct ClusterMonitor {
     history: Mutex<DashboardHistory>,
     last_request: Mutex<MonotonicTime>,
-    wake: Notify,
+    frames_requested: Notify,
 }
 
 /// When the monitor consumes polls.
@@ -61,7 +61,7 @@ impl ClusterMonitor {
     /// Returns the frames after `after`. Each call keeps [`run`](Self::run) polling.
     pub fn frames_after(&self, after: u64) -> DashboardUpdate {
         *self.last_request.lock() = now();
-        self.wake.notify_one();
+        self.frames_requested.notify_one();
         self.history().after(after)
     }
 
@@ -90,21 +90,28 @@ impl ClusterMonitor {
         cluster: Cluster,
         stats: Option<SharedRequestStats>,
     ) {
-        let mut poller = DashboardPoller { cluster, stats, state: DashboardPollState::default() };
+        let mut builder = FrameBuilder { cluster, stats, state: DashboardPollState::default() };
         let mut ticks = Ticker::new(POLL_INTERVAL);
         loop {
             if schedule == PollSchedule::WhilePageIsOpen {
-                // Sleep until a page requests frames. The inner loop then polls until all pages are closed.
-                self.wake.notified().await;
+                self.frames_requested.notified().await;
             }
-            while schedule == PollSchedule::Always || self.is_page_open() {
+            while self.should_poll(schedule) {
                 ticks.tick().await;
                 let Some(poll) = polls.next().await else { return };
-                let (frame, events) = poller.process_poll(poll).await;
+                let (frame, events) = builder.process_poll(poll).await;
                 let mut history = self.history();
                 history.add_events(events, MAX_EVENTS);
                 history.push(frame, MAX_FRAMES);
             }
+            // All pages are closed, so go back to waiting for a request.
+        }
+    }
+
+    fn should_poll(&self, schedule: PollSchedule) -> bool {
+        match schedule {
+            PollSchedule::Always => true,
+            PollSchedule::WhilePageIsOpen => self.is_page_open(),
         }
     }
 
@@ -114,7 +121,7 @@ impl ClusterMonitor {
 }
 
 /// Converts polls to frames.
-struct DashboardPoller {
+struct FrameBuilder {
     cluster: Cluster,
     stats: Option<SharedRequestStats>,
     state: DashboardPollState,
@@ -126,7 +133,7 @@ struct DashboardPollState {
     /// Unix time in milliseconds of the last response from any node.
     last_contact: Option<u64>,
     /// The most recent coordinator. It is retained while the cluster has none.
-    coordinator: Option<ElectedCoordinator>,
+    last_coordinator: Option<ElectedCoordinator>,
     election: Option<ElectionResult>,
     /// Recent samples of each node's completed job count, oldest first.
     job_counts: BTreeMap<NodeId, VecDeque<JobCountSample>>,
@@ -138,7 +145,7 @@ struct JobCountSample {
     jobs_done: u64,
 }
 
-impl DashboardPoller {
+impl FrameBuilder {
     /// Updates the state with a poll. Returns the new frame, and the events to add to the page's timeline.
     async fn process_poll(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
         let ClusterPollResult { overview, events, .. } = poll;
@@ -157,7 +164,7 @@ impl DashboardPoller {
         }
 
         let nodes: Vec<NodeObservation> =
-            overview.nodes.iter().map(|row| self.state.observe(row, &overview, poll_time)).collect();
+            overview.nodes.iter().map(|row| self.state.sample_node(row, &overview, poll_time)).collect();
         let metrics = match &self.stats {
             Some(stats) => stats.metrics(),
             None => estimate_metrics(&overview, &nodes),
@@ -167,7 +174,7 @@ impl DashboardPoller {
             heard: self.state.last_contact,
             nodes,
             coordinator: overview.coordinator,
-            last: self.state.coordinator,
+            last: self.state.last_coordinator,
             election: self.state.election.clone(),
             figures: Some(metrics),
             refusal: self.cluster.non_retryable_error().map(|error| error.to_string()),
@@ -181,11 +188,11 @@ impl DashboardPoller {
     /// Updates the most recent coordinator and the election that chose it.
     async fn update_election(&mut self, overview: &ClusterOverview, events: Vec<NodeEvent>) {
         if overview.coordinator.is_some() {
-            self.state.coordinator = overview.coordinator;
+            self.state.last_coordinator = overview.coordinator;
         }
         for event in events {
             if let NodeEventKind::Elected(result) = event.what
-                && Some(result.coordinator) == self.state.coordinator
+                && Some(result.coordinator) == self.state.last_coordinator
             {
                 self.state.election = Some(result);
             }
@@ -215,7 +222,12 @@ impl DashboardPollState {
     }
 
     /// Describes one node for the frame, and samples its job count.
-    fn observe(&mut self, row: &NodeOverview, overview: &ClusterOverview, poll_time: MonotonicTime) -> NodeObservation {
+    fn sample_node(
+        &mut self,
+        row: &NodeOverview,
+        overview: &ClusterOverview,
+        poll_time: MonotonicTime,
+    ) -> NodeObservation {
         let Some(status) = &row.status else {
             // The node did not respond to this process, but its peers may still have heard from it.
             let is_heard = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);

@@ -33,14 +33,14 @@ struct RequestStatsInner {
     latencies: LatencyDistribution,
     /// The number of warm-up requests that succeeded only after the warm-up had ended.
     late_warm_up_responses: u64,
-    first: Option<FirstResult>,
+    first_result: Option<FirstResult>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
     /// When the last response arrived.
     last_response: Option<MonotonicTime>,
     longest_gap: Duration,
     /// The final summary, set when the run ends.
-    summary: Vec<String>,
+    final_summary: Vec<String>,
     /// The report's numbers, set when the run ends.
     final_totals: Option<RunTotals>,
 }
@@ -80,7 +80,7 @@ pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, aft
     if latency.is_some()
         && let Some(elapsed) = after_warm_up
     {
-        counters.first.get_or_insert(FirstResult { at: timestamp, elapsed });
+        counters.first_result.get_or_insert(FirstResult { at: timestamp, elapsed });
         counters.late_warm_up_responses += 1;
         counters.record_gap(timestamp);
     }
@@ -93,7 +93,7 @@ impl SharedRequestStats {
         let mut counters = self.lock_and_prune(timestamp);
         let latency = response.map(|(_, latency)| latency);
         counters.recent.push_back(CompletedRequest { at: timestamp, latency });
-        counters.first.get_or_insert(FirstResult { at: timestamp, elapsed: latency.unwrap_or_default() });
+        counters.first_result.get_or_insert(FirstResult { at: timestamp, elapsed: latency.unwrap_or_default() });
         let Some((node, latency)) = response else {
             counters.failed += 1;
             return;
@@ -133,7 +133,7 @@ impl SharedRequestStats {
             return Some(totals.clone());
         }
 
-        let first = counters.first?;
+        let first = counters.first_result?;
         let elapsed = timestamp.since(first.at) + first.elapsed;
         let succeeded = counters.latencies.count();
         let requests = succeeded + counters.failed;
@@ -159,16 +159,16 @@ impl SharedRequestStats {
 
     /// Ends the run and sets the summary that the page displays.
     pub fn finish(&self, summary: Vec<String>) {
-        self.lock_and_prune(now()).summary = summary;
+        self.lock_and_prune(now()).final_summary = summary;
     }
 
     /// Returns the final summary, or a progress summary while the run is active.
     pub fn summary(&self) -> Vec<String> {
         let counters = self.lock_and_prune(now());
-        if !counters.summary.is_empty() {
-            return counters.summary.clone();
+        if !counters.final_summary.is_empty() {
+            return counters.final_summary.clone();
         }
-        if counters.first.is_none() {
+        if counters.first_result.is_none() {
             return Vec::new();
         }
         let succeeded: u64 = counters.by_node.values().sum();

@@ -238,16 +238,7 @@ impl<'a> QuorumAnalysis<'a> {
         let majority_partition =
             partitions.iter().find(|partition| partition.intersection(&voters).count() >= quorum).cloned();
 
-        let mut leader = None;
-        if let Some(coordinator) = observation.coordinator
-            && let Some(partition) = &majority_partition
-        {
-            let has_quorum =
-                nodes.iter().any(|observed| observed.node == Some(coordinator.node) && !observed.is_without_quorum);
-            if has_quorum && partition.contains(&coordinator.node) {
-                leader = Some(coordinator);
-            }
-        }
+        let leader = majority_partition.as_ref().and_then(|partition| find_leader(observation, partition));
         QuorumAnalysis { observation, voters, voter_count, quorum, partitions, majority_partition, leader }
     }
 
@@ -283,7 +274,7 @@ impl<'a> QuorumAnalysis<'a> {
     fn details(&self) -> String {
         let mut sentences = Vec::new();
         if self.partitions.len() > 1 {
-            sentences.push(describe_partition(&self.partitions, self.majority_partition.as_ref()));
+            sentences.push(describe_network_split(&self.partitions, self.majority_partition.as_ref()));
         }
         if let Some(election) = self.leader_election() {
             sentences.push(describe_election(election));
@@ -324,7 +315,7 @@ impl<'a> QuorumAnalysis<'a> {
 
     fn display_node(&self, observed: &NodeObservation) -> NodeDisplay {
         let is_leader = self.leader.is_some_and(|leader| Some(leader.node) == observed.node);
-        let (kind, label, note) = appearance(observed, is_leader, self.is_partitioned(observed));
+        let Appearance { kind, label, note } = appearance(observed, is_leader, self.is_partitioned(observed));
         let NodeObservation { node, load, jobs_per_s, term, lag, .. } = *observed;
         NodeDisplay { node, kind, word: label, note, load, jobs_per_s, term, lag }
     }
@@ -380,6 +371,14 @@ impl<'a> QuorumAnalysis<'a> {
     }
 }
 
+/// Returns the reported coordinator, if it has a quorum and is in the majority partition.
+fn find_leader(observation: &ClusterObservation, majority_partition: &BTreeSet<NodeId>) -> Option<ElectedCoordinator> {
+    let coordinator = observation.coordinator?;
+    let mut own_reports = observation.nodes.iter().filter(|observed| observed.node == Some(coordinator.node));
+    let has_quorum = own_reports.any(|observed| !observed.is_without_quorum);
+    if has_quorum && majority_partition.contains(&coordinator.node) { Some(coordinator) } else { None }
+}
+
 /// Groups the live nodes into network partitions.
 fn find_partitions(nodes: &[NodeObservation]) -> Vec<BTreeSet<NodeId>> {
     let mut cut_peers = BTreeMap::new();
@@ -420,7 +419,7 @@ fn unavailable(subject: &str, why: String) -> ServiceAvailability {
 }
 
 /// Describes which partition has the majority.
-fn describe_partition(partitions: &[BTreeSet<NodeId>], majority_partition: Option<&BTreeSet<NodeId>>) -> String {
+fn describe_network_split(partitions: &[BTreeSet<NodeId>], majority_partition: Option<&BTreeSet<NodeId>>) -> String {
     let Some(majority_partition) = majority_partition else {
         return "The network is partitioned and no side has a majority, so no writes can be committed.".to_owned();
     };
@@ -434,26 +433,39 @@ fn describe_partition(partitions: &[BTreeSet<NodeId>], majority_partition: Optio
     )
 }
 
-/// Returns a node's display kind, label and note. The cases are listed in order of precedence.
-fn appearance(
-    observed: &NodeObservation,
-    is_leader: bool,
-    is_partitioned: bool,
-) -> (NodeDisplayKind, &'static str, Option<&'static str>) {
-    match observed.state {
-        None if is_leader => (NodeDisplayKind::Leader, "coordinator", Some("reachable only by its peers")),
-        None => (NodeDisplayKind::Away, "unreachable", None),
-        _ if observed.stands_by => (NodeDisplayKind::Away, "standby", None),
-        Some(NodeState::Failed) => (NodeDisplayKind::Away, "failed", None),
-        _ if observed.is_outsider => (NodeDisplayKind::Busy, "not a voter", None),
-        _ if is_partitioned && observed.leads => {
-            (NodeDisplayKind::Cut, "partitioned", Some("stale leader, cannot commit"))
+/// How the page draws and labels a node.
+struct Appearance {
+    kind: NodeDisplayKind,
+    label: &'static str,
+    note: Option<&'static str>,
+}
+
+fn appearance(observed: &NodeObservation, is_leader: bool, is_partitioned: bool) -> Appearance {
+    use NodeDisplayKind::{Active, Away, Busy, Cut, Leader};
+
+    let Some(state) = observed.state else {
+        if is_leader {
+            return Appearance { kind: Leader, label: "coordinator", note: Some("reachable only by its peers") };
         }
-        _ if is_partitioned => (NodeDisplayKind::Cut, "partitioned", Some("cannot commit")),
-        Some(NodeState::Recovering) => (NodeDisplayKind::Busy, "catching up", None),
-        Some(NodeState::Stopping) => (NodeDisplayKind::Busy, "stopping", None),
-        Some(NodeState::Active) if is_leader => (NodeDisplayKind::Leader, "coordinator", None),
-        Some(NodeState::Active) => (NodeDisplayKind::Active, "active", None),
+        return Appearance { kind: Away, label: "unreachable", note: None };
+    };
+    if observed.stands_by {
+        Appearance { kind: Away, label: "standby", note: None }
+    } else if state == NodeState::Failed {
+        Appearance { kind: Away, label: "failed", note: None }
+    } else if observed.is_outsider {
+        Appearance { kind: Busy, label: "not a voter", note: None }
+    } else if is_partitioned {
+        let note = if observed.leads { "stale leader, cannot commit" } else { "cannot commit" };
+        Appearance { kind: Cut, label: "partitioned", note: Some(note) }
+    } else if state == NodeState::Recovering {
+        Appearance { kind: Busy, label: "catching up", note: None }
+    } else if state == NodeState::Stopping {
+        Appearance { kind: Busy, label: "stopping", note: None }
+    } else if is_leader {
+        Appearance { kind: Leader, label: "coordinator", note: None }
+    } else {
+        Appearance { kind: Active, label: "active", note: None }
     }
 }
 

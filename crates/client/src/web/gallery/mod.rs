@@ -171,6 +171,7 @@ impl GalleryAppState {
             let limits = self.limits.clone();
             match web::block(move || read_intact(&path, image, &limits)).await? {
                 Ok(file) => return Ok(file),
+                // The file was read, but is not a valid sealed image.
                 Err(BatchError::Sharing(error)) => damage = Some(error),
                 // The file is unreadable, or no longer holds this image.
                 Err(_) => {}
@@ -245,9 +246,9 @@ async fn fetch_progress(gallery: Data<GalleryAppState>, Query(offer): Query<Offe
     Json(downloads.get(&offer.number).copied().unwrap_or_default())
 }
 
-/// A sealed image owned by another user.
+/// What the page shows of a sealed image owned by another user.
 #[derive(Serialize)]
-struct ReceivedImage {
+struct ReceivedImageCard {
     image: ImageId,
     file: String,
     #[serde(rename = "changed")]
@@ -278,7 +279,7 @@ struct ImageListUrlQuery {
 async fn list_received(
     gallery: Data<GalleryAppState>,
     Query(ImageListUrlQuery { first }): Query<ImageListUrlQuery>,
-) -> JsonResult<Vec<ReceivedImage>> {
+) -> JsonResult<Vec<ReceivedImageCard>> {
     let session = &gallery.session;
     let mut files = gallery.cluster_files().await?;
     if let Some(limit) = first {
@@ -314,20 +315,26 @@ async fn query_received_file(
     let modified_at = modified_at(&path);
     // `u64::MAX` skips all audit entries.
     let query = file.rights_query(u64::MAX);
-    let rights = match session.cluster.query_rights(session.signer(), new_request_id(), &query).await {
-        Ok(RightsInfo { owned: Some(_), .. }) => return Ok(None),
-        Ok(rights) => Some(rights),
+    let received = |rights| ReceivedFile { image: file.image, file_name, modified_at, rights };
+    match session.cluster.query_rights(session.signer(), new_request_id(), &query).await {
+        Ok(rights) => {
+            let is_own_image = rights.owned.is_some();
+            if is_own_image { Ok(None) } else { Ok(Some(received(Some(rights)))) }
+        }
         Err(error) => match error.problem_code() {
-            Some(ProblemCode::Denied) => None,
+            // List the image anyway, so that the user can request views of it.
+            Some(ProblemCode::Denied) => {
+                let no_rights = None;
+                Ok(Some(received(no_rights)))
+            }
             // The image can no longer be opened, e.g. because its key was retired.
-            Some(code) if !code.is_retryable() => return Ok(None),
-            _ => return Err(api_error(error)),
+            Some(code) if !code.is_retryable() => Ok(None),
+            _ => Err(api_error(error)),
         },
-    };
-    Ok(Some(ReceivedFile { image: file.image, file_name, modified_at, rights }))
+    }
 }
 
-fn describe_received_file(session: &UserSession, file: ReceivedFile, names: &UserNames) -> ReceivedImage {
+fn describe_received_file(session: &UserSession, file: ReceivedFile, names: &UserNames) -> ReceivedImageCard {
     let ReceivedFile { image, file_name, modified_at, rights } = file;
     let balance = rights.as_ref().and_then(|rights| rights.right);
     // Hide the preview once access is revoked.
@@ -336,7 +343,7 @@ fn describe_received_file(session: &UserSession, file: ReceivedFile, names: &Use
         Some(metadata) if has_access => metadata,
         _ => PreviewMetadata::default(),
     };
-    ReceivedImage {
+    ReceivedImageCard {
         has_preview: metadata.preview.is_some(),
         albums: metadata.album.into_iter().collect(),
         name: metadata.name,

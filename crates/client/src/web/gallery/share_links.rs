@@ -1,6 +1,6 @@
 //! Gallery handlers that create share links.
 //!
-//! The page first *stages* each image: the gallery prepares its rendition (the copy that the link serves), keeps that
+//! The page first *stages* each image: the gallery prepares the *copy* (or rendition) that the link serves, keeps it
 //! in memory and returns a number for it. The page then creates the link from these numbers.
 
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ pub struct StageLinkImageUrlQuery {
     name: String,
 }
 
-/// Stages a rendition for the next share link and returns its number.
+/// Stages a copy for the next share link and returns its number.
 pub async fn stage_rendition(
     gallery: Data<GalleryAppState>,
     Query(source): Query<StageLinkImageUrlQuery>,
@@ -97,15 +97,15 @@ pub async fn stage_rendition(
     }
     let limits = gallery.limits.clone();
     let send_original = false;
-    let rendition = web::block(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits))
+    let copy = web::block(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits))
         .await?
         .map_err(api_error)?;
-    Ok(Json(gallery.staged_images.insert(rendition)))
+    Ok(Json(gallery.staged_images.insert(copy)))
 }
 
 #[derive(Deserialize)]
 pub struct GalleryShareLinkRequest {
-    /// Rendition numbers returned by [`stage_rendition`].
+    /// The numbers returned by [`stage_rendition`].
     copies: Vec<u64>,
     name: String,
     views: Option<u64>,
@@ -130,14 +130,14 @@ struct GalleryFailure {
     error: String,
 }
 
-/// Creates a share link from staged renditions.
+/// Creates a share link from staged copies.
 pub async fn create_link(
     gallery: Data<GalleryAppState>,
     Json(request): Json<GalleryShareLinkRequest>,
 ) -> JsonResult<GalleryShareLinkResponse> {
-    let GalleryShareLinkRequest { copies, name, views, days, title, preview } = request;
+    let GalleryShareLinkRequest { copies: copy_numbers, name, views, days, title, preview } = request;
     // An image is missing if staging later ones exceeded the limits and evicted it.
-    let images = gallery.staged_images.get(&copies).ok_or_else(|| {
+    let images = gallery.staged_images.get(&copy_numbers).ok_or_else(|| {
         ErrorBadRequest(format!(
             "the images exceed the gallery's limit of {MAX_STAGED_MIB} MiB per link; hint: select fewer, or run \
              `client share DIRECTORY --link NAME`"
@@ -162,7 +162,7 @@ pub async fn create_link(
         let reason = outcome.failures.last().map(ToString::to_string).unwrap_or_default();
         return Err(api_error(reason));
     };
-    gallery.staged_images.remove(&copies);
+    gallery.staged_images.remove(&copy_numbers);
 
     let failures = outcome
         .failures

@@ -164,10 +164,30 @@ impl Transfer {
             contact.heard_at
         };
         let stalled_since = self.moved_at.max(self.phase_started_at);
-        let stall = checked_at.unwrap_or_default().since(stalled_since);
-        // The first report after an outage may show bytes that arrived before it. If no more bytes follow, the transfer
-        // was probably stalled throughout, so the outage counts too.
+        let Some(checked_at) = checked_at else { return Duration::ZERO };
+        let stall = checked_at.since(stalled_since);
+        // The first report after an outage may show bytes that arrived before the outage. If no more bytes follow,
+        // the transfer was probably stalled throughout, so the outage counts too.
         if stall >= JITTER { stall + self.outage } else { stall }
+    }
+
+    /// Records that `bytes` more have arrived, which gives a stalled transfer its room back.
+    pub(super) fn record_progress(&mut self, now: MonotonicTime, bytes: u64) {
+        if self.continuity == Continuity::Interrupted {
+            self.continuity = Continuity::Resumed;
+        }
+        self.has_yielded_room = false;
+        self.arrived += bytes;
+        self.moved_at = now;
+    }
+
+    /// Records that the node's latest report does not include the request. After a complete upload, that means that
+    /// the node has sent its response since the previous probe, so the download is timed from that probe.
+    pub(super) fn record_absence_from_node(&mut self) {
+        if self.phase == Phase::AtNode && !self.has_left_node {
+            self.has_left_node = true;
+            self.phase_started_at = self.probed_at;
+        }
     }
 
     /// Starts an upload or a download phase, and restarts the measurements.

@@ -44,7 +44,7 @@ pub struct Mark {
 struct RateMeter {
     bytes: f64,
     /// The time for which the link was busy.
-    seconds: f64,
+    link_seconds: f64,
     /// The sum of the times of all transfers.
     transfer_seconds: f64,
     /// The rate per connection when the meter was last reliable.
@@ -52,12 +52,12 @@ struct RateMeter {
 }
 
 impl RateMeter {
-    fn record(&mut self, bytes: f64, seconds: f64, transfer_seconds: f64) {
+    fn record(&mut self, bytes: f64, link_seconds: f64, transfer_seconds: f64) {
         self.bytes += bytes;
-        self.seconds += seconds;
+        self.link_seconds += link_seconds;
         self.transfer_seconds += transfer_seconds;
-        // This weight makes `self.seconds` converge to the averaging time.
-        let weight = 1.0 / (1.0 + seconds / AVERAGING_TIME);
+        // This weight makes `self.link_seconds` converge to the averaging time.
+        let weight = 1.0 / (1.0 + link_seconds / AVERAGING_TIME);
         self.fade(weight);
         if self.is_reliable() {
             self.connection_rate = self.bytes / self.transfer_seconds;
@@ -66,17 +66,17 @@ impl RateMeter {
 
     fn fade(&mut self, weight: f64) {
         self.bytes *= weight;
-        self.seconds *= weight;
+        self.link_seconds *= weight;
         self.transfer_seconds *= weight;
     }
 
     fn is_reliable(&self) -> bool {
-        self.seconds >= MIN_MEASURED_TIME
+        self.link_seconds >= MIN_MEASURED_TIME
     }
 
     /// The mean number of concurrent transfers.
-    fn transfers(&self) -> f64 {
-        (self.transfer_seconds / self.seconds).max(1.0)
+    fn mean_concurrency(&self) -> f64 {
+        (self.transfer_seconds / self.link_seconds).max(1.0)
     }
 }
 
@@ -94,7 +94,7 @@ pub struct Direction {
     /// The highest parallelism of any level with a reliable measurement.
     pub peak_parallelism: f64,
     /// The time since the measurements last faded.
-    elapsed: f64,
+    seconds_since_fade: f64,
 }
 
 impl Direction {
@@ -108,8 +108,8 @@ impl Direction {
     pub fn advance(&mut self, seconds: f64) {
         self.mark.time += seconds;
         self.mark.share += seconds / self.transfers.max(1) as f64;
-        self.elapsed += seconds;
-        if self.elapsed >= TICK_INTERVAL.as_secs_f64() {
+        self.seconds_since_fade += seconds;
+        if self.seconds_since_fade >= TICK_INTERVAL.as_secs_f64() {
             self.fade();
             self.update_width();
         }
@@ -126,8 +126,8 @@ impl Direction {
     }
 
     fn fade(&mut self) {
-        let weight = (-self.elapsed / FADING_TIME).exp();
-        self.elapsed = 0.0;
+        let weight = (-self.seconds_since_fade / FADING_TIME).exp();
+        self.seconds_since_fade = 0.0;
         self.total.fade(weight);
         for meter in &mut self.by_level {
             meter.fade(weight);
@@ -139,14 +139,14 @@ impl Direction {
         let measured = self.parallelism_by_level();
         let current_level = level_of(self.transfers as f64);
         let parallelism = parallelism_near(&measured, current_level);
-        self.parallelism = if self.is_proven(parallelism) { parallelism } else { 1.0 };
+        self.parallelism = if self.beats_single_transfer(parallelism) { parallelism } else { 1.0 };
         self.peak_parallelism = measured.into_iter().flatten().fold(1.0, f64::max);
 
         let doubled = (2.0 * parallelism).round();
         self.width = match self.find_plateau(&measured, current_level) {
             None => doubled,
             // More transfers have helped up to the plateau, so stay just above it.
-            Some(plateau) if self.is_proven(plateau) => doubled.min((MIN_GAIN * plateau).ceil()),
+            Some(plateau) if self.beats_single_transfer(plateau) => doubled.min((MIN_GAIN * plateau).ceil()),
             // More transfers have not clearly helped.
             Some(_) => 1.0,
         };
@@ -161,7 +161,7 @@ impl Direction {
         for (level, meter) in self.by_level.iter().enumerate() {
             best_connection_rate = best_connection_rate.max(meter.connection_rate);
             if meter.is_reliable() {
-                let total_rate = meter.bytes / meter.seconds;
+                let total_rate = meter.bytes / meter.link_seconds;
                 measured[level] = Some(total_rate / best_connection_rate);
             }
         }
@@ -173,7 +173,7 @@ impl Direction {
         for level in current_level..LEVELS {
             let Some(parallelism) = measured[level] else { continue };
             // At best, n transfers reach a parallelism of n. A level must clearly beat the best case for half as many.
-            let required = MIN_GAIN * self.by_level[level].transfers() / 2.0;
+            let required = MIN_GAIN * self.by_level[level].mean_concurrency() / 2.0;
             if parallelism < required {
                 // Too many transfers can lower the rate, but the plateau is at least what has been reached on the way.
                 let reached = parallelism_near(&measured[..=level], current_level);
@@ -185,9 +185,9 @@ impl Direction {
 
     /// Whether a parallelism is clearly above the fewest concurrent transfers that were measured. If it is not, a
     /// single transfer might be just as fast.
-    fn is_proven(&self, parallelism: f64) -> bool {
+    fn beats_single_transfer(&self, parallelism: f64) -> bool {
         let lowest_measured_level = self.by_level.iter().find(|meter| meter.connection_rate > 0.0);
-        let fewest_transfers = lowest_measured_level.map_or(1.0, RateMeter::transfers);
+        let fewest_transfers = lowest_measured_level.map_or(1.0, RateMeter::mean_concurrency);
         parallelism >= MIN_GAIN * fewest_transfers
     }
 
@@ -212,17 +212,17 @@ impl Direction {
 
     /// Bytes per second of transfer, if any have arrived recently.
     pub fn rate(&self) -> Option<f64> {
-        let seconds = self.total.seconds.max(MIN_RATE_SECONDS);
+        let seconds = self.total.link_seconds.max(MIN_RATE_SECONDS);
         if self.total.bytes >= 1.0 { Some(self.total.bytes / seconds) } else { None }
     }
 
     /// Returns the number of useful connections, and their total rate. If the rate has so far grown in proportion to
     /// the connections, it is assumed to keep growing up to the `expected` number of connections.
     pub fn capacity(&self, expected: f64) -> Option<Capacity> {
-        let has_scaled = MIN_GAIN * self.parallelism() >= self.total.transfers();
+        let has_scaled = MIN_GAIN * self.parallelism() >= self.total.mean_concurrency();
         let connections = if has_scaled { self.parallelism().max(expected) } else { self.parallelism() };
         // If the rate was measured with fewer transfers than are useful, scale it up.
-        let speedup = (connections / self.total.transfers()).max(1.0);
+        let speedup = (connections / self.total.mean_concurrency()).max(1.0);
         Some(Capacity { rate: self.rate()? * speedup, connections })
     }
 }
@@ -231,9 +231,10 @@ impl Direction {
 /// just above is better, it counts instead, so that the width does not shrink each time one transfer ends.
 fn parallelism_near(measured: &[Option<f64>], level: usize) -> f64 {
     let at_or_below = measured[..=level].iter().flatten().next_back().copied().unwrap_or(0.0);
-    match measured.get(level + 1) {
-        Some(Some(above)) => at_or_below.max(*above),
-        _ => at_or_below,
+    let just_above = measured.get(level + 1).copied().flatten();
+    match just_above {
+        Some(above) => at_or_below.max(above),
+        None => at_or_below,
     }
 }
 

@@ -76,24 +76,22 @@ impl Forecast {
         }
 
         // Compare each job's ends before and after adding the new job. The new job is compared with running alone.
-        let mut before = self.simulate(running);
-        before.push(self.alone(new));
-        let after = self.simulate(jobs);
+        let mut ends_before = self.simulate(running);
+        ends_before.push(self.alone(new));
+        let ends_after = self.simulate(jobs);
         for (index, job) in jobs.iter().enumerate() {
             let alone = self.alone(job);
-            if is_made_late(alone.upload, before[index].upload, after[index].upload, job.limits.upload)
-                || is_made_late(
-                    alone.completion,
-                    before[index].completion,
-                    after[index].completion,
-                    job.limits.completion,
-                )
-            {
+            let before = ends_before[index];
+            let after = ends_after[index];
+            if is_made_late(alone.upload, before.upload, after.upload, job.limits.upload) {
+                return false;
+            }
+            if is_made_late(alone.completion, before.completion, after.completion, job.limits.completion) {
                 return false;
             }
         }
         // `is_made_late` ignores a job that would be late anyway, but a new job in that state should not start.
-        let new_ends = after[running.len()];
+        let new_ends = ends_after[running.len()];
         new_ends.completion <= new.limits.completion
     }
 

@@ -216,18 +216,18 @@ impl Plan {
         }
         let add = self.plan_copies(id, &state, reset, current);
 
-        let changes_expiry = until != link.until;
-        let mut needs_update = request.is_some() || changes.preview.is_some() || !add.is_empty() || changes_expiry;
+        // Stale copies are normally pruned from the link's list. If every copy is lost, that list may be lost too, so
+        // it is replaced instead.
         let are_all_copies_lost = link.copies.iter().all(|copy| is_lost(id, *copy, current));
-        if has_stale_copies {
-            if are_all_copies_lost {
-                // Pruning reads the link's list of copies, which may be lost too. An update replaces that list.
-                needs_update = true;
-            } else {
-                self.prune_links.push(id);
-            }
+        let needs_new_list = has_stale_copies && are_all_copies_lost;
+        if has_stale_copies && !needs_new_list {
+            self.prune_links.push(id);
         }
-        if needs_update {
+
+        let is_requested = request.is_some() || changes.preview.is_some();
+        let changes_list = needs_new_list || !add.is_empty();
+        let changes_expiry = until != link.until;
+        if is_requested || changes_list || changes_expiry {
             self.update_links.push(LinkUpdate {
                 id: Some(id),
                 recipient: LinkRecipient { name: link.name.clone(), views: state.views },
@@ -354,7 +354,7 @@ impl Plan {
             // These differences are reported under the album image, because it may have no copy.
             let image_key = (Holder::Link(id), image);
             if let Some(copy) = state.copies.get(&image) {
-                self.plan_copy(copy_key(id, *copy), reset, current);
+                self.plan_views_of_copy(copy_key(id, *copy), reset, current);
                 if is_lost(id, *copy, current) {
                     self.add_difference(Difference::Lost, &image_key);
                     add.push(image);
@@ -378,7 +378,7 @@ impl Plan {
     ///
     /// The owner keeps a local *note* of each change to a permission, so that the change can be repeated if the ledger
     /// loses it (see `albums/permission.rs`).
-    fn plan_copy(&mut self, key: PermissionKey, reset: Option<&LinkRecipient>, current: &CurrentRights) {
+    fn plan_views_of_copy(&mut self, key: PermissionKey, reset: Option<&LinkRecipient>, current: &CurrentRights) {
         let permission = current.permission(&key);
         let Some(in_ledger) = permission.actual else { return };
         let Some(intended) = permission.intended() else { return };
