@@ -154,26 +154,37 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     }
     let load_test = plan_load_test(matches, generate_seed())?;
 
-    let out = matches.get_one::<PathBuf>("out");
-    // An assistant creates a subdirectory for each run, so it neither locks nor overwrites `--out` itself.
-    let is_assistant = matches!(&load_test, LoadTest::Single(spec) if spec.arguments.conditions.team.assist);
-    let _lock = if is_assistant { None } else { lock_output(out)? };
-    if let Some(out) = out {
-        sweep::check_not_overwritten(out)?;
-        let writes_run = matches!(&load_test, LoadTest::Single(_)) && !is_assistant;
-        if writes_run {
-            let replaces_run = earlier_run::check(out).map_err(usage_error)?;
-            if replaces_run {
-                diagnostic!("note: this run replaces the one in {}", out.display());
-            }
-        }
-    }
+    let _lock = match matches.get_one::<PathBuf>("out") {
+        Some(out) => claim_output(out, &load_test)?,
+        None => None,
+    };
     if !matches.contains_id("attach")
         && let Some(notice) = local_nodes::running_notice()
     {
         diagnostic!("{notice}");
     }
     execute(load_test, StartedBy::User)
+}
+
+/// Checks that the load test may write to `out`, and returns the lock to hold while it does.
+fn claim_output(out: &PathBuf, load_test: &LoadTest) -> Result<Option<OutputLock>> {
+    // An assistant creates a subdirectory for each run, so it neither locks nor overwrites `out` itself.
+    if let LoadTest::Single(spec) = load_test
+        && spec.arguments.conditions.team.assist
+    {
+        sweep::check_not_overwritten(out)?;
+        return Ok(None);
+    }
+
+    let lock = lock_output(Some(out))?;
+    sweep::check_not_overwritten(out)?;
+    if matches!(load_test, LoadTest::Single(_)) {
+        let replaces_run = earlier_run::check(out).map_err(usage_error)?;
+        if replaces_run {
+            diagnostic!("note: this run replaces the one in {}", out.display());
+        }
+    }
+    Ok(lock)
 }
 
 /// Derives a seed from the time and the process ID. It has at most six digits, so that it is easy to retype.
@@ -204,11 +215,16 @@ fn execute(load_test: LoadTest, started_by: StartedBy) -> Result<u8> {
         };
         let signals = &signals.context("cannot install the Ctrl-C handler")?;
         match load_test {
-            LoadTest::Single(spec) if spec.arguments.conditions.team.assist => team::assist(&spec, signals).await,
-            LoadTest::Single(spec) if spec.arguments.conditions.team.machines.unwrap_or(1) > 1 => {
-                team::lead(&spec, signals).await
+            LoadTest::Single(spec) => {
+                let team_options = &spec.arguments.conditions.team;
+                if team_options.assist {
+                    team::assist(&spec, signals).await
+                } else if team_options.machines.unwrap_or(1) > 1 {
+                    team::lead(&spec, signals).await
+                } else {
+                    run::run(&spec, signals).await
+                }
             }
-            LoadTest::Single(spec) => run::run(&spec, signals).await,
             LoadTest::Sweep(sweep) => sweep::run(&sweep, signals).await,
         }
     })
@@ -264,7 +280,8 @@ fn is_given(matches: &ArgMatches, id: &str) -> bool {
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
 fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     let mut spec = parse_spec(matches)?;
-    let seed = *spec.arguments.seed.get_or_insert(fresh_seed);
+    let seed = spec.arguments.seed.unwrap_or(fresh_seed);
+    spec.arguments.seed = Some(seed);
     // Record the command that repeats the run. It includes the seed, except for an assistant, which receives its seed.
     spec.command = flags::given_options(&command(), matches);
     if !spec.arguments.conditions.team.assist {

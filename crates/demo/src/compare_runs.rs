@@ -11,7 +11,7 @@ use image_cloud_base::output::print_result;
 use serde::{Deserialize, Deserializer, de};
 
 use crate::analyze::comparison::{
-    EQUAL_MARGIN, SecondMetric, Verdict, differing_settings, relative_noise, success_rate_noise,
+    BucketMetric, EQUAL_MARGIN, Verdict, differing_settings, relative_noise, success_rate_noise,
 };
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::{format_latency, format_ms, format_percent, format_value, printable, wrap_text};
@@ -138,7 +138,7 @@ impl LatencyStatistic {
     }
 
     /// Returns the per-second value whose variation is used to estimate this statistic's noise.
-    fn noise_metric(self) -> SecondMetric {
+    fn noise_metric(self) -> BucketMetric {
         match self {
             Self::Mean | Self::P50 => |bucket| bucket.p50,
             // Without a per-second p95, use the noise of p99, which is the more cautious estimate.

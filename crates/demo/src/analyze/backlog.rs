@@ -65,6 +65,12 @@ struct BusyThroughput {
     completions: f64,
 }
 
+/// A moment at which a request became due or completed.
+struct Change {
+    at_s: f64,
+    is_completion: bool,
+}
+
 /// An interval in which the number of open requests did not change.
 struct Interval {
     open_requests: f64,
@@ -168,22 +174,31 @@ impl BacklogMeter {
 
     /// Splits the time from `known_since_s` to the end of the period wherever a request became due or completed.
     fn intervals(&self, known_since_s: f64) -> Vec<Interval> {
-        // Each entry is a time, and the change in the number of open requests at that time.
-        let mut changes: Vec<(f64, f64)> =
-            self.latest.iter().flat_map(|request| [(request.due, 1.0), (request.done, -1.0)]).collect();
-        changes.sort_by(|(left_s, _), (right_s, _)| left_s.total_cmp(right_s));
+        let mut changes = Vec::with_capacity(2 * self.latest.len());
+        for request in &self.latest {
+            changes.push(Change { at_s: request.due, is_completion: false });
+            changes.push(Change { at_s: request.done, is_completion: true });
+        }
+        changes.sort_by(|left, right| left.at_s.total_cmp(&right.at_s));
 
         let mut intervals = Vec::with_capacity(changes.len());
         let mut open_requests = 0.0;
         for pair in changes.windows(2) {
-            let (start, change_at_start) = pair[0];
-            let (end, change_at_end) = pair[1];
-            open_requests += change_at_start;
-            let ends_in_period = known_since_s < end && end <= self.period_end_s;
+            let start = &pair[0];
+            let end = &pair[1];
+            if start.is_completion {
+                open_requests -= 1.0;
+            } else {
+                open_requests += 1.0;
+            }
+
+            let measured_from_s = start.at_s.max(known_since_s);
+            let measured_until_s = end.at_s.min(self.period_end_s);
+            let ends_in_period = known_since_s < end.at_s && end.at_s <= self.period_end_s;
             intervals.push(Interval {
                 open_requests,
-                length: (end.min(self.period_end_s) - start.max(known_since_s)).max(0.0),
-                ends_with_completion: change_at_end < 0.0 && ends_in_period,
+                length: (measured_until_s - measured_from_s).max(0.0),
+                ends_with_completion: end.is_completion && ends_in_period,
             });
         }
         intervals

@@ -23,6 +23,13 @@ pub(crate) struct NodeShare {
     pub capacity: Option<f64>,
 }
 
+impl NodeShare {
+    /// Returns how far the node's share of the requests is above its share of the capacity.
+    fn excess(&self) -> Option<f64> {
+        Some(self.requests - self.capacity?)
+    }
+}
+
 /// Returns one entry per row of `report.nodes`.
 pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
     let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity(report, row.node)).collect();
@@ -97,15 +104,14 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
     let shares = node_shares(report);
     let responses = shares.iter().map(|share| format_share(share.responses)).collect::<Vec<_>>().join(", ");
 
-    // A node's excess is how far its share of the requests is above its share of the capacity.
-    let excesses = shares.iter().filter_map(|share| Some((share, share.requests - share.capacity?)));
-    let Some((busiest, _)) = excesses.clone().max_by(|(_, left), (_, right)| left.total_cmp(right)) else {
+    let Some(busiest) = node_with_largest_excess(&shares) else {
+        // The capacities are unknown, so the balance cannot be judged.
         return Some(format!("Responses by node: {responses}."));
     };
     if (report.totals.requests as f64) < MIN_REQUESTS {
         return Some(format!("Responses by node: {responses}; more requests would show the balance."));
     }
-    if excesses.map(|(_, excess)| excess.abs()).all(|difference| difference <= SHARE_TOLERANCE) {
+    if shares.iter().filter_map(NodeShare::excess).all(|excess| excess.abs() <= SHARE_TOLERANCE) {
         return Some(format!("Responses by node: {responses}, in line with capacity."));
     }
 
@@ -113,6 +119,12 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
     let capacity = format_share(busiest.capacity?);
     let failed = if busiest.failed > 0 { format!("; {} of them failed", busiest.failed) } else { String::new() };
     Some(format!("Node {} received {received} of the requests with {capacity} of the capacity{failed}.", busiest.node))
+}
+
+fn node_with_largest_excess(shares: &[NodeShare]) -> Option<&NodeShare> {
+    let with_excess = shares.iter().filter_map(|share| Some((share, share.excess()?)));
+    let (share, _) = with_excess.max_by(|(_, left), (_, right)| left.total_cmp(right))?;
+    Some(share)
 }
 
 #[cfg(test)]

@@ -39,6 +39,9 @@ const KEPT_UP: f64 = 0.99;
 /// A wait is significant if at least this fraction of the requests in flight were waiting.
 const SIGNIFICANT_SHARE: f64 = 0.25;
 
+/// Simulated delays are the limit if they hold more than this fraction of the requests that are being served.
+const MOSTLY_SIMULATED: f64 = 1.0 - SIGNIFICANT_SHARE;
+
 /// A significant wait also needs a mean of about one waiting request.
 const MIN_SIGNIFICANT_REQUESTS: f64 = 0.9;
 
@@ -51,8 +54,8 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
         evidence.processor_verdict().or_else(|| evidence.worker_verdict()).or_else(|| evidence.link_verdict());
     let rate_sustained = is_rate_sustained(report);
     if rate_sustained == Some(true) {
-        let has_room = saturated.is_none() && evidence.doubt().is_none();
-        let advice = if has_room { "; a higher --rate would raise the throughput" } else { "" };
+        let has_headroom = saturated.is_none() && evidence.reason_to_doubt_headroom().is_none();
+        let advice = if has_headroom { "; a higher --rate would raise the throughput" } else { "" };
         return (Bottleneck::TargetRate, format!("Limited by the target rate{advice}."));
     }
 
@@ -71,7 +74,7 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
     if report.generator_limits.iter().any(GeneratorLimitHit::limits_load) {
         return (Bottleneck::LoadGenerator, "Limited by the load generator.".to_owned());
     }
-    if let Some(doubt) = evidence.doubt() {
+    if let Some(doubt) = evidence.reason_to_doubt_headroom() {
         return (Bottleneck::Unknown, format!("The limit is unknown: {doubt}."));
     }
     if report.run.rate.is_some() {
@@ -157,24 +160,30 @@ impl Evidence<'_> {
     }
 
     fn link_verdict(&self) -> Option<Verdict> {
+        let target = match self.congested_link_target() {
+            Some(target) => target,
+            None => format_nodes(&self.limiting_emulated_links()?),
+        };
+        Some((Bottleneck::Link, format!("Limited by the link to {target}.")))
+    }
+
+    /// Names the far end of a link whose transfer times show that it was full. The bandwidth need not be known.
+    fn congested_link_target(&self) -> Option<String> {
         let mut links = self.running_nodes().filter(|node| self.can_blame_link(node));
         let waiting: f64 = links.clone().map(|node| node.waiting_for_link).sum();
         let sending: f64 = links.clone().map(|node| node.sending).sum();
         let transferring: f64 = links.clone().map(|node| node.transferring).sum();
 
         // Waiting alone may be caused by jitter. A link is only full if it was also sending nearly all the time.
-        // `sending` is the mean number of transfers that were not waiting, so a link that always sends has a value of
-        // 1.
+        // `sending` counts the transfers that were not waiting, so it is 1 for a link that always sends.
         let is_full = sending >= SATURATED && waiting > SATURATED_LINK_WAIT * transferring;
-        let target = if is_full && self.is_significant(waiting) {
-            match links.find(|node| node.waiting_for_link >= DOMINANT_LINK_SHARE * waiting) {
-                Some(node) => format_nodes(&[node.node]),
-                None => "the nodes".to_owned(),
-            }
-        } else {
-            format_nodes(&self.limiting_emulated_links()?)
-        };
-        Some((Bottleneck::Link, format!("Limited by the link to {target}.")))
+        if !is_full || !self.is_significant(waiting) {
+            return None;
+        }
+        match links.find(|node| node.waiting_for_link >= DOMINANT_LINK_SHARE * waiting) {
+            Some(node) => Some(format_nodes(&[node.node])),
+            None => Some("the nodes".to_owned()),
+        }
     }
 
     /// Whether slow transfers to a node can be attributed to its link.
@@ -201,7 +210,8 @@ impl Evidence<'_> {
             None => format!("Limited by this computer's {}", format_count(self.report.host.cores as u64, "core")),
         };
         // Other programs compete for the cores, but are not blamed for exhausting the demo's own quota.
-        if exhausted_quota.is_none() && shares.other_programs > shares.nodes.max(shares.load_generator) {
+        let other_programs_used_most = shares.other_programs > shares.nodes.max(shares.load_generator);
+        if other_programs_used_most && exhausted_quota.is_none() {
             // A full link takes precedence over other programs.
             if self.link_verdict().is_some() {
                 return None;
@@ -218,12 +228,12 @@ impl Evidence<'_> {
     /// of another computer, or a full emulated link.
     fn has_limit_beyond_processors(&self) -> bool {
         let in_service = self.usage.in_flight - self.usage.retrying - self.sum(|node| node.queued);
-        let is_mostly_simulated = self.sum(|node| node.simulated) > (1.0 - SIGNIFICANT_SHARE) * in_service;
-        let remote_workers = self.limiting_nodes(|node| ResourceUse {
+        let is_mostly_simulated = self.sum(|node| node.simulated) > MOSTLY_SIMULATED * in_service;
+        let limiting_remote_workers = self.limiting_nodes(|node| ResourceUse {
             busy: if node.is_local { None } else { node.workers_busy },
             waiting: node.queued,
         });
-        is_mostly_simulated || remote_workers.is_some() || self.limiting_emulated_links().is_some()
+        is_mostly_simulated || limiting_remote_workers.is_some() || self.limiting_emulated_links().is_some()
     }
 
     /// Returns the rest of the verdict for nodes that all share this computer, or else an empty string.
@@ -247,7 +257,7 @@ impl Evidence<'_> {
     }
 
     /// Returns why a run without a saturated resource may still have had no room for more load.
-    fn doubt(&self) -> Option<&'static str> {
+    fn reason_to_doubt_headroom(&self) -> Option<&'static str> {
         if self.report.totals.successful == 0 {
             return Some("no request succeeded, so see the errors");
         }

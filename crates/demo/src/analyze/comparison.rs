@@ -45,10 +45,10 @@ impl Verdict {
 }
 
 /// Reads a metric from a one-second bucket of the timeline.
-pub(crate) type SecondMetric = fn(&TimelineBucket) -> Option<f64>;
+pub(crate) type BucketMetric = fn(&TimelineBucket) -> Option<f64>;
 
 /// Returns the relative change of a metric that noise can explain, or `None` if a run has too few samples.
-pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: SecondMetric) -> Option<f64> {
+pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: BucketMetric) -> Option<f64> {
     let before = relative_error(runs[0], metric)?;
     let after = relative_error(runs[1], metric)?;
     let comparisons = 1;
@@ -97,11 +97,12 @@ pub(super) fn student_t(probability: f64, freedom: f64) -> f64 {
 }
 
 /// Returns the standard error of a metric's mean, relative to the mean, and its degrees of freedom.
-fn relative_error(report: &LoadTestReport, metric: SecondMetric) -> Option<(f64, f64)> {
+fn relative_error(report: &LoadTestReport, metric: BucketMetric) -> Option<(f64, f64)> {
     let seconds = complete_seconds(report);
     let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<f64>> = BTreeMap::new();
-    for (down_nodes, second) in down_nodes_by_second(report, seconds.len()).into_iter().zip(seconds) {
-        if let Some(down_nodes) = down_nodes
+    let conditions = condition_by_second(report, seconds.len());
+    for (condition, second) in conditions.into_iter().zip(seconds) {
+        if let ClusterCondition::Steady { down_nodes } = condition
             && let Some(value) = metric(second)
         {
             groups.entry(down_nodes).or_default().push(value);
@@ -128,20 +129,28 @@ fn complete_seconds(report: &LoadTestReport) -> &[TimelineBucket] {
     &report.timeline[..count]
 }
 
-/// Returns the nodes that were down in each second, or `None` for a second in which a node failed or recovered.
-fn down_nodes_by_second(report: &LoadTestReport, seconds: usize) -> Vec<Option<BTreeSet<NodeId>>> {
-    let mut by_second = vec![Some(BTreeSet::new()); seconds];
+/// The condition of the cluster during one second.
+#[derive(Clone)]
+enum ClusterCondition {
+    /// The same nodes were down for the whole second.
+    Steady { down_nodes: BTreeSet<NodeId> },
+    /// A node failed or recovered, so the second is not comparable with any other.
+    Changing,
+}
+
+fn condition_by_second(report: &LoadTestReport, seconds: usize) -> Vec<ClusterCondition> {
+    let mut by_second = vec![ClusterCondition::Steady { down_nodes: BTreeSet::new() }; seconds];
     for failure in &report.failures {
         let from_s = failure.from_s;
         let until_s = failure.active_again_s.unwrap_or(f64::INFINITY);
         let first_second = from_s as usize;
         let end_second = (until_s.ceil() as usize).min(seconds);
-        for (second, down_nodes) in by_second[..end_second].iter_mut().enumerate().skip(first_second) {
+        for (second, condition) in by_second[..end_second].iter_mut().enumerate().skip(first_second) {
             let was_down_throughout = from_s <= second as f64 && second as f64 + 1.0 <= until_s;
             if !was_down_throughout {
-                *down_nodes = None;
-            } else if let Some(nodes) = down_nodes {
-                nodes.insert(failure.node);
+                *condition = ClusterCondition::Changing;
+            } else if let ClusterCondition::Steady { down_nodes } = condition {
+                down_nodes.insert(failure.node);
             }
         }
     }

@@ -104,7 +104,7 @@ struct Periods {
     /// The spans in which no node was down.
     normal: Vec<Span>,
     /// The spans in which each node was down.
-    outages: BTreeMap<NodeId, Vec<Span>>,
+    failure_spans: BTreeMap<NodeId, Vec<Span>>,
     /// One meter per period.
     meters: Vec<PeriodMeter>,
 }
@@ -112,30 +112,33 @@ struct Periods {
 impl Periods {
     fn new(failures: &[NodeFailureReport], end_s: f64) -> Periods {
         let mut normal = Vec::new();
-        let mut outages = BTreeMap::<NodeId, Vec<Span>>::new();
-        let mut covered_until_s = 0.0;
+        let mut failure_spans = BTreeMap::<NodeId, Vec<Span>>::new();
+        // Normal operation fills the time from the end of all earlier failures to the start of the next one.
+        let mut all_active_since_s = 0.0;
         for (index, failure) in failures.iter().enumerate() {
             let from_s = failure.from_s.max(0.0);
             let until_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
-            if from_s < until_s {
-                if from_s > covered_until_s {
-                    normal.push(Span::new(covered_until_s, from_s));
-                }
-                let outage = Span { period: FIRST_FAILURE_PERIOD + index, ..Span::new(from_s, until_s) };
-                outages.entry(failure.node).or_default().push(outage);
-                covered_until_s = until_s.max(covered_until_s);
+            let overlaps_load = from_s < until_s;
+            if !overlaps_load {
+                continue;
             }
+            if from_s > all_active_since_s {
+                normal.push(Span::new(all_active_since_s, from_s));
+            }
+            let failure_span = Span { period: FIRST_FAILURE_PERIOD + index, ..Span::new(from_s, until_s) };
+            failure_spans.entry(failure.node).or_default().push(failure_span);
+            all_active_since_s = until_s.max(all_active_since_s);
         }
-        if end_s > covered_until_s {
-            normal.push(Span::new(covered_until_s, end_s));
+        if end_s > all_active_since_s {
+            normal.push(Span::new(all_active_since_s, end_s));
         }
 
         let meters = (0..FIRST_FAILURE_PERIOD + failures.len()).map(|_| PeriodMeter::new()).collect();
-        Periods { normal, outages, meters }
+        Periods { normal, failure_spans, meters }
     }
 
     fn count_response(&mut self, at_s: f64) {
-        for spans in self.outages.values_mut().chain([&mut self.normal]) {
+        for spans in self.failure_spans.values_mut().chain([&mut self.normal]) {
             for span in containing(spans, at_s) {
                 span.record_response(at_s);
                 self.meters[span.period].responses += 1;
@@ -147,25 +150,13 @@ impl Periods {
     fn count_affected_request(&mut self, record: &LoadRequestRecord, failures: &mut [NodeFailureReport]) {
         let sent_s = record.sent.as_secs_f64();
         let finished_s = record.finished.as_secs_f64();
-        for (node, spans) in &mut self.outages {
+        for (node, spans) in &mut self.failure_spans {
             if !record.failed_nodes().any(|failed| failed == *node) {
                 continue;
             }
             for span in overlapping(spans, (sent_s, finished_s)) {
                 let failure = &mut failures[span.period - FIRST_FAILURE_PERIOD];
-                // The span lasts until the node is Active again, but `failure.until_s` is when the node started to
-                // recover.
-                let was_sent_before_recovery = failure.until_s.is_none_or(|until_s| sent_s <= until_s);
-                if !was_sent_before_recovery {
-                    continue;
-                }
-                failure.touched += 1;
-                if record.successful_node().is_some() {
-                    let wait_ms = (finished_s - sent_s.max(failure.from_s)) * 1000.0;
-                    update_maximum(&mut failure.longest_wait_ms, wait_ms);
-                } else {
-                    failure.touched_and_failed += 1;
-                }
+                add_to_failure(failure, record);
             }
         }
     }
@@ -176,8 +167,8 @@ impl Periods {
         let sent_s = sent.as_secs_f64();
 
         // The writes count only once, even if they started during several failures.
-        let first_outage = self.outages.values_mut().find_map(|spans| containing(spans, sent_s).next());
-        let period = first_outage.map_or(NORMAL_PERIOD, |span| span.period);
+        let first_failure_span = self.failure_spans.values_mut().find_map(|spans| containing(spans, sent_s).next());
+        let period = first_failure_span.map_or(NORMAL_PERIOD, |span| span.period);
         self.meters[period].acknowledged_writes += group.done;
         self.meters[period].failed_writes += group.failed;
 
@@ -190,7 +181,7 @@ impl Periods {
     /// Updates the meter of each failure that overlaps the time range, or that of normal operation if none does.
     fn update_meters(&mut self, range: TimeRange, mut update: impl FnMut(&mut PeriodMeter)) {
         let mut overlaps_failure = false;
-        for spans in self.outages.values_mut() {
+        for spans in self.failure_spans.values_mut() {
             for span in overlapping(spans, range) {
                 update(&mut self.meters[span.period]);
                 overlaps_failure = true;
@@ -203,7 +194,7 @@ impl Periods {
 
     fn finish(self) -> Vec<FailurePeriodMetrics> {
         let mut metrics: Vec<FailurePeriodMetrics> = self.meters.iter().map(PeriodMeter::summarize).collect();
-        for span in self.outages.values().flatten().chain(&self.normal) {
+        for span in self.failure_spans.values().flatten().chain(&self.normal) {
             let period = &mut metrics[span.period];
             period.seconds += span.until_s - span.from_s;
             // The rate is final once the period's last span has been added.
@@ -213,6 +204,24 @@ impl Periods {
             }
         }
         metrics
+    }
+}
+
+/// Adds a request to a failure's count of affected ("touched") requests, if it was sent before the recovery started.
+fn add_to_failure(failure: &mut NodeFailureReport, record: &LoadRequestRecord) {
+    let sent_s = record.sent.as_secs_f64();
+    let was_sent_before_recovery = failure.until_s.is_none_or(|recovery_start_s| sent_s <= recovery_start_s);
+    if !was_sent_before_recovery {
+        return;
+    }
+
+    failure.touched += 1;
+    if record.successful_node().is_some() {
+        let waiting_since_s = sent_s.max(failure.from_s);
+        let wait_ms = (record.finished.as_secs_f64() - waiting_since_s) * 1000.0;
+        update_maximum(&mut failure.longest_wait_ms, wait_ms);
+    } else {
+        failure.touched_and_failed += 1;
     }
 }
 

@@ -77,12 +77,7 @@ fn outcome_sentence(report: &LoadTestReport) -> String {
 
 /// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
 pub(crate) fn describe_load(report: &LoadTestReport) -> String {
-    // The warm-up is not measured, so a ramp affects the results only if it lasts longer.
-    let ramp_outlasts_warm_up = match report.conditions.ramp_s {
-        Some(ramp_s) => report.conditions.warm_up_s.is_none_or(|warm_up_s| ramp_s > warm_up_s),
-        None => false,
-    };
-    let ramp = if ramp_outlasts_warm_up { "; includes the ramp" } else { "" };
+    let ramp = if is_ramp_measured(report) { "; includes the ramp" } else { "" };
 
     if let Some(rate) = report.run.rate {
         let verdict = match judge_rate(report, rate) {
@@ -98,6 +93,13 @@ pub(crate) fn describe_load(report: &LoadTestReport) -> String {
         _ => String::new(),
     };
     format!("{peak}{}, closed loop{ramp}", format_count(report.run.clients.into(), "client"))
+}
+
+/// The warm-up is not measured, so a ramp affects the results only if it outlasts the warm-up.
+fn is_ramp_measured(report: &LoadTestReport) -> bool {
+    let Some(ramp_s) = report.conditions.ramp_s else { return false };
+    let Some(warm_up_s) = report.conditions.warm_up_s else { return true };
+    ramp_s > warm_up_s
 }
 
 fn concurrency_sentence(concurrency: &Concurrency) -> String {
@@ -117,34 +119,27 @@ fn utilization_sentence(usage: &Utilization) -> Option<String> {
     Some(format!("Utilization: workers {workers}; processors {processors}; links {}.", format_bit_rate(rate)))
 }
 
-/// States that no node failed, or that the list of failures may be incomplete. Returns `None` if neither applies.
-fn completeness_sentence(report: &LoadTestReport) -> Option<String> {
-    if !report.failures.is_empty() {
-        if report.has_gaps_in_events {
-            return Some("Events are missing, so there may be further failures; check the nodes' logs.".to_owned());
-        }
-        return None;
-    }
-
+/// Describes a run in which no failure was found, and says whether one could have been missed.
+fn no_failure_sentence(report: &LoadTestReport) -> String {
     let are_states_known = !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
     let are_losses_explained = report.connection_losses.iter().all(|loss| loss.was_running);
     let was_observed_throughout = !report.was_paused() && !report.has_gaps_in_events;
     let is_certain = are_states_known && are_losses_explained && was_observed_throughout;
     if !is_certain {
-        return Some("Whether any node failed is unknown; check the nodes' logs.".to_owned());
+        return "Whether any node failed is unknown; check the nodes' logs.".to_owned();
     }
 
     let has_later_election = report.elections.iter().any(|election| election.at_s > 0.0);
     let duration = if has_later_election { "initially" } else { "throughout the run" };
     let coordinator =
         coordinator_at(&report.elections, 0.0).map(|node| format!("Node {node} was the coordinator {duration}. "));
-    Some(format!("{}No nodes failed.", coordinator.unwrap_or_default()))
+    format!("{}No nodes failed.", coordinator.unwrap_or_default())
 }
 
 /// Describes failures, connection losses and other elections in order of time, at most `limit` of each kind.
 pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<String> {
     let elections = elections_without_failure(report);
-    let mut timed_sentences = failure_sentences(report, limit);
+    let mut timed_sentences = failures_with_recoveries(report, limit);
     for loss in report.connection_losses.iter().take(limit) {
         timed_sentences.push((loss.from_s, loss_sentence(loss)));
     }
@@ -154,7 +149,11 @@ pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<St
     timed_sentences.sort_by(|(left_s, _), (right_s, _)| left_s.total_cmp(right_s));
 
     let mut sentences = Vec::new();
-    sentences.extend(completeness_sentence(report));
+    if report.failures.is_empty() {
+        sentences.push(no_failure_sentence(report));
+    } else if report.has_gaps_in_events {
+        sentences.push("Events are missing, so there may be further failures; check the nodes' logs.".to_owned());
+    }
     sentences.extend(timed_sentences.into_iter().map(|(_, sentence)| sentence));
 
     let counts = [
@@ -191,7 +190,7 @@ fn election_sentence(election: &Election) -> String {
 }
 
 /// Describes the first `limit` failures and their recoveries. Returns each text with the time of its failure.
-fn failure_sentences(report: &LoadTestReport, limit: usize) -> Vec<(f64, String)> {
+fn failures_with_recoveries(report: &LoadTestReport, limit: usize) -> Vec<(f64, String)> {
     // The note explains what log entries are. It is added to the first recovery that synced any.
     let has_own_nodes = report.run.attached.is_empty();
     let entries_note =
@@ -223,8 +222,8 @@ fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
     elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
 }
 
-/// Describes when a period began and how long it lasted. Its length is unknown if it began before the load.
-fn describe_period(from_s: f64, until_s: Option<f64>) -> String {
+/// Describes when a time range began and how long it lasted. Its length is unknown if it began before the load.
+fn describe_time_range(from_s: f64, until_s: Option<f64>) -> String {
     let began_before_load = from_s < 0.0;
     match until_s {
         Some(until_s) if began_before_load => format!("before the load, until {:.1} s", until_s.max(0.0)),
@@ -243,7 +242,7 @@ fn loss_sentence(loss: &ConnectionLoss) -> String {
     format!(
         "The load generator lost contact with node {} {}. {cause}",
         loss.node,
-        describe_period(loss.from_s, loss.until_s)
+        describe_time_range(loss.from_s, loss.until_s)
     )
 }
 
@@ -259,13 +258,13 @@ pub(crate) fn format_failover(failover: Failover) -> Option<String> {
 
 fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {
     let role = if failure.was_coordinator { ", the coordinator," } else { "" };
-    let period = match failure.until_s {
+    let when = match failure.until_s {
         Some(until_s) if failure.has_unknown_start && failure.from_s >= 0.0 => {
             format!("at an unknown time before {:.1} s, and restarted at {until_s:.1} s", failure.from_s)
         }
-        _ => describe_period(failure.from_s, failure.until_s),
+        _ => describe_time_range(failure.from_s, failure.until_s),
     };
-    let opening = format!("Node {}{role} {} {period}.", failure.node, failure.verb());
+    let opening = format!("Node {}{role} {} {when}.", failure.node, failure.verb());
 
     if let Some(failover) = failure.failover {
         let election = report.elections.iter().find(|election| election.result.coordinator == failover.coordinator);

@@ -167,7 +167,7 @@ fn node_outages(evidence: &NodeEvidence<'_>, node_count: usize, start_ms: u64, e
         if matching.is_empty() {
             outages.push(silent_outage(&downtime, period, &evidence.events));
         } else {
-            widen(&mut outages[matching], &downtime, period);
+            extend_to_heartbeat_gap(&mut outages[matching], &downtime, period);
         }
     }
     merge_overlapping(outages)
@@ -183,7 +183,7 @@ fn overlapping_indices(outages: &[Outage], from: u64, until: u64) -> Range<usize
 /// Extends reported outages to cover the gap in the node's heartbeats. The gap is longer if the node was also down for
 /// a reason that it could not report, e.g. because it was killed during a simulated failure. Partitions keep their
 /// reported times.
-fn widen(outages: &mut [Outage], downtime: &Downtime, period: &QuietPeriod) {
+fn extend_to_heartbeat_gap(outages: &mut [Outage], downtime: &Downtime, period: &QuietPeriod) {
     let Some(gap) = downtime.gap else { return };
 
     // If the heartbeats stopped well before the reported start, the event does not describe the real start.
@@ -264,62 +264,102 @@ fn paused_ms(pauses: &[(u64, u64)], from: u64, until: u64) -> u64 {
 
 /// Returns the outages that a node's own events describe, in order.
 fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
-    let mut outages: Vec<Outage> = Vec::new();
-    // Whether injected link faults cut the node off from all its peers.
-    let mut is_isolated = false;
+    let mut tracker = OutageTracker::default();
     for event in events {
-        let at = event.at_unix_ms;
-        let ongoing = outages.last_mut().filter(|outage| outage.active_again.is_none());
         match &event.what {
-            NodeEventKind::StateChanged { to: state @ (NodeState::Failed | NodeState::Stopping), why, .. } => {
-                if let Some(outage) = ongoing {
-                    // A node that is stopped during a simulated failure just stays down.
-                    if outage.down_until.is_none() && !outage.is_partition() {
-                        continue;
-                    }
-                    outage.end(at);
-                }
-                let is_failed = *state == NodeState::Failed;
-                let kind = if is_failed { NodeUnavailabilityKind::Failed } else { NodeUnavailabilityKind::Silent };
-                outages.push(Outage::reported(event, kind, why));
-            }
-            NodeEventKind::StateChanged { to: NodeState::Recovering, .. } => {
-                if let Some(outage) = ongoing {
-                    outage.down_until.get_or_insert(at);
-                }
-            }
-            NodeEventKind::StateChanged { to: NodeState::Active, .. } => {
-                // A node that becomes Active without a Recovering event has restarted, which clears its link faults.
-                let has_restarted = ongoing.as_ref().is_none_or(|outage| outage.down_until.is_none());
-                if let Some(outage) = ongoing {
-                    outage.end(at);
-                }
-                if has_restarted {
-                    is_isolated = false;
-                } else if is_isolated {
-                    // The node has recovered, but its links are still cut.
-                    outages.push(Outage::partition(event));
-                }
-            }
+            NodeEventKind::StateChanged { to, why, .. } => match to {
+                NodeState::Failed => tracker.on_down(event, NodeUnavailabilityKind::Failed, why),
+                // The report has no separate kind for an orderly stop. Only `why` tells it from a silent failure.
+                NodeState::Stopping => tracker.on_down(event, NodeUnavailabilityKind::Silent, why),
+                NodeState::Recovering => tracker.on_recovering(event),
+                NodeState::Active => tracker.on_active(event),
+            },
             NodeEventKind::LinkFaults { faults } => {
                 let cut_links = faults.iter().filter(|fault| fault.is_cut()).count();
-                let was_isolated = is_isolated;
                 // With only two nodes, a cut link does not single out either of them.
-                is_isolated = node_count > 2 && cut_links >= node_count - 1;
-                match ongoing {
-                    Some(outage) if outage.is_partition() && !is_isolated => outage.end(at),
-                    None if is_isolated && !was_isolated => outages.push(Outage::partition(event)),
-                    _ => {}
+                let is_isolated = node_count > 2 && cut_links >= node_count - 1;
+                if is_isolated {
+                    tracker.on_isolated(event);
+                } else {
+                    tracker.on_connected(event);
                 }
             }
             _ => {}
         }
     }
 
+    let mut outages = tracker.outages;
     for outage in outages.iter_mut().filter(|outage| !outage.is_partition()) {
         outage.recovery = outage.active_again.and_then(|at| recovery_at(events, at));
     }
     outages
+}
+
+/// Starts and ends a node's outages as its events are replayed in order.
+#[derive(Default)]
+struct OutageTracker {
+    outages: Vec<Outage>,
+    /// Whether injected link faults cut the node off from all its peers.
+    is_isolated: bool,
+}
+
+impl OutageTracker {
+    fn ongoing(&mut self) -> Option<&mut Outage> {
+        self.outages.last_mut().filter(|outage| outage.active_again.is_none())
+    }
+
+    fn on_down(&mut self, event: &NodeEvent, kind: NodeUnavailabilityKind, why: &str) {
+        if let Some(outage) = self.ongoing() {
+            // A node that is stopped during a simulated failure just stays down.
+            let is_already_down = outage.down_until.is_none() && !outage.is_partition();
+            if is_already_down {
+                return;
+            }
+            outage.end(event.at_unix_ms);
+        }
+        self.outages.push(Outage::reported(event, kind, why));
+    }
+
+    fn on_recovering(&mut self, event: &NodeEvent) {
+        if let Some(outage) = self.ongoing()
+            && outage.down_until.is_none()
+        {
+            outage.down_until = Some(event.at_unix_ms);
+        }
+    }
+
+    fn on_active(&mut self, event: &NodeEvent) {
+        let was_recovering = self.ongoing().is_some_and(|outage| outage.down_until.is_some());
+        if let Some(outage) = self.ongoing() {
+            outage.end(event.at_unix_ms);
+        }
+        if !was_recovering {
+            // A node that becomes Active without a Recovering event has restarted, which clears its link faults.
+            self.is_isolated = false;
+        } else if self.is_isolated {
+            // The node has recovered, but its links are still cut.
+            self.outages.push(Outage::partition(event));
+        }
+    }
+
+    fn on_isolated(&mut self, event: &NodeEvent) {
+        if self.is_isolated {
+            return;
+        }
+        self.is_isolated = true;
+        if self.ongoing().is_none() {
+            self.outages.push(Outage::partition(event));
+        }
+    }
+
+    fn on_connected(&mut self, event: &NodeEvent) {
+        self.is_isolated = false;
+        if let Some(outage) = self.ongoing()
+            && outage.is_partition()
+        {
+            outage.end(event.at_unix_ms);
+        }
+    }
 }
 
 /// Returns the state sync of the recovery that made a node Active at `active_ms`. A slow sync can end long after that
@@ -353,8 +393,8 @@ fn silent_outage(downtime: &Downtime, period: &QuietPeriod, events: &[&NodeEvent
 
     // If a successful request ended the quiet period before a poll did, the node was already Active by then.
     let was_ended_by_request = period.until_ms != silence.until_ms;
-    let responded_active = if was_ended_by_request { period.until_ms } else { silence.active_ms };
-    let Some(observed_active) = downtime.resumed_ms.or(responded_active) else { return outage };
+    let first_active_response = if was_ended_by_request { period.until_ms } else { silence.active_ms };
+    let Some(observed_active) = downtime.resumed_ms.or(first_active_response) else { return outage };
 
     // Prefer the time of the node's own event, if there is one.
     match reported_active_time(events, &outage, observed_active) {
@@ -459,20 +499,19 @@ fn find_role<'a>(
     // A coordinator transfers leadership before a planned stop, and may exit before its Stopping event can be read. The
     // outage then has no term, and the successor's term has started shortly before the outage.
     if !is_term_known && let Some(start) = current {
-        let is_recent = start.at_ms >= active_since.max(outage.running_at.saturating_sub(MAX_STOP_MS));
-        if is_recent && cause_of_replacing(node, start) == Some(ElectionCause::PlannedStop) {
+        let earliest_transfer = outage.running_at.saturating_sub(MAX_STOP_MS).max(active_since);
+        if start.at_ms >= earliest_transfer && cause_of_replacing(node, start) == Some(ElectionCause::PlannedStop) {
             return (NodeRole::Coordinator, Some(start));
         }
     }
 
-    // Look for an election during the outage that replaced the node.
-    for start in later.iter().take_while(|start| start.at_ms <= deadline) {
+    // Look for an election during the outage that replaced the node. If the node's last term is known, only the very
+    // next term is a candidate.
+    let candidate_count = if is_term_known { 1 } else { later.len() };
+    let candidates = later.iter().take(candidate_count).take_while(|start| start.at_ms <= deadline);
+    for start in candidates {
         if cause_of_replacing(node, start).is_some_and(is_coordinator_loss) {
             return (NodeRole::Coordinator, Some(start));
-        }
-        // If the node's last term is known, only the very next term can have replaced it.
-        if is_term_known {
-            break;
         }
     }
 

@@ -26,7 +26,7 @@ use super::report::{
 use super::silences::{QuietPeriod, SilenceNarrower};
 use super::statistics::{RequestStatistics, StatisticsBuilder};
 use super::threshold::MetricThreshold;
-use super::timeline::{OfferedLoad, ends_in_run, timeline};
+use super::timeline::{OfferedLoad, ends_after_warm_up, requests_in_order};
 use super::utilization::Utilization;
 use super::utilization_meter::UtilizationMeter;
 use crate::cluster::node_stats::NodeReportRow;
@@ -74,23 +74,20 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         find_failures(manifest, events, &first_pass.quiet_periods, first_pass.observed_until_ms);
 
     // In the second pass, both meters see the records as `measure_impact` reads them, which saves a third pass.
-    let full_load = first_pass.load.full_load(manifest, first_pass.end_s);
-    let mut utilization = UtilizationMeter::new(manifest, full_load);
-    let mut backlog = BacklogMeter::new(full_load);
+    let full_load_period = first_pass.load.full_load_period(manifest, first_pass.end_s);
+    let mut utilization = UtilizationMeter::new(manifest, full_load_period);
+    let mut backlog = BacklogMeter::new(full_load_period);
     let is_open_loop = manifest.run.rate.is_some();
-    let records = timeline(requests, manifest.conditions.warm_up()).inspect(|record| {
+    let records = requests_in_order(requests, manifest.conditions.warm_up()).inspect(|record| {
         // Utilization also uses requests that ended in the warm-up, because they show how fast a transfer can be.
         utilization.add(record);
-        if is_open_loop && ends_in_run(record) && record.successful_node().is_some() {
+        if is_open_loop && ends_after_warm_up(record) && record.successful_node().is_some() {
             backlog.add(record);
         }
     });
-    let periods = measure_impact(&mut failures, records.filter(ends_in_run), first_pass.end_s, &manifest.writes);
+    let periods = measure_impact(&mut failures, records.filter(ends_after_warm_up), first_pass.end_s, &manifest.writes);
 
-    // Replace the throughput of the statistics with one that includes warm-up requests that completed in the run.
-    let duration_s = first_pass.statistics.duration.as_secs_f64();
-    let requests_per_sec = if duration_s > 0.0 { first_pass.load.responses as f64 / duration_s } else { 0.0 };
-    let metrics = LoadTestMetrics { requests_per_sec, ..first_pass.statistics.metrics() };
+    let metrics = first_pass.metrics();
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {
         elections: extract_elections(events, manifest.run.started_unix_ms),
@@ -103,7 +100,7 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
     // `summarize_requests` can only derive the retries from totals, but the first pass counted them per request.
     report.attempts.retries = first_pass.load.retries;
 
-    if duration_s > 0.0 {
+    if !first_pass.statistics.duration.is_zero() {
         report.concurrency = Some(concurrency(manifest, &first_pass, utilization.finish(&report), &backlog));
         fill_in_bottleneck(&mut report);
     }
@@ -135,7 +132,7 @@ impl FirstPass {
         let mut load = OfferedLoad::default();
         let mut narrower = SilenceNarrower::new(&manifest.cluster.silences, start_ms);
         let mut whole_run = Span::new(0.0, f64::INFINITY);
-        for record in timeline(requests, manifest.conditions.warm_up()).filter(ends_in_run) {
+        for record in requests_in_order(requests, manifest.conditions.warm_up()).filter(ends_after_warm_up) {
             if record.successful_node().is_some() {
                 whole_run.record_response(record.finished.as_secs_f64());
             }
@@ -167,6 +164,13 @@ impl FirstPass {
             end_s,
             observed_until_ms,
         }
+    }
+
+    /// Returns the headline metrics. Only the throughput includes warm-up requests that completed after the warm-up.
+    fn metrics(&self) -> LoadTestMetrics {
+        let duration_s = self.statistics.duration.as_secs_f64();
+        let requests_per_sec = if duration_s > 0.0 { self.load.responses as f64 / duration_s } else { 0.0 };
+        LoadTestMetrics { requests_per_sec, ..self.statistics.metrics() }
     }
 }
 

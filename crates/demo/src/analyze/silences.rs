@@ -121,26 +121,27 @@ impl QuietPeriod {
     fn downtime_from_polls(&self) -> Downtime {
         let silence = &self.silence;
         // The node was running when it answered its last poll, and when it sent its last response to a request. That
-        // response arrived at `self.from_ms`, and may have been in transit for a while.
-        let running_ms = silence.from_ms.max(self.from_ms.saturating_sub(MAX_TRANSIT_MS));
+        // response may have been in transit for a while.
+        let last_poll_ms = silence.from_ms;
+        let last_response_ms = self.from_ms;
+        let running_ms = last_poll_ms.max(last_response_ms.saturating_sub(MAX_TRANSIT_MS));
 
         // A command to fail or a refused connection shows that the node was down by the first missed poll. Otherwise,
         // the link may have failed first, and the node at any time up to its restart.
         let was_down_at_missed_poll = silence.is_down || silence.was_refused;
-        let mut latest_failure_ms = silence.missed_ms;
-        if !was_down_at_missed_poll && let Some(restarted_ms) = silence.restarted_ms {
-            // If the restart came much later, the time of the failure is unknown. Report the latest possible time.
-            if restarted_ms > silence.missed_ms + MIN_SILENCE_MS {
-                return Downtime { from_ms: restarted_ms, error_ms: None, running_ms, gap: None, resumed_ms: None };
-            }
-            latest_failure_ms = restarted_ms;
+        let latest_failure_ms =
+            if was_down_at_missed_poll { silence.missed_ms } else { silence.restarted_ms.unwrap_or(silence.missed_ms) };
+
+        // If the restart came much later, the time of the failure is unknown. Report the latest possible time.
+        if latest_failure_ms.saturating_sub(silence.missed_ms) > MIN_SILENCE_MS {
+            return Downtime { from_ms: latest_failure_ms, error_ms: None, running_ms, gap: None, resumed_ms: None };
         }
 
-        // The estimate is the start of the quiet period. The node failed between the last poll that it answered and
+        // The estimate is the time of the last response. The node failed between the last poll that it answered and
         // `latest_failure_ms`, so the error is the distance to the farther of these two times.
-        let since_last_poll_ms = self.from_ms - silence.from_ms;
-        let error_ms = latest_failure_ms.abs_diff(self.from_ms).max(since_last_poll_ms);
-        Downtime { from_ms: self.from_ms, error_ms: Some(error_ms), running_ms, gap: None, resumed_ms: None }
+        let since_last_poll_ms = last_response_ms - last_poll_ms;
+        let error_ms = latest_failure_ms.abs_diff(last_response_ms).max(since_last_poll_ms);
+        Downtime { from_ms: last_response_ms, error_ms: Some(error_ms), running_ms, gap: None, resumed_ms: None }
     }
 }
 

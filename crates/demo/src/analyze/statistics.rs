@@ -150,10 +150,7 @@ impl RequestStatistics {
             LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
             LoadRequestOutcome::NotSent => self.not_sent += 1,
             LoadRequestOutcome::Failed { .. } => {
-                // A request without attempts timed out in the client before it could be sent. This does not hold for a
-                // run that stored only a latency histogram: its records are reconstructed, and have neither attempts
-                // nor an image.
-                if record.attempts.is_empty() && record.picture != UNKNOWN_IMAGE {
+                if timed_out_before_sending(record) {
                     self.not_sent += 1;
                 }
             }
@@ -178,6 +175,13 @@ impl RequestStatistics {
         let sum: f64 = counts.iter().sum();
         (sum_of_squares > 0.0 && nodes > 0).then(|| sum * sum / (nodes as f64 * sum_of_squares))
     }
+}
+
+/// Whether a failed request timed out in the client, before its first attempt.
+fn timed_out_before_sending(record: &LoadRequestRecord) -> bool {
+    // If a run stored only a latency histogram, its records are reconstructed without an image or any attempts.
+    let are_attempts_recorded = record.picture != UNKNOWN_IMAGE;
+    are_attempts_recorded && record.attempts.is_empty()
 }
 
 fn describe_failure(record: &LoadRequestRecord) -> Option<String> {

@@ -17,12 +17,12 @@ const MIN_OVERLOAD: f64 = 0.05;
 const MIN_GROWTH: f64 = MIN_OVERLOAD / 10.0;
 /// The shortest conclusive run, in multiples of the mean job time. In a shorter run, the smallest overload delays even
 /// the last request by less than half a job time.
-const MIN_JOB_TIMES: f64 = 0.5 / MIN_OVERLOAD;
+const MIN_RUN_IN_JOB_TIMES: f64 = 0.5 / MIN_OVERLOAD;
 /// The error of the measured growth is assumed to be at least this large when ruling out an overload.
 const MIN_GROWTH_ERROR: f64 = MIN_OVERLOAD / 2.0;
 /// The cluster has collapsed if the latency grows faster than this, by more than `COLLAPSE_JOB_TIMES` in total.
 const COLLAPSE_GROWTH: f64 = 2.0 * MIN_OVERLOAD;
-const COLLAPSE_JOB_TIMES: f64 = MIN_JOB_TIMES;
+const COLLAPSE_JOB_TIMES: f64 = MIN_RUN_IN_JOB_TIMES;
 /// Runs from several client machines count as simultaneous if each starts late by at most this fraction of its length.
 const MAX_START_DELAY: f64 = MIN_OVERLOAD;
 /// A rate does not count as sustained if responses paused for this much longer than a job explains.
@@ -47,7 +47,7 @@ pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
 }
 
 pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
-    if let Some(remedy) = schedule_problem(report) {
+    if let Some(remedy) = remedy_for_schedule(report) {
         return RateVerdict::Inconclusive(remedy);
     }
     if report.metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
@@ -62,7 +62,7 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
     if shows_overload(&backlog) {
         return RateVerdict::NotSustained;
     }
-    // `schedule_problem` has ruled out every other limit of the load generator.
+    // `remedy_for_schedule` has ruled out every other limit of the load generator.
     let reached_in_flight_limit = !report.generator_limits.is_empty();
     if has_stalled(report, &backlog, rate) || reached_in_flight_limit {
         return RateVerdict::Inconclusive(
@@ -73,7 +73,7 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
 }
 
 /// Returns advice if the load was not sent at the full rate for a known time.
-fn schedule_problem(report: &LoadTestReport) -> Option<&'static str> {
+fn remedy_for_schedule(report: &LoadTestReport) -> Option<&'static str> {
     let was_interrupted = report.run.partial;
     let has_unrelated_limit = report.generator_limits.iter().any(|hit| !is_caused_by_overload(hit));
     if was_interrupted || has_unrelated_limit {
@@ -116,7 +116,7 @@ fn shows_overload(backlog: &Backlog) -> bool {
 
 fn rules_out_overload(backlog: &Backlog, rate: f64) -> bool {
     let highest_growth = backlog.growth + backlog.growth_error.max(MIN_GROWTH_ERROR);
-    let is_long_enough = backlog.job_times >= MIN_JOB_TIMES;
+    let is_long_enough = backlog.job_times >= MIN_RUN_IN_JOB_TIMES;
     // `min_busy_rate` is a lower bound for the capacity: the throughput while many requests were waiting.
     let has_capacity = rate < backlog.min_busy_rate * (1.0 + MIN_OVERLOAD);
     highest_growth < MIN_OVERLOAD && is_long_enough && has_capacity

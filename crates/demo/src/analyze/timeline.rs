@@ -12,7 +12,7 @@ use crate::record::manifest::RunManifest;
 use crate::record::request_csv::RequestSource;
 
 /// A closed loop is under full load with this fraction of its peak number of clients.
-const FULL_LOAD: f64 = 0.9;
+const FULL_LOAD_FRACTION: f64 = 0.9;
 
 /// The shortest period of full load, in seconds.
 const MIN_FULL_LOAD_S: f64 = 1.0;
@@ -21,7 +21,10 @@ const MIN_FULL_LOAD_S: f64 = 1.0;
 ///
 /// A warm-up request can complete after the warm-up. Measured requests are stored only once their responses have been
 /// verified, but warm-up requests are stored immediately, and can appear too early. This function restores the order.
-pub(super) fn timeline(requests: &dyn RequestSource, warm_up: Duration) -> impl Iterator<Item = LoadRequestRecord> {
+pub(super) fn requests_in_order(
+    requests: &dyn RequestSource,
+    warm_up: Duration,
+) -> impl Iterator<Item = LoadRequestRecord> {
     let is_unsent_warm_up = |row: &LoadRequestRecord| row.is_warm_up && row.outcome == LoadRequestOutcome::NotSent;
     let mut rows = requests.rows().filter(move |row| !is_unsent_warm_up(row)).enumerate().peekable();
     // Ordered by completion time, and then by stored position.
@@ -33,26 +36,28 @@ pub(super) fn timeline(requests: &dyn RequestSource, warm_up: Duration) -> impl 
             row.intended = row.intended.saturating_sub(warm_up);
             row.sent = row.sent.saturating_sub(warm_up);
             row.finished = row.finished.saturating_sub(warm_up);
-            if row.finished.is_zero() {
+            if !ends_after_warm_up(&row) {
                 return Some(row);
             }
             held_back.insert((row.finished, position), row);
         }
 
         // Return whichever completed first: the earliest held-back row, or the next measured row.
-        let next_finished = rows.peek().map_or(Duration::MAX, |(_, row)| row.finished);
-        if let Some(earliest) = held_back.first_entry()
-            && earliest.get().finished <= next_finished
-        {
-            return Some(earliest.remove());
+        let next_measured = rows.peek().map(|(_, row)| row);
+        if let Some(earliest_held) = held_back.first_entry() {
+            let is_held_row_first = next_measured.is_none_or(|row| earliest_held.get().finished <= row.finished);
+            if is_held_row_first {
+                return Some(earliest_held.remove());
+            }
         }
         rows.next().map(|(_, row)| row)
     })
 }
 
-/// Whether a request of the timeline ended after the warm-up.
-pub(super) fn ends_in_run(record: &LoadRequestRecord) -> bool {
-    !record.is_warm_up || !record.finished.is_zero()
+/// Whether a request from [`requests_in_order`] ended after the warm-up.
+pub(super) fn ends_after_warm_up(record: &LoadRequestRecord) -> bool {
+    let ended_during_warm_up = record.is_warm_up && record.finished.is_zero();
+    !ended_during_warm_up
 }
 
 /// The load that the clients actually generated, which can differ from the requested load.
@@ -129,7 +134,7 @@ impl OfferedLoad {
     }
 
     /// Returns the period in which nearly all clients ran, or in which an open loop had its full rate, in seconds.
-    pub fn full_load(&self, manifest: &RunManifest, end_s: f64) -> (f64, f64) {
+    pub fn full_load_period(&self, manifest: &RunManifest, end_s: f64) -> (f64, f64) {
         let (from_s, until_s) = match manifest.run.rate {
             Some(_) => (manifest.conditions.ramp_end_s(), self.last_scheduled_send.as_secs_f64()),
             None => self.period_near_peak(end_s),
@@ -142,7 +147,7 @@ impl OfferedLoad {
 
     /// Returns the first and the last time at which nearly the peak number of clients ran.
     fn period_near_peak(&self, end_s: f64) -> (f64, f64) {
-        let min_clients = FULL_LOAD * f64::from(self.peak_clients());
+        let min_clients = FULL_LOAD_FRACTION * f64::from(self.peak_clients());
         let mut from_s = end_s;
         let mut until_s = 0.0;
         for (at_s, count) in self.client_counts() {

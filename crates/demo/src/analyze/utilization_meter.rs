@@ -48,11 +48,11 @@ pub(super) struct UtilizationMeter<'a> {
 }
 
 /// The transfers between one client machine and one node, by size class.
-type Link = BTreeMap<i32, Transfers>;
+type Link = BTreeMap<i32, SizeClassStats>;
 
 /// The transfers of one size class on one link.
 #[derive(Default)]
-struct Transfers {
+struct SizeClassStats {
     fastest_s: f64,
     /// Transfers per second.
     rate: f64,
@@ -73,6 +73,18 @@ struct TransferTotals {
     steady_s: f64,
     /// The time that the steady transfers would take on idle links.
     steady_s_if_idle: f64,
+}
+
+impl TransferTotals {
+    /// Estimates how many of the `transferring` requests were waiting for a link.
+    fn waiting_requests(&self, transferring: f64) -> f64 {
+        // The requests that were not waiting are estimated twice. Using the larger estimate keeps a slow start from
+        // counting as a full link.
+        let from_all_transfers = self.transferring_if_idle;
+        let from_steady_transfers = transferring * self.steady_s_if_idle / self.steady_s.max(NANOSECOND);
+        let not_waiting = from_all_transfers.max(from_steady_transfers);
+        transferring - not_waiting
+    }
 }
 
 impl<'a> UtilizationMeter<'a> {
@@ -150,7 +162,8 @@ impl<'a> UtilizationMeter<'a> {
         let link = self.links.entry(node).or_default().entry(machine).or_default();
         // Adding one byte avoids the logarithm of zero.
         let size_class = ((record.bytes_in + bytes_out + 1) as f64).log(SIZE_STEP) as i32;
-        let transfers = link.entry(size_class).or_insert(Transfers { fastest_s: transfer_s, ..Transfers::default() });
+        let transfers =
+            link.entry(size_class).or_insert(SizeClassStats { fastest_s: transfer_s, ..SizeClassStats::default() });
         transfers.fastest_s = transfers.fastest_s.min(transfer_s);
         transfers.rate += rate;
         let last_third = (until_s - length_s / 3.0)..=until_s;
@@ -174,18 +187,14 @@ impl<'a> UtilizationMeter<'a> {
     }
 
     fn node_utilization(&self, report: &LoadTestReport, node: NodeId) -> NodeUtilization {
-        let sums = self.nodes.get(&node).cloned().unwrap_or_default();
+        let node_sums = self.nodes.get(&node).cloned().unwrap_or_default();
         let outages = self.outages(report, node);
         let down_s: f64 = outages.iter().map(|(from_s, until_s)| (until_s - from_s).max(0.0)).sum();
         let up_s = self.sums.until_s - self.sums.from_s - down_s;
         let was_barely_up = up_s * 1000.0 < MIN_UPTIME_MS;
 
-        // Estimate how many of the transferring requests were not waiting: once from all transfers, and once from the
-        // steady ones alone. Using the larger estimate keeps a slow start from counting as a full link.
         let transfers = self.transfer_totals(node);
-        let steady_estimate = sums.transferring * transfers.steady_s_if_idle / transfers.steady_s.max(NANOSECOND);
-        let not_waiting = transfers.transferring_if_idle.max(steady_estimate);
-        let waiting = sums.transferring - not_waiting;
+        let waiting = transfers.waiting_requests(node_sums.transferring);
         // Each transfer includes a round trip, in which it does not occupy the link.
         let sending = transfers.transferring_if_idle - transfers.rate * self.round_trip_s(node);
 
@@ -198,10 +207,10 @@ impl<'a> UtilizationMeter<'a> {
             was_down: down_s > 0.0 && was_barely_up,
             workers_busy: self.workers_busy(node, &outages),
             simulated: self.simulated_requests(node, transfers.rate),
-            link_busy: self.link_busy(node, &sums, up_s),
-            transferring: sums.transferring + unsent,
+            link_busy: self.link_busy(node, &node_sums, up_s),
+            transferring: node_sums.transferring + unsent,
             waiting_for_link: waiting.max(0.0) + unsent,
-            ..sums
+            ..node_sums
         }
     }
 

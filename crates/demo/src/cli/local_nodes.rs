@@ -49,10 +49,6 @@ fn attach_command(config: &ClusterConfig) -> String {
     "demo --attach".to_owned()
 }
 
-fn is_up(url: &str) -> bool {
-    (0..PROBE_ATTEMPTS).any(|_| is_reachable(url))
-}
-
 /// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
 pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -> Result<(), SetupError> {
     let DemoArguments { attach, cluster_key, admin_token_file, ca, .. } = arguments;
@@ -62,8 +58,8 @@ pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -
         admin_token_file: admin_token_file.clone(),
         ..ClusterOptions::from_env()
     };
-    let has_addresses = !attach.is_empty();
-    if has_addresses {
+    let user_gave_addresses = !attach.is_empty();
+    if user_gave_addresses {
         options.nodes.clone_from(attach);
     }
     // The errors are worded for `client`, whose `--nodes` is the demo's `--attach`.
@@ -73,33 +69,50 @@ pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -
         diagnostic!("note: {note}");
     }
     let other_cluster_hints = selection.hints();
-    *attach = selection.nodes.into_iter().map(|node| node.url).collect();
+    let selected_urls: Vec<String> = selection.nodes.into_iter().map(|node| node.url).collect();
+    attach.clone_from(&selected_urls);
 
-    // Explicit addresses are used as they are, unless they need a CA certificate that the user did not give.
-    let is_plaintext = attach.iter().all(|url| url.starts_with("http:"));
-    if has_addresses && (is_plaintext || ca.is_some()) {
+    // A user who gave the addresses needs no further defaults, provided that nothing is missing to connect.
+    let is_ca_missing = !is_plaintext(&selected_urls) && ca.is_none();
+    if user_gave_addresses && !is_ca_missing {
         return Ok(());
     }
 
-    // Fail early if no node is up and there is specific advice: a plaintext cluster can be started with `cloud-node
-    // up`, and a user who has several clusters may have meant another one.
-    let knows_other_clusters = !other_cluster_hints.is_empty();
-    let should_probe = is_plaintext || knows_other_clusters;
-    if should_probe && !attach.iter().any(|url| is_up(url)) {
-        let start = if is_plaintext { "with `cloud-node up`" } else { "on their computers" };
-        return Err(SetupError::Unavailable(format!(
-            "no node is running at {}; hint: start the nodes {start}, run `client join` with a join code, or \
-             specify a cluster with --attach URL{other_cluster_hints}",
-            attach.join(", ")
-        )));
-    }
-
+    fail_early_if_down(&selected_urls, &other_cluster_hints)?;
     if let Some(secrets) = &selection.secrets {
         default_to_existing(cluster_key, secrets.join(CLUSTER_KEY_FILE));
         default_to_existing(admin_token_file, secrets.join(ADMIN_TOKEN_FILE));
         default_to_existing(ca, secrets.join(CA_CERT_FILE));
     }
     Ok(())
+}
+
+/// Fails if no node is up and there is specific advice: a plaintext cluster can be started with `cloud-node up`, and a
+/// user who has several clusters may have meant another one.
+///
+/// `other_cluster_hints` is a suffix for the message, with one `; hint: …` for each of the user's other clusters.
+fn fail_early_if_down(urls: &[String], other_cluster_hints: &str) -> Result<(), SetupError> {
+    let has_advice = is_plaintext(urls) || !other_cluster_hints.is_empty();
+    if !has_advice {
+        return Ok(());
+    }
+    if urls.iter().any(|url| is_up(url)) {
+        return Ok(());
+    }
+    let how_to_start = if is_plaintext(urls) { "with `cloud-node up`" } else { "on their computers" };
+    Err(SetupError::Unavailable(format!(
+        "no node is running at {}; hint: start the nodes {how_to_start}, run `client join` with a join code, or \
+         specify a cluster with --attach URL{other_cluster_hints}",
+        urls.join(", ")
+    )))
+}
+
+fn is_up(url: &str) -> bool {
+    (0..PROBE_ATTEMPTS).any(|_| is_reachable(url))
+}
+
+fn is_plaintext(urls: &[String]) -> bool {
+    urls.iter().all(|url| url.starts_with("http:"))
 }
 
 /// Sets an option that the user did not give to `default`, if that file exists.

@@ -18,6 +18,8 @@ const SAME_RECOVERY_MS: u64 = 100;
 const LINE_WIDTH: usize = 80;
 
 /// Holds lines back until no earlier line can arrive from a reachable node.
+///
+/// Each `on_*` method handles one kind of event: it updates the state, and returns the text to announce, if any.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     pending: Vec<PendingLine>,
@@ -39,7 +41,7 @@ struct PendingLine {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outage {
     /// The node is stopping, or does not respond to a peer. It may turn out to be running.
-    Suspected,
+    Unconfirmed,
     /// The node is known to have failed at this time.
     Confirmed { since_ms: u64 },
 }
@@ -52,11 +54,11 @@ impl EventLog {
 
     /// Adds a failure that the demo has injected. The node's own report of it is then omitted.
     pub(crate) fn add_failure(&mut self, at_unix_ms: u64, node: NodeId) {
-        // An earlier suspicion may have been wrong, so it must not suppress this line.
-        if self.is_suspected(node) {
+        // An unconfirmed outage may have been a false alarm, so it must not suppress this line.
+        if self.has_unconfirmed_outage(node) {
             self.down.remove(&node);
         }
-        let line = self.mark_down(node, Outage::Confirmed { since_ms: at_unix_ms }, "failed (simulated)");
+        let line = self.on_outage(node, Outage::Confirmed { since_ms: at_unix_ms }, "failed (simulated)");
         if let Some(text) = line {
             self.add(at_unix_ms, text);
         }
@@ -65,54 +67,40 @@ impl EventLog {
     /// Adds the events of one poll.
     pub(crate) fn add_events(&mut self, events: &[NodeEvent]) {
         for event in events {
-            if let Some(text) = self.describe(event, events) {
+            if let Some(text) = self.apply_event(event, events) {
                 self.add(event.at_unix_ms, text);
             }
         }
     }
 
-    /// Describes an event without its time, and updates which nodes are down. `polled` holds all events of the same
-    /// poll. Returns `None` if the event is minor, or if another line says the same.
-    pub(crate) fn describe(&mut self, event: &NodeEvent, polled: &[NodeEvent]) -> Option<String> {
-        use NodeEventKind::{
-            Administered, CoordinatorKnown, Elected, HandedOver, PeerBack, PeerSilent, Recovered, StateChanged,
-            Suspected,
-        };
+    /// Updates which nodes are down, and returns the text to announce, without its time. `polled` holds all events of
+    /// the same poll. Returns `None` if the event is minor, or if another line says the same.
+    pub(crate) fn apply_event(&mut self, event: &NodeEvent, polled: &[NodeEvent]) -> Option<String> {
+        // A failed node's changes of state are shown, but nothing else that it records.
+        let is_state_change = matches!(event.what, NodeEventKind::StateChanged { .. });
+        if event.state == NodeState::Failed && !is_state_change {
+            return None;
+        }
+
         let node = event.node;
         match &event.what {
-            StateChanged { to: NodeState::Failed, why, .. } => {
-                // The reason for a simulated failure states its planned length. Omit that, because the demo may end the
-                // failure earlier.
-                let why = if why.starts_with("simulated") { "simulated" } else { why };
-                let outage = Outage::Confirmed { since_ms: event.at_unix_ms };
-                self.mark_down(node, outage, &format!("failed ({})", printable(why)))
+            NodeEventKind::StateChanged { to, why, .. } => match to {
+                NodeState::Failed => self.on_failed(event, why),
+                NodeState::Stopping => self.on_outage(node, Outage::Unconfirmed, "is stopping"),
+                NodeState::Recovering => Some(self.on_recovering(event)),
+                NodeState::Active => self.on_active(event, why, polled),
+            },
+            NodeEventKind::Recovered { from, entries, took_ms } => {
+                Some(narration::recovery(node, *from, *entries, *took_ms))
             }
-            StateChanged { to: NodeState::Stopping, .. } => self.mark_down(node, Outage::Suspected, "is stopping"),
-            StateChanged { to: NodeState::Recovering, .. } => Some(self.mark_recovering(event)),
-            StateChanged { to: NodeState::Active, why, .. } => {
-                self.down.remove(&node);
-                if has_recovered_event(event, polled) {
-                    return None;
-                }
-                Some(format!("node {node} is active: {}", printable(why)))
+            NodeEventKind::Elected(result) => Some(self.on_elected(event, result)),
+            NodeEventKind::PeerSilent { peer, .. } => self.on_outage(*peer, Outage::Unconfirmed, "stopped responding"),
+            NodeEventKind::PeerBack { peer } => self.on_peer_back(event, *peer),
+            NodeEventKind::Suspected { coordinator, .. } => {
+                self.on_outage(coordinator.node, Outage::Unconfirmed, "stopped responding")
             }
-            // Apart from its changes of state, nothing that a node records while it is failed is shown.
-            _ if event.state == NodeState::Failed => None,
-            Recovered { from, entries, took_ms } => Some(narration::recovery(node, *from, *entries, *took_ms)),
-            Elected(result) => Some(self.mark_elected(event, result)),
-            PeerSilent { peer, .. } => self.mark_down(*peer, Outage::Suspected, "stopped responding"),
-            PeerBack { peer } if self.is_suspected(*peer) => {
-                self.down.remove(peer);
-                Some(event.what.to_string())
-            }
-            Suspected { coordinator, .. } => self.mark_down(coordinator.node, Outage::Suspected, "stopped responding"),
-            // Both the node and its coordinator are running. If one is suspected, it was only partitioned or slow.
-            CoordinatorKnown { coordinator } if event.state == NodeState::Active => {
-                let suspect = [node, coordinator.node].into_iter().find(|id| self.is_suspected(*id))?;
-                self.down.remove(&suspect);
-                Some(format!("node {suspect} is reachable again"))
-            }
-            PeerBack { .. } | CoordinatorKnown { .. } | HandedOver { .. } | Administered { .. } => None,
+            NodeEventKind::CoordinatorKnown { coordinator } => self.on_coordinator_known(event, coordinator.node),
+            NodeEventKind::HandedOver { .. } | NodeEventKind::Administered { .. } => None,
             kind => Some(printable(&format!("node {node}: {kind}"))),
         }
     }
@@ -131,12 +119,12 @@ impl EventLog {
         lines
     }
 
-    fn is_suspected(&self, node: NodeId) -> bool {
-        self.down.get(&node) == Some(&Outage::Suspected)
+    fn has_unconfirmed_outage(&self, node: NodeId) -> bool {
+        self.down.get(&node) == Some(&Outage::Unconfirmed)
     }
 
     /// Records an outage and returns its line, unless the node has already been shown as down.
-    fn mark_down(&mut self, node: NodeId, outage: Outage, what: &str) -> Option<String> {
+    fn on_outage(&mut self, node: NodeId, outage: Outage, what: &str) -> Option<String> {
         if let Some(known) = self.down.get_mut(&node) {
             if matches!(outage, Outage::Confirmed { .. }) {
                 *known = outage;
@@ -148,8 +136,43 @@ impl EventLog {
         Some(format!("node {node} {what}{role}"))
     }
 
+    fn on_failed(&mut self, event: &NodeEvent, why: &str) -> Option<String> {
+        // The reason for a simulated failure states its planned length. Omit that, because the demo may end the failure
+        // earlier.
+        let why = if why.starts_with("simulated") { "simulated" } else { why };
+        let outage = Outage::Confirmed { since_ms: event.at_unix_ms };
+        self.on_outage(event.node, outage, &format!("failed ({})", printable(why)))
+    }
+
+    fn on_active(&mut self, event: &NodeEvent, why: &str, polled: &[NodeEvent]) -> Option<String> {
+        self.down.remove(&event.node);
+        if has_recovered_event(event, polled) {
+            return None;
+        }
+        Some(format!("node {} is active: {}", event.node, printable(why)))
+    }
+
+    /// Ends an unconfirmed outage. A confirmed outage ends only when the node itself reports its recovery.
+    fn on_peer_back(&mut self, event: &NodeEvent, peer: NodeId) -> Option<String> {
+        if !self.has_unconfirmed_outage(peer) {
+            return None;
+        }
+        self.down.remove(&peer);
+        Some(event.what.to_string())
+    }
+
+    /// An Active node that learns of a coordinator shows that both are running, which ends an unconfirmed outage.
+    fn on_coordinator_known(&mut self, event: &NodeEvent, coordinator: NodeId) -> Option<String> {
+        if event.state != NodeState::Active {
+            return None;
+        }
+        let returned_node = [event.node, coordinator].into_iter().find(|id| self.has_unconfirmed_outage(*id))?;
+        self.down.remove(&returned_node);
+        Some(format!("node {returned_node} is reachable again"))
+    }
+
     /// Ends the outage of the event's node, and returns the line for that.
-    fn mark_recovering(&mut self, event: &NodeEvent) -> String {
+    fn on_recovering(&mut self, event: &NodeEvent) -> String {
         let outage = self.down.remove(&event.node);
         let after = match outage {
             Some(Outage::Confirmed { since_ms }) => {
@@ -162,8 +185,11 @@ impl EventLog {
     }
 
     /// Records the event's node as the coordinator, and returns the text for its election.
-    fn mark_elected(&mut self, event: &NodeEvent, result: &ElectionResult) -> String {
-        let predecessor = result.vacancy.map(|vacancy| vacancy.node).or(self.coordinator);
+    fn on_elected(&mut self, event: &NodeEvent, result: &ElectionResult) -> String {
+        let predecessor = match result.vacancy {
+            Some(replaced_coordinator) => Some(replaced_coordinator.node),
+            None => self.coordinator,
+        };
         self.coordinator = Some(event.node);
 
         let after = match predecessor.and_then(|node| self.down.get(&node)) {
@@ -229,7 +255,7 @@ mod tests {
     fn wrong_suspicion_is_retracted_and_hides_no_later_one() {
         let elected = |node| ElectedCoordinator { term: Term(1), node: NodeId(node) };
         let mut log = EventLog::default();
-        let mut describe = |node, kind| log.describe(&test_fixtures::event(node, 1, 0, kind), &[]);
+        let mut describe = |node, kind| log.apply_event(&test_fixtures::event(node, 1, 0, kind), &[]);
         // A follower hears from node 1 again, or node 1 learns of its successor.
         for (witness, known) in [(2, 1), (1, 2), (2, 1)] {
             let suspicion = NodeEventKind::Suspected { coordinator: elected(1), why: String::new() };

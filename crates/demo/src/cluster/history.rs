@@ -36,6 +36,8 @@ const MAX_CORRECTION_MS: u64 = 3000;
 pub(crate) const MAX_HEARTBEAT_GAP_MS: u64 = 1500;
 /// The sequence number of an event that the demo records on behalf of a node.
 const SYNTHETIC_SEQ: u64 = 0;
+/// The default value of `NodeHistory::last_heartbeat_ms`, before any peer has reported on the node.
+const NO_HEARTBEAT: u64 = 0;
 
 /// Everything that the load generator has learned about a cluster.
 #[derive(Debug, Default)]
@@ -60,7 +62,7 @@ impl ClusterHistory {
         if history.address.is_empty() {
             address.clone_into(&mut history.address);
         }
-        history.is_overdue = true;
+        history.has_missed_query = true;
 
         // A refusal at another address is no evidence: one that peers advertise may never have worked from here.
         let is_known_address = history.address == address;
@@ -108,10 +110,15 @@ impl ClusterHistory {
         }
 
         self.usage.record(received_ms, &status, counters, has_restarted);
-        // A node's first status is its own baseline, so that earlier work is not counted. A new process counts from
-        // zero.
-        let previous = history.last.as_ref().map_or(&status, |last| &last.status);
-        let baseline = if has_restarted { None } else { Some(previous) };
+        // The counters of a new process start at zero, so they need no baseline.
+        let baseline = if has_restarted {
+            None
+        } else if let Some(last) = &history.last {
+            Some(&last.status)
+        } else {
+            // A node's first status is its own baseline, so that earlier work is not counted.
+            Some(&status)
+        };
         history.meter.add(baseline, &status);
 
         address.clone_into(&mut history.address);
@@ -137,7 +144,7 @@ impl ClusterHistory {
             }
         }
         history.current_silence = None;
-        history.is_overdue = false;
+        history.has_missed_query = false;
         history.answered_ms = Some(sent_ms);
 
         // A node responds while it is still recovering, so it may become Active several polls after its silence ended.
@@ -451,12 +458,12 @@ struct NodeHistory {
     answered_ms: Option<u64>,
     current_silence: Option<Silence>,
     /// Whether a query has failed or become overdue during the current silence.
-    is_overdue: bool,
+    has_missed_query: bool,
     /// When the node last accepted a command to fail, or 0.
     injected_ms: u64,
     /// The index in [`ClusterHistory::silences`] of the silence after which the node has not been Active yet.
     silence_awaiting_active: Option<usize>,
-    /// The time of the node's last heartbeat that any peer reported, or 0 before the first report.
+    /// The time of the node's last heartbeat that any peer reported, or [`NO_HEARTBEAT`].
     last_heartbeat_ms: u64,
     clock_offset: Option<OffsetBounds>,
     /// The last event, as the node reported it.
@@ -478,7 +485,7 @@ impl NodeHistory {
     }
 
     fn reachable_status(&self) -> Option<&NodeStatus> {
-        if self.is_overdue { None } else { self.last_status() }
+        if self.has_missed_query { None } else { self.last_status() }
     }
 
     fn reachable_state(&self) -> Option<NodeState> {
@@ -520,8 +527,10 @@ impl NodeHistory {
     fn silence_to_retain(&self, at_ms: u64) -> Option<Silence> {
         let silence = self.current_silence?;
         let length_ms = at_ms.saturating_sub(silence.missed_ms);
-        let is_significant = length_ms >= MIN_RETAINED_MS || silence.is_down || silence.was_refused;
-        let is_retained = silence.restarted_ms.is_some() || (self.is_overdue && is_significant);
+        let suggests_failure = length_ms >= MIN_RETAINED_MS || silence.is_down || silence.was_refused;
+        // A restart always matters. Any other silence matters only once the node has actually missed a query.
+        let has_restarted = silence.restarted_ms.is_some();
+        let is_retained = has_restarted || (self.has_missed_query && suggests_failure);
         if !is_retained {
             return None;
         }
@@ -533,14 +542,18 @@ impl NodeHistory {
     /// Returns whether the node's peers received its heartbeats from the start of a silence until `at_ms`.
     fn had_heartbeats_throughout(&self, silence: &Silence, at_ms: u64) -> bool {
         let length_ms = at_ms.saturating_sub(silence.missed_ms);
-        // A node that is about to fail may send heartbeats for a moment longer, so only those after a grace period
-        // count. Refused connections without a command to fail suggest that the process exited. That would stop the
-        // heartbeats immediately, so a heartbeat in the second half of even a short silence disproves it.
         let may_have_exited = silence.was_refused && !silence.is_down;
-        let grace_ms = if may_have_exited { (length_ms / 2).min(HEARTBEAT_GRACE_MS) } else { HEARTBEAT_GRACE_MS };
+        let grace_ms = if may_have_exited {
+            // An exit stops the heartbeats immediately, so one in the second half of even a short silence counts.
+            (length_ms / 2).min(HEARTBEAT_GRACE_MS)
+        } else {
+            // A node that is about to fail may send heartbeats for a moment longer.
+            HEARTBEAT_GRACE_MS
+        };
         let has_heartbeat_after_grace = self.last_heartbeat_ms > silence.missed_ms + grace_ms;
         let has_recent_heartbeat = at_ms.saturating_sub(self.last_heartbeat_ms) <= MAX_HEARTBEAT_GAP_MS;
-        silence.had_heartbeats && has_heartbeat_after_grace && has_recent_heartbeat
+        let had_no_earlier_gap = silence.had_heartbeats;
+        had_no_earlier_gap && has_heartbeat_after_grace && has_recent_heartbeat
     }
 
     /// Records what a peer, the `reporter`, said about this node in response to a query sent at `at_ms`. `age_ms` is
@@ -549,7 +562,7 @@ impl NodeHistory {
         let previous_ms = self.last_heartbeat_ms;
         if let Some(age_ms) = age_ms {
             self.last_heartbeat_ms = previous_ms.max(at_ms.saturating_sub(age_ms));
-        } else if previous_ms == 0 {
+        } else if previous_ms == NO_HEARTBEAT {
             // No heartbeat is known at all, so count from when the reporter started.
             self.last_heartbeat_ms = at_ms.saturating_sub(reporter.uptime_ms);
         }

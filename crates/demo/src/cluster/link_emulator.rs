@@ -115,7 +115,7 @@ impl Link {
 
     /// Reserves the link for a chunk that has been waiting since `ready_at`. Returns two times: when its last byte is
     /// sent, and when it arrives.
-    fn send(
+    fn reserve(
         &mut self,
         now: MonotonicTime,
         ready_at: MonotonicTime,
@@ -169,7 +169,7 @@ async fn forward(
     direction: usize,
 ) -> io::Result<()> {
     let (sender, mut in_flight) = mpsc::channel(WINDOW_CHUNKS);
-    let send = async move {
+    let transmit = async move {
         let mut last_sent_at = now();
         let mut woken_at = now();
         while from.readable().await.is_ok() {
@@ -183,7 +183,7 @@ async fn forward(
             // is backdated to the end of the previous one, so that oversleeping costs no bandwidth.
             let was_idle = now().since(woken_at) >= MIN_IDLE_TIME;
             let ready_at = if was_idle { now() } else { last_sent_at.max(now() - MAX_CATCH_UP) };
-            let (sent_at, arrives_at) = link.lock().send(now(), ready_at, direction, bytes);
+            let (sent_at, arrives_at) = link.lock().reserve(now(), ready_at, direction, bytes);
             if sender.send((arrives_at, chunk)).await.is_err() {
                 break;
             }
@@ -199,7 +199,7 @@ async fn forward(
         }
         Ok(())
     };
-    let ((), delivery_result) = tokio::join!(send, deliver);
+    let ((), delivery_result) = tokio::join!(transmit, deliver);
     delivery_result
 }
 
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn connections_share_each_direction() {
         let mut link = Link { shape: SHAPE, free_at: Default::default() };
-        let arrivals = [0, 0, 1].map(|direction| link.send(MonotonicTime(0), MonotonicTime(0), direction, 10_000).1);
+        let arrivals = [0, 0, 1].map(|direction| link.reserve(MonotonicTime(0), MonotonicTime(0), direction, 10_000).1);
         assert_eq!(arrivals, [30, 40, 30].map(MonotonicTime::from_millis));
     }
 

@@ -72,7 +72,7 @@ impl NodePoller {
             // Nothing is sent on this channel. The task drops the sender when it is done or overdue, which ends the
             // wait.
             let (sender, receiver) = oneshot::channel();
-            if !target.has_missed {
+            if !target.missed_last_query {
                 awaited.push(receiver);
             }
             let poller = self.clone();
@@ -91,7 +91,9 @@ impl NodePoller {
     /// Fetches and records a node's status, and then its new events.
     async fn query_node(&self, address: &str, poll_blocker: &mut Option<oneshot::Sender<()>>) {
         let request_status = || fetch_status(&self.cluster, address);
-        let Some((response, exchange)) = self.query(address, poll_blocker, request_status).await else { return };
+        let Some((response, exchange)) = self.send_with_retries(address, poll_blocker, request_status).await else {
+            return;
+        };
         let node = response.status.node;
         let last_event = {
             let mut state = self.state.lock();
@@ -105,7 +107,9 @@ impl NodePoller {
         };
 
         let request_events = || fetch_new_events(&self.cluster, address, last_event.as_ref());
-        let Some((mut events, exchange)) = self.query(address, poll_blocker, request_events).await else { return };
+        let Some((mut events, exchange)) = self.send_with_retries(address, poll_blocker, request_events).await else {
+            return;
+        };
         let mut state = self.state.lock();
         if !state.targets.contains_key(address) {
             return;
@@ -117,7 +121,7 @@ impl NodePoller {
     /// Sends a request, and retries in parallel once it is overdue. At that point, it drops the sender in
     /// `poll_blocker`, so that [`Self::poll`] stops waiting. Returns the first response, or `None` after an error or
     /// [`QUERY_TIMEOUT`].
-    async fn query<T, F: Future<Output = Result<T, NodeRequestError>>>(
+    async fn send_with_retries<T, F: Future<Output = Result<T, NodeRequestError>>>(
         &self,
         address: &str,
         poll_blocker: &mut Option<oneshot::Sender<()>>,
@@ -127,27 +131,27 @@ impl NodePoller {
         let soft_timeout = self.state.lock().targets.get(address)?.soft_timeout();
 
         // Each attempt yields its response together with the time at which it was sent.
-        let send = || {
+        let attempt = || {
             let sent = now();
             let response = request();
             async move { response.await.map(|response| (response, sent)) }
         };
-        let retry = async {
+        let retry_once_overdue = async {
             sleep(soft_timeout).await;
             let no_error = None;
             self.state.lock().record_miss(address, started_ms, no_error);
             *poll_blocker = None;
             loop {
-                if let Ok(result) = timeout(soft_timeout, send()).await {
+                if let Ok(result) = timeout(soft_timeout, attempt()).await {
                     return result;
                 }
             }
         };
         let result = tokio::select! {
             biased;
-            // On a timeout, `retry` has already recorded the miss.
-            result = timeout(QUERY_TIMEOUT, send()) => result.ok()?,
-            result = retry => result,
+            // On a timeout, `retry_once_overdue` has already recorded the miss.
+            result = timeout(QUERY_TIMEOUT, attempt()) => result.ok()?,
+            result = retry_once_overdue => result,
         };
         let (response, sent) = match result {
             Ok(answered) => answered,
@@ -162,7 +166,7 @@ impl NodePoller {
         // Cap the sample, because a response that a failed node held back says little about the link.
         let round_trip = now().since(sent).min(soft_timeout * 2);
         target.record_round_trip(round_trip);
-        target.has_missed = false;
+        target.missed_last_query = false;
         Some((response, Exchange { sent_ms: self.run_time_ms(sent), received_ms: self.now_ms() }))
     }
 }
@@ -183,7 +187,10 @@ impl PollState {
     /// Makes `address` the responding node's only address, and adds the addresses of its unreachable peers.
     fn update_targets(&mut self, address: &str, response: &ClockedStatus) {
         let node = Some(response.status.node);
-        self.targets.retain(|other_address, target| other_address == address || target.node != node);
+        self.targets.retain(|other_address, target| {
+            let is_superseded = target.node == node && other_address != address;
+            !is_superseded
+        });
         self.targets.entry(address.to_owned()).or_default().node = node;
 
         // All nodes of a cluster use the same scheme.
@@ -203,13 +210,13 @@ impl PollState {
 
     /// Returns whether the node has an address that is untried, or that responded last time.
     fn has_promising_address(&self, node: NodeId) -> bool {
-        self.targets.values().any(|target| target.node == Some(node) && !target.has_missed)
+        self.targets.values().any(|target| target.node == Some(node) && !target.missed_last_query)
     }
 
     /// Records that a query has failed with `error`, or is overdue if there is no error.
     fn record_miss(&mut self, address: &str, sent_ms: u64, error: Option<&NodeRequestError>) {
         let Some(target) = self.targets.get_mut(address) else { return };
-        target.has_missed = true;
+        target.missed_last_query = true;
         if let Some(node) = target.node {
             let was_refused = error.is_some_and(NodeRequestError::is_connection_refused);
             self.history.query_missed(node, address, sent_ms, was_refused);
@@ -226,7 +233,7 @@ struct Target {
     /// Whether a task is querying this address.
     is_busy: bool,
     /// Whether there was a miss since the last response.
-    has_missed: bool,
+    missed_last_query: bool,
 }
 
 impl Target {

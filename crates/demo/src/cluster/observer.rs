@@ -79,8 +79,8 @@ impl DemoClusterObserver {
 
     /// Yields the latest observations for the live page. It polls the nodes only if nothing else has done so recently.
     pub(crate) fn shared_polls(self: Arc<Self>) -> BoxStream<'static, ClusterPollResult> {
-        let seen_events = 0;
-        let polls = stream::unfold((self, seen_events), |(observer, seen_events)| async move {
+        let seen_event_count = 0;
+        let polls = stream::unfold((self, seen_event_count), |(observer, seen_event_count)| async move {
             let polled_ms = observer.poller.state.lock().polled_ms;
             let is_stale = observer.now_ms() > polled_ms + MAX_SHARED_AGE_MS;
             if is_stale {
@@ -88,17 +88,17 @@ impl DemoClusterObserver {
                 // Unlike `Self::poll`, this leaves the new events for the task that prints them.
                 observer.poller.poll().await;
             }
-            let result = observer.latest_poll_result(seen_events);
-            let next_state = (observer, seen_events + result.events.len());
+            let result = observer.latest_poll_result(seen_event_count);
+            let next_state = (observer, seen_event_count + result.events.len());
             Some((result, next_state))
         });
         polls.boxed()
     }
 
-    /// Returns the latest statuses, with the events that follow the first `seen_events`.
-    fn latest_poll_result(&self, seen_events: usize) -> ClusterPollResult {
+    /// Returns the latest statuses, with the events that follow the first `seen_event_count`.
+    fn latest_poll_result(&self, seen_event_count: usize) -> ClusterPollResult {
         let reports = self.history().status_results();
-        let events = self.history().events()[seen_events..].to_vec();
+        let events = self.history().events()[seen_event_count..].to_vec();
         let overview = ClusterOverview::from_reports(&reports);
         ClusterPollResult { reports, overview, events }
     }
@@ -291,7 +291,7 @@ impl PolledClusterState {
 /// start of the load.
 pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
     let other_events = [];
-    let text = EventLog::default().describe(event, &other_events)?;
+    let text = EventLog::default().apply_event(event, &other_events)?;
     Some(format_line(start_unix_ms, event.at_unix_ms, &text))
 }
 

@@ -68,7 +68,7 @@ impl ScriptedCluster {
                 }
             }
         };
-        let ready = wait_until(&self.status_client, &self.nodes, agreed_coordinator);
+        let ready = poll_statuses_until(&self.status_client, &self.nodes, agreed_coordinator);
         tokio::select! {
             error = exit => Err(error),
             result = ready => result.map_err(|error| LocalClusterError::NotReady(error.to_string())),
@@ -93,7 +93,7 @@ impl ScriptedCluster {
     /// # Errors
     /// Fails on timeout, reporting each node's status.
     pub async fn wait_until<T>(&self, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
-        wait_until(&self.status_client, nodes, find).await
+        poll_statuses_until(&self.status_client, nodes, find).await
     }
 }
 
@@ -104,7 +104,11 @@ fn agreed_coordinator(statuses: &[NodeStatus]) -> Option<ElectedCoordinator> {
     statuses.iter().all(agrees).then_some(coordinator)
 }
 
-async fn wait_until<T>(cluster: &Cluster, nodes: &[NodeId], find: impl Fn(&[NodeStatus]) -> Option<T>) -> Result<T> {
+async fn poll_statuses_until<T>(
+    cluster: &Cluster,
+    nodes: &[NodeId],
+    find: impl Fn(&[NodeStatus]) -> Option<T>,
+) -> Result<T> {
     let deadline = now() + WAIT_TIMEOUT;
     loop {
         let reports = cluster.status().await;

@@ -37,22 +37,22 @@ impl ClusterUsage {
         let totals = NodeTotals { at_ms, cpu_ms: status.cpu_ms, counters: counters.clone().unwrap_or_default() };
         let previous = self.last.insert(status.node, totals);
         let has_previous = previous.is_some();
-        let before = match previous {
+        let baseline = match previous {
             Some(previous) if !has_restarted => previous,
             // All totals were zero when the process started.
             _ => NodeTotals { at_ms: at_ms.saturating_sub(status.uptime_ms), ..NodeTotals::default() },
         };
 
-        let cpu_ms = status.cpu_ms.saturating_sub(before.cpu_ms);
+        let cpu_ms = status.cpu_ms.saturating_sub(baseline.cpu_ms);
         self.processors.entry(status.node).or_default().add(at_ms, cpu_ms);
 
         let Some(counters) = counters else { return };
-        let busy_ms = counters.worker_busy_ms.saturating_sub(before.counters.worker_busy_ms);
+        let busy_ms = counters.worker_busy_ms.saturating_sub(baseline.counters.worker_busy_ms);
         self.workers.entry(status.node).or_default().add(at_ms, busy_ms);
 
         let mut counts = counters.election_messages;
         for (name, count) in &mut counts {
-            let count_before = before.counters.election_messages.get(name).copied().unwrap_or(0);
+            let count_before = baseline.counters.election_messages.get(name).copied().unwrap_or(0);
             *count = count.saturating_sub(count_before);
         }
         counts.retain(|_, count| *count > 0);
@@ -61,7 +61,7 @@ impl ClusterUsage {
         let has_just_started = status.term.0 <= 1 && status.uptime_ms < MAX_STARTUP_MS;
         let is_period_known = has_previous || has_just_started;
         if is_period_known && !counts.is_empty() && self.messages.len() < MAX_MESSAGE_SAMPLES {
-            self.messages.push(MessageSample { period_ms: [before.at_ms, at_ms], counts });
+            self.messages.push(MessageSample { period_ms: [baseline.at_ms, at_ms], counts });
         }
     }
 

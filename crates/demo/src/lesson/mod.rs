@@ -82,7 +82,7 @@ pub struct LessonArguments {
 
 /// Runs the `lesson` command. Requires a Tokio runtime.
 pub async fn run(arguments: LessonArguments) -> ExitCode {
-    match run_lessons(&arguments).await {
+    match run_command(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             print_error(format_args!("{error:#}"));
@@ -92,8 +92,8 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
     }
 }
 
-/// Returns the exit code.
-async fn run_lessons(arguments: &LessonArguments) -> Result<u8> {
+/// Runs the walkthrough, the selected lessons or the menu. Returns the exit code.
+async fn run_command(arguments: &LessonArguments) -> Result<u8> {
     // `demo lesson inside` asks for the election walkthrough, which is a static page and needs no cluster.
     if catalog::wants_inside(&arguments.lessons) {
         save_walkthrough(arguments)?;
@@ -160,16 +160,14 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
         // The first lesson opens the page, and the later ones reuse it.
         let client_seed = 0;
         let settings = lab.local.client_settings(client_seed);
-        match &mut page {
-            Some(page) => page.switch_cluster(settings)?,
-            None if arguments.page => {
-                let request_stats = None;
-                let live_page =
-                    dashboard::open(dashboard::DEFAULT_PORT, settings, request_stats, DashboardButtonSet::None)?;
-                print::print_page_url(&live_page.address);
-                page = Some(live_page);
-            }
-            None => {}
+        if let Some(page) = &mut page {
+            page.switch_cluster(settings)?;
+        } else if arguments.page {
+            let request_stats = None;
+            let live_page =
+                dashboard::open(dashboard::DEFAULT_PORT, settings, request_stats, DashboardButtonSet::None)?;
+            print::print_page_url(&live_page.address);
+            page = Some(live_page);
         }
 
         let panel = page.as_ref().map(|page| page.board.clone());

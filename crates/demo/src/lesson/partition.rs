@@ -25,6 +25,8 @@ use crate::console::terminal::error_reason;
 const PREFIX: &str = "side/";
 const MINORITY_KEY: &str = "side/smaller";
 const MAJORITY_KEY: &str = "side/larger";
+/// The value of the *stale write*, which the old coordinator appends to its log but cannot commit.
+const STALE_VALUE: &str = "early";
 /// How long to wait for the write that the partitioned coordinator cannot commit.
 const STALE_WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -77,7 +79,7 @@ async fn partition_coordinator(
 
     // The old coordinator has not detected the partition yet. It appends this write to its log but can never commit it.
     let client = lab.cluster.for_node(old_leader.node).await?;
-    let _ = timeout(STALE_WRITE_TIMEOUT, write(&client, vec![put(MINORITY_KEY, "early")])).await;
+    let _ = timeout(STALE_WRITE_TIMEOUT, write(&client, vec![put(MINORITY_KEY, STALE_VALUE)])).await;
     let new_leader = lab.wait_for_coordinator(majority, Some(old_leader)).await?;
     transcript.pass(format!(
         "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
@@ -117,8 +119,13 @@ async fn verify_minority_rejects_writes(
 
     // Wait until the old coordinator has detected the loss of quorum.
     let has_no_quorum = |status: &NodeStatus| status.node == target && status.without_quorum_ms.is_some();
-    let statuses_before =
-        lab.wait_until(minority, |statuses| statuses.iter().any(has_no_quorum).then(|| statuses.to_vec())).await?;
+    let statuses_before = lab
+        .wait_until(minority, |statuses| {
+            let has_detected_loss = statuses.iter().any(has_no_quorum);
+            if has_detected_loss { Some(statuses.to_vec()) } else { None }
+        })
+        .await?;
+
     match write(&lab.cluster.for_node(target).await?, vec![put(MINORITY_KEY, "here")]).await {
         Ok(written) => bail!("node {target} committed the write as log entry {}", written.commit),
         Err(error) if matches!(error.problem_code(), Some(ProblemCode::NoQuorum | ProblemCode::OutcomeUnknown)) => {
@@ -215,8 +222,8 @@ async fn heal_partition(lab: &LessonCluster, transcript: &mut LessonTranscript) 
 
 /// Returns whether a log entry holds the write that the old coordinator appended but could not commit.
 fn is_stale_write(row: &RaftLogComparisonRow) -> bool {
-    // `does` describes the entry's command, and only the stale write has the value "early".
-    row.does.contains("early")
+    // `does` describes the entry's command, and only the stale write has this value.
+    row.does.contains(STALE_VALUE)
 }
 
 /// Shows which nodes have the stale write in their logs, and returns its entry.

@@ -104,8 +104,10 @@ impl SharedClientLimits {
             return None;
         }
         let elapsed = now().since(start);
-        // A request that has a slot may still be sent during `LATE_SEND_WINDOW` after the end of the run.
-        if self.is_over(elapsed.saturating_sub(LATE_SEND_WINDOW)) {
+        if let Some(duration) = self.duration
+            && elapsed.saturating_sub(LATE_SEND_WINDOW) >= duration
+        {
+            // The run ended at least `LATE_SEND_WINDOW` ago.
             return None;
         }
         Some(slot)
@@ -131,14 +133,15 @@ impl SharedClientLimits {
     }
 
     /// Decides whether to verify a response. A timed run does not know its `total` number of requests, so it spreads a
-    /// sample over its duration instead. That counts each selected response, so call this only once per response.
+    /// sample over its duration instead. A selected response uses up a place in that sample, so call this method only
+    /// once per response.
     pub(super) fn selects(&self, verify: ResponseVerifyMode, record: &LoadRequestRecord, total: u64) -> bool {
         if let ResponseVerifyMode::Sample(size) = verify
             && let Some(duration) = self.duration
         {
             let progress = record.finished.div_duration_f64(duration);
-            let due_by_now = (progress * size as f64).ceil() as u64;
-            return self.try_add_to_sample(due_by_now.min(size));
+            let sample_size_by_now = (progress * size as f64).ceil() as u64;
+            return self.try_add_to_sample(sample_size_by_now.min(size));
         }
         verify.includes(record.index, total)
     }

@@ -142,24 +142,37 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
 
     /// Sends requests until the client has to wait or has none left. Notifies the waiters once all have finished.
     fn advance(&mut self, context: &mut Context<Self>) {
-        while self.pending_send.is_none() {
-            match self.plan_next_request() {
-                Some(NextRequest::ClosedLoop(planned)) => {
+        self.send_until_blocked(context);
+        self.notify_waiters_if_done(context);
+    }
+
+    fn send_until_blocked(&mut self, context: &mut Context<Self>) {
+        if self.pending_send.is_some() {
+            return;
+        }
+        while let Some(request) = self.plan_next_request() {
+            match request {
+                NextRequest::ClosedLoop(planned) => {
                     if self.in_flight.len() >= self.closed_loop_concurrency() {
-                        break;
+                        // The client continues with this request when another one finishes.
+                        return;
                     }
                     let due = None;
                     let slot = None;
                     self.send(planned, due, slot, context);
                 }
-                Some(NextRequest::OpenLoop { planned, due }) => self.send_when_due(planned, due, context),
-                None => {
-                    self.next_sequence = None;
-                    break;
+                NextRequest::OpenLoop { planned, due } => {
+                    // The client continues when this request has been sent or skipped.
+                    self.send_when_due(planned, due, context);
+                    return;
                 }
             }
         }
+        // No requests are left to send.
+        self.next_sequence = None;
+    }
 
+    fn notify_waiters_if_done(&mut self, context: &mut Context<Self>) {
         let has_sent_all = self.next_sequence.is_none() && self.pending_send.is_none();
         if has_sent_all && self.in_flight.is_empty() {
             if let Some(watcher) = self.stop_watcher.take() {

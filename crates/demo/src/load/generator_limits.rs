@@ -137,14 +137,10 @@ impl ProbeResults {
     /// Records a probe, and also a pause if the probe is late.
     fn record(&mut self, at: MonotonicTime, uptime_s: u64) {
         let previous_at = self.last_probe_at;
-        let previous_uptime_s = self.last_uptime_s;
+        let elapsed = self.time_since_last_probe(at, uptime_s);
         self.last_probe_at = at;
         self.last_uptime_s = uptime_s;
 
-        // The monotonic clock may stand still while the computer sleeps, and the wall clock can be set, so the uptime
-        // serves as a second clock. One second of its increase may be due to rounding, and does not count.
-        let uptime_increase_s = if previous_uptime_s > 0 { uptime_s.saturating_sub(previous_uptime_s + 1) } else { 0 };
-        let elapsed = at.since(previous_at).max(Duration::from_secs(uptime_increase_s));
         if elapsed >= PROBE_INTERVAL + MIN_PAUSE {
             // On average, a pause starts halfway between two probes.
             self.paused_for += elapsed - PROBE_INTERVAL / 2;
@@ -152,6 +148,21 @@ impl ProbeResults {
                 self.pauses.push((previous_at, at));
             }
         }
+    }
+
+    /// Measures the time on two clocks, and returns the longer result. The monotonic clock may stand still while the
+    /// computer sleeps, and the wall clock can be set, so the uptime serves as the second clock.
+    fn time_since_last_probe(&self, at: MonotonicTime, uptime_s: u64) -> Duration {
+        /// This much of the difference between two uptimes may be due to rounding.
+        const ROUNDING_S: u64 = 1;
+
+        let by_monotonic_clock = at.since(self.last_probe_at);
+        let is_uptime_unknown = self.last_uptime_s == 0;
+        if is_uptime_unknown {
+            return by_monotonic_clock;
+        }
+        let by_uptime = Duration::from_secs(uptime_s.saturating_sub(self.last_uptime_s + ROUNDING_S));
+        by_monotonic_clock.max(by_uptime)
     }
 }
 

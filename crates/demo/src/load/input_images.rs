@@ -89,10 +89,12 @@ const MIN_LABEL_CAPACITY_BYTES: u64 = 64;
 /// # Errors
 /// Fails if the directory cannot be read, or contains no usable images.
 pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
-    // Both mixes accept the same images, but only `Mix` checks their label capacity.
+    // `load_usable` checks the capacity only for a run that labels images. `Mix` is a run that both seals and labels,
+    // so it still accepts the images that cannot be labeled.
     let mix = if check_label_capacity { OperationMix::Mix } else { OperationMix::Seal };
     let mut skipped = Vec::new();
-    let pictures = load_usable(directory, mix, &ImageSizeLimits::default(), &mut |name, _| skipped.push(name))?;
+    let mut record_skipped = |name, _reason| skipped.push(name);
+    let pictures = load_usable(directory, mix, &ImageSizeLimits::default(), &mut record_skipped)?;
     Ok(LoadedImages { pictures, skipped })
 }
 

@@ -28,7 +28,9 @@ impl MachineShare {
 
     /// Returns the number of clients on this machine.
     pub fn clients(self) -> u32 {
-        self.all_clients.saturating_sub(self.index).div_ceil(self.machines)
+        // The machine runs the client of rank `index`, and from there on one in every `machines`.
+        let remaining_clients = self.all_clients.saturating_sub(self.index);
+        remaining_clients.div_ceil(self.machines)
     }
 
     /// Returns the machine's part of the whole load.
@@ -67,7 +69,7 @@ impl LoadShape {
         // With uniform arrivals, the clients send their first requests in order of rank. With Poisson arrivals, each
         // client starts after a random gap instead.
         let mut schedule = ClientSchedule { shape: self, share, rank, random, requests_before_next: f64::from(rank) };
-        if let Some(gap) = schedule.random_gap() {
+        if let Some(gap) = schedule.draw_poisson_gap() {
             schedule.requests_before_next = gap;
         }
         schedule
@@ -77,22 +79,22 @@ impl LoadShape {
     fn apply_ramp(self, unramped_s: f64) -> Duration {
         let ramp_s = self.ramp.as_secs_f64();
         // Only the part of the warm-up that lies within the ramp matters, because the rate is constant afterwards.
-        let head_start_s = self.head_start.min(self.ramp).as_secs_f64();
+        let warm_up_s = self.head_start.min(self.ramp).as_secs_f64();
 
-        // Work is measured in seconds of sending at the full rate. Because the rate rises linearly, the first t seconds
-        // of the ramp do t² / (2 × ramp_s) of work.
-        let ramp_work = ramp_s / 2.0;
-        let warm_up_work = if ramp_s > 0.0 { head_start_s * head_start_s / (2.0 * ramp_s) } else { 0.0 };
-        let work = unramped_s + warm_up_work;
+        // Progress is measured in seconds of sending at the full rate. Because the rate rises linearly, the progress
+        // after t seconds of the ramp is t² / (2 × ramp_s).
+        let progress_at_ramp_end = ramp_s / 2.0;
+        let progress_in_warm_up = if ramp_s > 0.0 { warm_up_s * warm_up_s / (2.0 * ramp_s) } else { 0.0 };
+        let progress_when_due = unramped_s + progress_in_warm_up;
 
-        let since_ramp_start_s = if work < ramp_work {
-            // This is the formula above, solved for t.
-            (2.0 * ramp_s * work).sqrt()
+        let since_ramp_start_s = if progress_when_due < progress_at_ramp_end {
+            // Solving the formula for t gives t = √(2 × ramp_s × progress).
+            (2.0 * ramp_s * progress_when_due).sqrt()
         } else {
             // A complete ramp delays all later requests by half its length.
-            work + ramp_s / 2.0
+            progress_when_due + ramp_s / 2.0
         };
-        Duration::from_secs_f64((since_ramp_start_s - head_start_s).max(0.0))
+        Duration::from_secs_f64((since_ramp_start_s - warm_up_s).max(0.0))
     }
 }
 
@@ -122,14 +124,14 @@ impl ClientSchedule {
 
         // With uniform arrivals, every client sends one request per round.
         let uniform_gap = f64::from(self.share.all_clients);
-        let gap = self.random_gap().unwrap_or(uniform_gap);
+        let gap = self.draw_poisson_gap().unwrap_or(uniform_gap);
         self.requests_before_next += gap;
         due
     }
 
     /// Draws the gap between two of this client's Poisson arrivals, measured in requests of all clients. Returns `None`
     /// for uniform arrivals.
-    fn random_gap(&mut self) -> Option<f64> {
+    fn draw_poisson_gap(&mut self) -> Option<f64> {
         let generator = self.random.as_mut()?;
         let uniform: f64 = generator.random();
         let exponential = -(1.0 - uniform).ln();

@@ -15,7 +15,8 @@ use crate::cluster::usage::BusyTime;
 /// `sysinfo` needs 200 ms between measurements.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The measurements of one run. A [`BusyTime`] is a series of readings of a growing total, here also of idle time.
+/// The measurements of one run. Each [`BusyTime`] records how a total time grew during the run. Despite the type's
+/// name, that total can also be idle time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessorUsage {
@@ -57,28 +58,28 @@ impl ProcessorMeter {
 struct Sample {
     at_ms: u64,
     /// The CPU time of this process.
-    cpu_ms: u64,
+    total_cpu_ms: u64,
     /// The idle time of all cores. Only Windows reports it; elsewhere it is derived from the CPU usage.
-    idle_time: Option<Duration>,
+    total_idle_time: Option<Duration>,
 }
 
 fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) -> ProcessorUsage {
     let mut system = System::new();
     let mut usage = ProcessorUsage::default();
     let pid = Pid::from_u32(std::process::id());
-    // `cpu_ms` can start at zero, because `BusyTime::add` takes its first reading as the baseline.
-    let mut last = Sample { at_ms: now_ms(), cpu_ms: 0, idle_time: system_idle_time() };
+    // `total_cpu_ms` can start at zero, because `BusyTime::add` takes its first reading as the baseline.
+    let mut last = Sample { at_ms: now_ms(), total_cpu_ms: 0, total_idle_time: system_idle_time() };
     let mut last_quota = cpu_quota();
     loop {
         let at_ms = now_ms();
-        let idle_time = system_idle_time();
-        let idle_ms = idle_ms_since(&last, at_ms, idle_time, &mut system);
-        if let Some(cpu_ms) = process_cpu_ms(&mut system, pid)
-            && let Some(idle_ms) = idle_ms
+        let total_idle_time = system_idle_time();
+        let new_idle_ms = idle_ms_since(&last, at_ms, total_idle_time, &mut system);
+        if let Some(total_cpu_ms) = process_cpu_ms(&mut system, pid)
+            && let Some(new_idle_ms) = new_idle_ms
         {
-            usage.generator.add(at_ms, cpu_ms.saturating_sub(last.cpu_ms));
-            usage.idle.add(at_ms, idle_ms);
-            last = Sample { at_ms, cpu_ms, idle_time };
+            usage.generator.add(at_ms, total_cpu_ms.saturating_sub(last.total_cpu_ms));
+            usage.idle.add(at_ms, new_idle_ms);
+            last = Sample { at_ms, total_cpu_ms, total_idle_time };
         }
 
         if let Some(earlier) = last_quota
@@ -105,9 +106,9 @@ fn process_cpu_ms(system: &mut System, pid: Pid) -> Option<u64> {
 }
 
 /// Returns the idle time of all cores between the `last` sample and `at_ms`.
-fn idle_ms_since(last: &Sample, at_ms: u64, idle_time: Option<Duration>, system: &mut System) -> Option<u64> {
-    if let Some(total) = idle_time
-        && let Some(earlier) = last.idle_time
+fn idle_ms_since(last: &Sample, at_ms: u64, total_idle_time: Option<Duration>, system: &mut System) -> Option<u64> {
+    if let Some(total) = total_idle_time
+        && let Some(earlier) = last.total_idle_time
     {
         return Some(total.saturating_sub(earlier).as_millis() as u64);
     }

@@ -48,16 +48,11 @@ impl<S: RecordSink> RequestRecorder<S> {
         let thread = std::thread::Builder::new().name("recorder".to_owned()).spawn(move || {
             let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
             while let Some(record) = receiver.blocking_recv() {
+                update_live_stats(&live_stats, &record, warm_up);
                 if record.is_warm_up {
-                    let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
-                    // This is `None` unless the request finished after the warm-up had ended.
-                    let time_after_warm_up = record.finished.checked_sub(warm_up);
-                    record_warm_up(&live_stats, latency, time_after_warm_up);
                     // Warm-up records are neither verified nor measured, so they bypass the buffer.
                     buffer.sink.accept(record);
                 } else {
-                    let success = record.successful_node().map(|node| (node, record.latency()));
-                    live_stats.record(success);
                     buffer.push(record);
                 }
             }
@@ -71,6 +66,18 @@ impl<S: RecordSink> RequestRecorder<S> {
     pub fn finish(self) -> Option<S> {
         let buffer = self.thread.join().ok()?;
         Some(buffer.finish())
+    }
+}
+
+fn update_live_stats(live_stats: &SharedRequestStats, record: &LoadRequestRecord, warm_up: Duration) {
+    if record.is_warm_up {
+        let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
+        // The time is `None` if the request finished before the warm-up ended.
+        let time_after_warm_up = record.finished.checked_sub(warm_up);
+        record_warm_up(live_stats, latency, time_after_warm_up);
+    } else {
+        let success = record.successful_node().map(|node| (node, record.latency()));
+        live_stats.record(success);
     }
 }
 
@@ -91,6 +98,7 @@ impl<S: RecordSink> ReorderBuffer<S> {
             && oldest.get().finished + REORDER_WINDOW <= newest
         {
             let verdict = self.verdicts.take(oldest.get().index);
+            // `take` leaves a pending verdict on the board, so the next `push` checks it again.
             if verdict == Verdict::Pending {
                 break;
             }

@@ -1,4 +1,7 @@
 //! The task of one request: sends it, records its outcome and queues its response for verification.
+//!
+//! A job seals (encrypts) or labels an input image, the `picture`. Either way, its output image is passed on in the
+//! `sealed` field of a [`VerifiableOutput`].
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use super::request_plan::{LoadTestPlan, PlannedRequest};
 use super::request_record::{
     FailedRequestError, LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord,
 };
-use super::share_workload::{SealedImageCheck, ShareOperation, ShareWorkload, WorkloadResponse};
+use super::share_workload::{SealedImageCheck as VerifiableOutput, ShareOperation, ShareWorkload, WorkloadResponse};
 use super::verification_workers::{ResponseVerifyMode, VerificationJob, VerificationQueue};
 
 /// The target of the load: the cluster, or a fake in tests.
@@ -121,21 +124,32 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         // A closed-loop request has no schedule, so its intended send time is the actual one.
         record.intended = due.map_or(record.sent, |due| due.since(self.start));
 
-        // `check` is the data to verify. It is kept only if `--verify` selects this response.
-        let mut check = store_outcome(&mut record, result);
-        if check.is_some() && !limits.selects(self.verify, &record, self.plan.total()) {
-            check = None;
+        let verifiable_output = store_outcome(&mut record, result);
+        match self.select_for_verification(verifiable_output, &record, limits) {
+            Some(job) => {
+                // Announce the verification before recording, so that the recorder waits for its verdict.
+                self.queue.verdicts.announce(index);
+                self.submit_record(record).await;
+                let waited = self.queue.submit(job).await;
+                self.counters.waited_for_checks_micros.fetch_add(waited.as_micros() as u64, Ordering::Relaxed);
+            }
+            None => self.submit_record(record).await,
         }
+    }
 
-        // Announce the verification before recording, so that the recorder waits for its verdict.
-        if check.is_some() {
-            self.queue.verdicts.announce(index);
+    /// Returns the job that verifies a response, if the response has an output and `--verify` selects it. A sample's
+    /// size is a limit on all clients together, so `limits` makes the selection.
+    fn select_for_verification(
+        &self,
+        output: Option<VerifiableOutput>,
+        record: &LoadRequestRecord,
+        limits: &SharedClientLimits,
+    ) -> Option<VerificationJob> {
+        let VerifiableOutput { sealed: output_image, picture, work, key } = output?;
+        if !limits.selects(self.verify, record, self.plan.total()) {
+            return None;
         }
-        self.submit_record(record).await;
-        if let Some(SealedImageCheck { sealed, picture, work, key }) = check {
-            let waited = self.queue.submit(VerificationJob { index, work, picture, answer: sealed, key }).await;
-            self.counters.waited_for_checks_micros.fetch_add(waited.as_micros() as u64, Ordering::Relaxed);
-        }
+        Some(VerificationJob { index: record.index, work, picture, answer: output_image, key })
     }
 
     pub(super) async fn record_not_sent(
@@ -187,8 +201,8 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             bytes_in: record.bytes_in,
             bytes_out: output.image.len() as u64,
             attempts: output.attempts,
-            // Despite its name, `sealed` is any job's output. Only a view of a shared image has a `key`.
-            check: Some(SealedImageCheck { sealed: output.image, picture, work, key: None }),
+            // Only a view of a shared image has a `key`.
+            check: Some(VerifiableOutput { sealed: output.image, picture, work, key: None }),
         })
     }
 
@@ -216,7 +230,7 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
 fn store_outcome(
     record: &mut LoadRequestRecord,
     result: Result<WorkloadResponse, FailedRequestError>,
-) -> Option<SealedImageCheck> {
+) -> Option<VerifiableOutput> {
     match result {
         Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check }) => {
             record.kind = kind;

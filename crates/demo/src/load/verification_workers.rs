@@ -53,6 +53,7 @@ impl ResponseVerifyMode {
 /// fixed position within the ranges would always select the same operation or client.
 fn is_in_sample(index: u128, sample_size: u128, total: u128) -> bool {
     let range_number = index * sample_size / total;
+    // The bounds round up, because a range starts at the first whole index on or after its exact boundary.
     let range_start = (range_number * total).div_ceil(sample_size);
     let range_end = ((range_number + 1) * total).div_ceil(sample_size);
 
@@ -171,6 +172,7 @@ impl VerdictBoard {
     /// Posts the result for an announced response.
     pub fn post(&self, index: u64, result: Result<(), String>) {
         let mut verdicts = self.0.lock();
+        // Removing the pending entry accepts the response, so only a wrong one needs a new entry.
         let was_announced = verdicts.by_request.remove(&index).is_some();
         if was_announced && let Err(reason) = result {
             verdicts.by_request.insert(index, Verdict::Wrong(reason));
@@ -181,10 +183,10 @@ impl VerdictBoard {
     /// Returns a response's verdict, and forgets it unless it is pending.
     pub fn take(&self, index: u64) -> Verdict {
         let mut verdicts = self.0.lock();
-        match verdicts.by_request.get(&index) {
-            Some(Verdict::Pending) => Verdict::Pending,
-            _ => verdicts.by_request.remove(&index).unwrap_or(Verdict::Accepted),
+        if verdicts.by_request.get(&index) == Some(&Verdict::Pending) {
+            return Verdict::Pending;
         }
+        verdicts.by_request.remove(&index).unwrap_or(Verdict::Accepted)
     }
 
     /// Returns the number of incorrect responses so far.

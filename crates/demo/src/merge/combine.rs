@@ -34,6 +34,9 @@ const LOST_CONTACT: &str =
     "the load generator lost contact with nodes, which affects the merged results; see its own report";
 /// An index that matches no input image.
 const UNKNOWN_IMAGE: usize = usize::MAX;
+// `requests.csv` numbers requests and clients from 1, so adding 1 to an index must not overflow.
+const MAX_REQUEST_INDEX: u64 = u64::MAX - 1;
+const MAX_CLIENT_INDEX: u32 = u32::MAX - 1;
 
 #[derive(Debug, Error, PartialEq)]
 pub enum MergeError {
@@ -61,9 +64,10 @@ impl<'a> MergedRun<'a> {
     pub fn new(first: &'a RunRecord, others: &'a [RunRecord], id: &str) -> Result<MergedRun<'a>, MergeError> {
         let merged = MergedRun::started_together(first, others, id);
         check_distinct(&merged.parts)?;
-        // Only the error matters here. `started_together` has already added any warning about a short overlap.
-        check_overlap(&merged.manifest.merged_from, merged.manifest.run.started_unix_ms)?;
-        Ok(merged)
+        match classify_overlap(&merged.manifest.merged_from, merged.manifest.run.started_unix_ms) {
+            Overlap::Disjoint(error) => Err(error),
+            Overlap::Sufficient | Overlap::Short { .. } => Ok(merged),
+        }
     }
 
     /// Merges runs that are known to belong together, even if they were too short to overlap.
@@ -124,10 +128,9 @@ impl<'a> MergedRun<'a> {
             let image_indices: Vec<usize> = manifest.images.iter().map(|image| self.image_index(image)).collect();
             let rows = || requests.rows().filter(move |record| record.is_warm_up == is_warm_up);
             let index_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
-            // `requests.csv` stores each request and client number plus 1, so both must stay below their maximum.
             let renumbered = rows().map(move |record| LoadRequestRecord {
-                index: record.index.saturating_add(first_index).min(u64::MAX - 1),
-                client: record.client.saturating_add(first_client).min(u32::MAX - 1),
+                index: record.index.saturating_add(first_index).min(MAX_REQUEST_INDEX),
+                client: record.client.saturating_add(first_client).min(MAX_CLIENT_INDEX),
                 picture: image_indices.get(record.picture).copied().unwrap_or(UNKNOWN_IMAGE),
                 intended: record.intended + delay,
                 sent: record.sent + delay,
@@ -205,7 +208,7 @@ impl<'a> Part<'a> {
     }
 
     /// Converts one of the run's times to the merged run's clock.
-    fn shift(&self, at_ms: u64) -> u64 {
+    fn to_merged_clock(&self, at_ms: u64) -> u64 {
         at_ms.saturating_add_signed(self.shift_ms)
     }
 
@@ -215,7 +218,7 @@ impl<'a> Part<'a> {
     }
 
     fn start_ms(&self) -> u64 {
-        self.shift(self.record.manifest.run.started_unix_ms)
+        self.to_merged_clock(self.record.manifest.run.started_unix_ms)
     }
 
     /// Returns how many jobs the nodes did while this run observed them.
@@ -304,39 +307,51 @@ fn check_distinct(parts: &[Part<'_>]) -> Result<(), MergeError> {
     Ok(())
 }
 
-/// Checks that all runs were active together at some time. Returns a warning if that time was short. `start_ms` is
-/// when the first run started.
-fn check_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Result<Option<String>, MergeError> {
+/// For how long all runs were active together.
+enum Overlap {
+    Sufficient,
+    /// Less than [`MIN_OVERLAP`] of the combined time span.
+    Short {
+        warning: String,
+    },
+    /// One run ended before another started.
+    Disjoint(MergeError),
+}
+
+/// `start_ms` is when the first run started.
+fn classify_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Overlap {
     let start = |run: &MergedRunSummary| run.started_unix_ms.saturating_sub(start_ms) as f64 / 1000.0;
     let end = |run: &MergedRunSummary| start(run) + run.duration_s;
-    // All runs are active from the start of the last one to start (`late`) until the first one ends (`early`).
-    let Some(early) = runs.iter().min_by(|left, right| end(left).total_cmp(&end(right))) else { return Ok(None) };
-    let Some(late) = runs.iter().max_by_key(|run| run.started_unix_ms) else { return Ok(None) };
-    let overlap_s = end(early) - start(late);
+    let Some(first_to_end) = runs.iter().min_by(|left, right| end(left).total_cmp(&end(right))) else {
+        return Overlap::Sufficient;
+    };
+    let Some(last_to_start) = runs.iter().max_by_key(|run| run.started_unix_ms) else { return Overlap::Sufficient };
+    let overlap_s = end(first_to_end) - start(last_to_start);
     let duration_s = runs.iter().map(end).fold(0.0, f64::max);
     if overlap_s <= 0.0 {
-        let ended = format_utc(early.started_unix_ms.saturating_add((early.duration_s * 1000.0) as u64));
-        return Err(MergeError::NoOverlap {
-            early: early.path.clone(),
+        let ended = format_utc(first_to_end.started_unix_ms.saturating_add((first_to_end.duration_s * 1000.0) as u64));
+        return Overlap::Disjoint(MergeError::NoOverlap {
+            early: first_to_end.path.clone(),
             ended,
-            late: late.path.clone(),
+            late: last_to_start.path.clone(),
             gap_s: overlap_s.abs(),
         });
     }
     if overlap_s < MIN_OVERLAP * duration_s {
-        return Ok(Some(format!(
+        let warning = format!(
             "the runs overlap for only {overlap_s:.1} s of {duration_s:.1} s, so the results understate their combined \
              load; hint: start them together with the same --duration"
-        )));
+        );
+        return Overlap::Short { warning };
     }
-    Ok(None)
+    Overlap::Sufficient
 }
 
 fn collect_warnings(parts: &[Part<'_>], merged_from: &[MergedRunSummary], start_ms: u64) -> Vec<String> {
     let mut warnings: Vec<String> = parts.iter().flat_map(|part| part.record.warnings.clone()).collect();
     // Runs that do not overlap at all are rejected by `MergedRun::new`, but accepted by `started_together`.
-    if let Ok(Some(short_overlap)) = check_overlap(merged_from, start_ms) {
-        warnings.push(short_overlap);
+    if let Overlap::Short { warning } = classify_overlap(merged_from, start_ms) {
+        warnings.push(warning);
     }
     for part in parts {
         if part.has_lost_contact {
@@ -462,7 +477,7 @@ fn merge_pauses(parts: &[Part<'_>]) -> Vec<(u64, u64)> {
     let mut pauses = BTreeSet::new();
     for part in parts {
         for &(from, until) in &part.record.manifest.pauses_ms {
-            pauses.insert((part.shift(from), part.shift(until)));
+            pauses.insert((part.to_merged_clock(from), part.to_merged_clock(until)));
         }
     }
     pauses.into_iter().collect()
@@ -507,7 +522,7 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
         *loads = padding.chain(loads.clone()).take(MAX_POINTS).collect();
     }
 
-    // Convert to the merged run's clock. Moving that clock forward reduces how far each node's clock is ahead of it.
+    // Convert to the merged run's clock. An offset is the node's clock minus the run's, so the shift is subtracted.
     merged.usage.shift(base.shift_ms);
     for clock in &mut merged.clocks {
         clock.offset_ms = clock.offset_ms.saturating_sub(base.shift_ms);
@@ -515,8 +530,10 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
 
     for part in parts {
         let cluster = &part.record.manifest.cluster;
-        merged.silences.extend(cluster.silences.iter().map(|silence| silence.map_times(|at_ms| part.shift(at_ms))));
-        merged.until_ms = merged.until_ms.max(part.shift(cluster.until_ms));
+        merged
+            .silences
+            .extend(cluster.silences.iter().map(|silence| silence.map_times(|at_ms| part.to_merged_clock(at_ms))));
+        merged.until_ms = merged.until_ms.max(part.to_merged_clock(cluster.until_ms));
         if cluster.has_gaps {
             merged.has_gaps = true;
         }
@@ -528,21 +545,19 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
 /// differ slightly, so events are matched by their contents, which is everything but the time.
 fn merge_events(parts: &[Part<'_>]) -> Vec<NodeEvent> {
     let mut events = Vec::new();
-    // For each event's contents, how many times `events` has it. A node may log the same contents repeatedly.
-    let mut counts: BTreeMap<String, u32> = BTreeMap::new();
+    // A node may log the same contents repeatedly. The merge has each as often as the part that has it most often.
+    let mut merged_counts: BTreeMap<String, u32> = BTreeMap::new();
     for part in parts {
-        // Each event from the earlier parts matches at most one event of this part.
-        let mut unmatched = counts.clone();
+        let mut part_counts: BTreeMap<String, u32> = BTreeMap::new();
         for event in &part.record.events {
             let contents = format!("{:?}", NodeEvent { at_unix_ms: 0, ..event.clone() });
-            if let Some(count) = unmatched.get_mut(&contents)
-                && *count > 0
-            {
-                // An earlier part has already added this event.
-                *count -= 1;
-            } else {
-                *counts.entry(contents).or_default() += 1;
-                events.push(NodeEvent { at_unix_ms: part.shift(event.at_unix_ms), ..event.clone() });
+            let count_in_part = part_counts.entry(contents.clone()).or_default();
+            *count_in_part += 1;
+
+            let count_in_merge = merged_counts.entry(contents).or_default();
+            if *count_in_part > *count_in_merge {
+                *count_in_merge += 1;
+                events.push(NodeEvent { at_unix_ms: part.to_merged_clock(event.at_unix_ms), ..event.clone() });
             }
         }
     }

@@ -46,9 +46,13 @@ pub struct MergeArguments {
 
 /// Merges the runs, writes the new run directory and prints a summary.
 pub fn run(arguments: &MergeArguments) -> ExitCode {
-    let Err(error) = merge(arguments) else { return ExitCode::SUCCESS };
-    print_error(printable(&error.to_string()));
-    ExitCode::from(exit_code(&error))
+    match merge(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            print_error(printable(&error.to_string()));
+            ExitCode::from(exit_code(&error))
+        }
+    }
 }
 
 fn exit_code(error: &anyhow::Error) -> u8 {

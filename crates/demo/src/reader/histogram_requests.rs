@@ -12,7 +12,7 @@ use std::{fs, iter};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::Deserializer;
-use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
+use hdrhistogram::serialization::interval_log::{IntervalLogHistogram, IntervalLogIterator, LogEntry};
 use image_cloud_base::id::NodeId;
 
 use crate::analyze::report::LoadTestReport;
@@ -73,7 +73,10 @@ impl HistogramRequests {
         let invalid_line = || RecordedRunError::damaged(path, "a line is not a histogram of this run");
         for entry in IntervalLogIterator::new(&log) {
             let entry = entry.map_err(|_| invalid_line())?;
-            add_entry(&mut seconds, entry).ok_or_else(invalid_line)?;
+            // The other kinds of entry are headers.
+            if let LogEntry::Interval(line) = entry {
+                add_line(&mut seconds, &line).map_err(|InvalidLine| invalid_line())?;
+            }
         }
 
         let successful = saturating_sum(seconds.values().map(|second| count(&second.by_node)));
@@ -107,19 +110,10 @@ impl HistogramRequests {
         &self,
         index: u64,
         request: EstimatedRequest,
-        mut finished: Duration,
+        estimated_finish: Duration,
         outcome: LoadRequestOutcome,
     ) -> LoadRequestRecord {
-        // A run starts when its first request is sent, so move that request's send time to zero. If it finished after
-        // the first second, leave it in the second that the log gives for it.
-        let is_in_first_second = finished.as_secs() == 0;
-        if index == 0 && is_in_first_second {
-            finished = request.latency;
-        }
-        // No request was sent before time zero, so none finishes earlier than its latency. That bound must not push
-        // the finish beyond the end of the run.
-        let earliest_finish = request.latency.min(self.duration);
-        let finished = truncate_to_micros(finished.max(earliest_finish));
+        let finished = truncate_to_micros(self.adjust_finish(index, request.latency, estimated_finish));
         let sent = finished.saturating_sub(request.latency);
         LoadRequestRecord {
             times: None,
@@ -135,6 +129,19 @@ impl HistogramRequests {
             attempts: Vec::new(),
             outcome,
         }
+    }
+
+    /// Makes an estimated finish time consistent with the run's start, which is when the first request was sent.
+    fn adjust_finish(&self, index: u64, latency: Duration, estimated_finish: Duration) -> Duration {
+        let finish_if_sent_at_start = latency;
+        // If the log lists the first request in a later second, the request has to stay in that second.
+        let starts_run = index == 0 && estimated_finish.as_secs() == 0;
+        if starts_run {
+            return finish_if_sent_at_start;
+        }
+        // No request was sent before the run's start, but the adjustment must not go beyond the run's end.
+        let earliest_finish = finish_if_sent_at_start.min(self.duration);
+        estimated_finish.max(earliest_finish)
     }
 }
 
@@ -190,23 +197,29 @@ impl Second {
     }
 }
 
-/// Adds the latencies in one line of the log to their second. Returns `None` if the line is invalid. Headers and
-/// histograms without a tag are skipped.
-fn add_entry(seconds: &mut BTreeMap<u64, Second>, entry: LogEntry<'_>) -> Option<()> {
-    let LogEntry::Interval(line) = entry else { return Some(()) };
-    let encoded = BASE64_STANDARD.decode(line.encoded_histogram()).ok()?;
-    let histogram: Histogram<u64> = Deserializer::new().deserialize(&mut &encoded[..]).ok()?;
-    let second = seconds.get_mut(&line.start_timestamp().as_secs())?;
-    let Some(tag) = line.tag() else { return Some(()) };
+/// A line of the log cannot be decoded, or does not belong to this run.
+struct InvalidLine;
+
+/// Adds the latencies in one line of the log to their second.
+fn add_line(seconds: &mut BTreeMap<u64, Second>, line: &IntervalLogHistogram<'_>) -> Result<(), InvalidLine> {
+    let encoded = BASE64_STANDARD.decode(line.encoded_histogram()).map_err(|_| InvalidLine)?;
+    let histogram: Histogram<u64> = Deserializer::new().deserialize(&mut &encoded[..]).map_err(|_| InvalidLine)?;
+    let second = seconds.get_mut(&line.start_timestamp().as_secs()).ok_or(InvalidLine)?;
+    // A histogram without a tag only repeats the latencies of the tagged ones.
+    let Some(tag) = line.tag() else { return Ok(()) };
+
     for step in histogram.iter_recorded() {
         let micros = histogram.median_equivalent(step.value_iterated_to());
         let count = step.count_at_value();
-        match tag.strip_prefix("node") {
-            Some(node) => second.by_node.push(Bucket { micros, count, label: NodeId(node.parse().ok()?) }),
-            None => second.by_kind.push(Bucket { micros, count, label: LoadRequestKind::from_name(&tag)? }),
+        if let Some(number) = tag.strip_prefix("node") {
+            let node = NodeId(number.parse().map_err(|_| InvalidLine)?);
+            second.by_node.push(Bucket { micros, count, label: node });
+        } else {
+            let kind = LoadRequestKind::from_name(&tag).ok_or(InvalidLine)?;
+            second.by_kind.push(Bucket { micros, count, label: kind });
         }
     }
-    Some(())
+    Ok(())
 }
 
 fn failed_outcome(reason: &str) -> LoadRequestOutcome {

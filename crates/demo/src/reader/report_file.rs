@@ -83,30 +83,37 @@ fn is_plausible_span(start_unix_ms: u64, duration_s: f64) -> bool {
 
 /// Reconstructs the record of a run from its report and its other files.
 pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord, RecordedRunError> {
-    let RunReport { base: report, added } = report;
     // Only the manifest has checksums.
     let expected_checksum = None;
-    let (mut events, mut damage) = read_events(directory, expected_checksum);
+    let (mut events, mut events_error) = read_events(directory, expected_checksum);
     // The analysis finds failures in the events and in the silences, which are periods in which a node did not respond.
     // A reported failure that has no event is therefore preserved as a silence.
-    let unrecorded_failures = failures_without_event(&report, &events);
-    let silences = silences(&report, &unrecorded_failures);
-    if damage.is_none() && unrecorded_failures.into_iter().any(should_have_event) {
+    let unrecorded_failures = failures_without_event(&report.base, &events);
+    let silences = collect_silences(&report.base, &unrecorded_failures);
+    let lacks_expected_event = unrecorded_failures.into_iter().any(should_have_event);
+    if events_error.is_none() && lacks_expected_event {
         let why = format!("it lacks a failure from {REPORT_FILE}");
-        damage = Some(RecordedRunError::damaged(&directory.join(EVENTS_FILE), why));
+        events_error = Some(RecordedRunError::damaged(&directory.join(EVENTS_FILE), why));
     }
 
     let mut warnings = Vec::new();
-    if let Some(damage) = &damage {
-        warnings.push(describe_damaged_events(damage));
+    if let Some(error) = &events_error {
+        warnings.push(describe_damaged_events(error));
     }
-    if let Some(warning) = missing_manifest_warning(directory, &report) {
+    if let Some(warning) = missing_manifest_warning(directory, &report.base) {
         warnings.push(warning);
     }
-    let requests = read_requests(directory, &report, &mut warnings)?;
-    add_missing_elections(&report, &mut events);
+    let requests = read_requests(directory, &report.base, &mut warnings)?;
+    add_missing_elections(&report.base, &mut events);
 
-    let has_gaps = damage.is_some() || report.has_gaps_in_events;
+    let has_gaps = events_error.is_some() || report.base.has_gaps_in_events;
+    let manifest = to_manifest(report, silences, has_gaps);
+    Ok(RunRecord { directory: directory.to_owned(), manifest, events, requests, warnings })
+}
+
+/// Reconstructs a run's manifest. `has_gaps` says whether some of the nodes' events are missing.
+fn to_manifest(report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> RunManifest {
+    let RunReport { base: report, added } = report;
     let LoadTestReport { tool, host, run, conditions, nodes, node_load, clocks, generator_limits, mut notes, .. } =
         report;
     // A report repeats the load generator's limits in its notes, but a manifest does not.
@@ -114,7 +121,7 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
     let has_fixed_count = conditions.duration_s.is_none();
     // A closed-loop client keeps one request in flight, except with `--op share`.
     let has_one_request_per_client = run.rate.is_none() && run.operation != "share";
-    let manifest = RunManifest {
+    RunManifest {
         planned: has_fixed_count.then_some(report.totals.planned),
         target_in_flight: has_one_request_per_client.then_some(run.clients),
         images: report.pictures,
@@ -131,8 +138,7 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
         run,
         conditions,
         ..RunManifest::default()
-    };
-    Ok(RunRecord { directory: directory.to_owned(), manifest, events, requests, warnings })
+    }
 }
 
 /// Returns a warning if the run had a manifest, which is gone.
@@ -188,7 +194,7 @@ fn should_have_event(failure: &NodeFailureReport) -> bool {
 }
 
 /// Converts `failures` and the report's lost connections to silences: periods in which a node did not respond.
-fn silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) -> Vec<Silence> {
+fn collect_silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) -> Vec<Silence> {
     let mut silences = Vec::new();
     for failure in failures {
         silences.push(silence(report, failure.node, failure.from_s, failure.until_s));

@@ -54,18 +54,22 @@ pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a
 /// earlier run's report. Any other log may be the user's, so it is renamed, e.g. to `node-1.log.1`.
 pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
     let was_killed = directory.join(request_csv::FILE_NAME).is_file() && !has_report(directory);
-    let first_unreported_node = logged_nodes(directory).saturating_add(1);
-    for node in first_unreported_node..u64::MAX {
-        let log = directory.join(format!("node-{node}.log"));
-        let is_used_by_new_run = node <= u64::from(nodes);
-        // A killed run may have had more nodes than the new one. Without its report, the first missing log shows where
-        // its nodes end.
-        let may_be_from_killed_run = was_killed && log.is_file();
-        let should_rotate = is_used_by_new_run || may_be_from_killed_run;
-        if !should_rotate {
-            break;
+    let first_unreported_node = reported_node_count(directory).saturating_add(1);
+    let log_of = |node: u64| directory.join(format!("node-{node}.log"));
+
+    let last_new_node = u64::from(nodes);
+    for node in first_unreported_node..=last_new_node {
+        if log_of(node).is_file() {
+            rename_with_unused_number(&log_of(node))?;
         }
-        if log.is_file() {
+    }
+
+    // A killed run may have had more nodes than the new one. Without its report, the first missing log shows where its
+    // nodes end.
+    if was_killed {
+        let first_surplus_node = first_unreported_node.max(last_new_node + 1);
+        let surplus_logs = (first_surplus_node..u64::MAX).map(log_of).take_while(|log| log.is_file());
+        for log in surplus_logs {
             rename_with_unused_number(&log)?;
         }
     }
@@ -87,7 +91,7 @@ pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
         return;
     }
 
-    let surplus_nodes = (nodes as u64 + 1)..=logged_nodes(directory);
+    let surplus_nodes = (nodes as u64 + 1)..=reported_node_count(directory);
     for path in list_directory(directory) {
         if let Some(node) = node_of_log(&path)
             && surplus_nodes.contains(&node)
@@ -142,7 +146,7 @@ fn has_requests(directory: &Path) -> bool {
 
 /// Returns the number of nodes whose logs belong to a finished run. A run that attached to an existing cluster has no
 /// node logs.
-fn logged_nodes(directory: &Path) -> u64 {
+fn reported_node_count(directory: &Path) -> u64 {
     let Ok(report) = read_json(&directory.join("report.json")) else { return 0 };
     let run = &report["run"];
     // `attached` lists the addresses of the existing cluster. Indexing an empty or missing list gives null.

@@ -38,7 +38,7 @@ impl OutputLock {
     /// Whether the path is a file, or a directory that holds more than this lock.
     pub(crate) fn has_contents(&self) -> bool {
         let Ok(entries) = fs::read_dir(&self.directory) else { return self.directory.is_file() };
-        let lock_file = lock_file(&self.directory);
+        let lock_file = lock_file_path(&self.directory);
         entries.flatten().any(|entry| Some(entry.path()) != lock_file)
     }
 }
@@ -46,7 +46,7 @@ impl OutputLock {
 impl Drop for OutputLock {
     fn drop(&mut self) {
         // Remove the file before unlocking it. Otherwise, this could remove a file that the next command has locked.
-        if let Some(path) = lock_file(&self.directory)
+        if let Some(path) = lock_file_path(&self.directory)
             && self.file.is_some()
         {
             let _ = fs::remove_file(path);
@@ -65,14 +65,14 @@ fn try_claim(file: &File, directory: &Path) -> bool {
     if let Err(TryLockError::WouldBlock) = file.try_lock() {
         return false;
     }
-    match lock_file(directory) {
+    match lock_file_path(directory) {
         Some(path) => !is_displaced(file, &path),
         None => true,
     }
 }
 
 /// Returns the path of the lock file, or `None` on platforms that lock the directory itself.
-fn lock_file(directory: &Path) -> Option<PathBuf> {
+fn lock_file_path(directory: &Path) -> Option<PathBuf> {
     DIRECTORY_LOCK_FILE.map(|name| directory.join(name))
 }
 

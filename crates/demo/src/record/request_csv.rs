@@ -53,9 +53,8 @@ pub(crate) struct RequestCsv {
     unwritten: String,
     /// Covers the header and all rows, including the unwritten ones.
     checksum: LineChecksum,
-    /// When the request that caused the last flush finished. It starts at `Duration::MAX`, which is far from any
-    /// real time, so that the first row is flushed immediately.
-    last_flush: Duration,
+    /// When the request that caused the last flush finished. `None` before the first row.
+    last_flush: Option<Duration>,
     write_error: Option<io::Error>,
     /// Whether the rows that were read back differ from those that were written.
     is_damaged: Cell<bool>,
@@ -100,7 +99,7 @@ impl RequestCsv {
             written: 0,
             unwritten: String::new(),
             checksum: LineChecksum::default(),
-            last_flush: Duration::MAX,
+            last_flush: None,
             write_error: None,
             is_damaged: Cell::new(false),
         }
@@ -130,12 +129,14 @@ impl RequestCsv {
     }
 
     /// Returns a reader over the file from its start, followed by the rows that are still in memory.
-    fn contents(&self) -> impl BufRead {
+    fn read_from_start(&self) -> impl BufRead {
         let mut file = &self.file;
-        // A failed rewind counts as damage, which `problem` reports. Damage that was found earlier must stay recorded.
+        // A failed rewind counts as damage, which `problem` reports. An empty or damaged file is not rewound.
         if self.written > 0 && !self.is_damaged.get() {
             let rewound = file.rewind();
-            self.is_damaged.set(rewound.is_err());
+            if rewound.is_err() {
+                self.is_damaged.set(true);
+            }
         }
         BufReader::new(file.take(self.written).chain(self.unwritten.as_bytes()))
     }
@@ -148,10 +149,13 @@ impl RecordSink for RequestCsv {
         let _ = self.format.write(&mut self.unwritten, &record);
         self.checksum.add(&self.unwritten.as_bytes()[start..]);
 
-        // Finish times can go backward, because they restart at zero after the warm-up.
-        let since_last_flush = record.finished.abs_diff(self.last_flush);
-        if self.unwritten.len() >= FLUSH_BYTES || since_last_flush >= FLUSH_INTERVAL {
-            self.last_flush = record.finished;
+        let is_flush_due = match self.last_flush {
+            // Finish times can go backward, because they restart at zero after the warm-up.
+            Some(last_flush) => record.finished.abs_diff(last_flush) >= FLUSH_INTERVAL,
+            None => true,
+        };
+        if self.unwritten.len() >= FLUSH_BYTES || is_flush_due {
+            self.last_flush = Some(record.finished);
             self.flush();
         }
     }
@@ -159,7 +163,7 @@ impl RecordSink for RequestCsv {
 
 impl RequestSource for RequestCsv {
     fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
-        let rows_after_header = checksum::lines(self.contents()).skip(1);
+        let rows_after_header = checksum::lines(self.read_from_start()).skip(1);
         let records = rows_after_header.map_while(|row| {
             let record = row.ok().and_then(|row| self.format.parse(&row));
             if record.is_none() {
@@ -172,7 +176,7 @@ impl RequestSource for RequestCsv {
 
     fn problem(&self) -> Option<String> {
         let mut stored = LineChecksum::default();
-        for line in checksum::lines(self.contents()).map_while(Result::ok) {
+        for line in checksum::lines(self.read_from_start()).map_while(Result::ok) {
             stored.add(line.as_bytes());
         }
 

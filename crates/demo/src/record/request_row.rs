@@ -282,11 +282,11 @@ fn millis(time: Duration) -> Decimal {
 /// Parses what [`Decimal`] writes. The cell must have exactly `decimals` digits after the point.
 fn parse_decimal(cell: &str, decimals: usize) -> Option<Duration> {
     let bytes = cell.as_bytes();
-    // Without its decimal point, the cell is a number of microseconds.
     let point = bytes.len().checked_sub(decimals + 1)?;
     if bytes[point] != b'.' {
         return None;
     }
+    // Without its decimal point, the cell is a number of microseconds.
     let whole = append_digits(0, &bytes[..point])?;
     let micros = append_digits(whole, &bytes[point + 1..])?;
     Some(Duration::from_micros(micros))
@@ -319,20 +319,28 @@ fn split_cells(row: &str) -> [Option<&str>; COLUMN_COUNT] {
     let mut cells = [None; COLUMN_COUNT];
     let mut start = 0;
     for cell in &mut cells {
-        let mut end = start;
-        let mut is_quoted = false;
-        while end < bytes.len() {
-            match bytes[end] {
-                b',' if !is_quoted => break,
-                b'"' => is_quoted = !is_quoted,
-                _ => {}
-            }
-            end += 1;
-        }
+        let end = find_cell_end(bytes, start);
+        // After the last cell, `start` is beyond the row, so `get` returns `None`.
         *cell = row.get(start..end);
         start = end + 1;
     }
     cells
+}
+
+/// Returns the position of the first comma from `start` on that is outside quotes, or else the end of the row.
+#[inline]
+fn find_cell_end(row: &[u8], start: usize) -> usize {
+    let mut position = start;
+    let mut is_quoted = false;
+    while position < row.len() {
+        match row[position] {
+            b',' if !is_quoted => break,
+            b'"' => is_quoted = !is_quoted,
+            _ => {}
+        }
+        position += 1;
+    }
+    position
 }
 
 /// Formats a value, or an empty cell.

@@ -74,7 +74,8 @@ fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Resul
         remove_dir_all(&latest)?;
     }
     if let Err(link_error) = link(Path::new(run_id), &latest) {
-        // This fails if `latest` is the user's own directory, which must not be overwritten.
+        // Fall back to a copy. If `latest` is the user's own directory, `create_dir` fails and nothing is overwritten.
+        // The link's error is reported then, because it is the original cause.
         fs::create_dir(&latest).map_err(|_| link_error)?;
         File::create(latest.join(COPY_MARKER_FILE))?;
         copy_contents(&runs.join(run_id), &latest)?;
@@ -96,38 +97,43 @@ fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts days since the Unix epoch to a Gregorian year, month and day, using the algorithm from Howard Hinnant's
-/// "chrono-compatible low-level date algorithms".
-///
-/// The calendar repeats every 400 years, which is called an era. The algorithm starts each year on March 1, so that a
-/// leap day is the last day of its year.
+/// Converts days since the Unix epoch to a Gregorian year, month and day.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    /// The days from 0000-03-01 to 1970-01-01.
-    const DAYS_BEFORE_EPOCH: u64 = 719_468;
-    const DAYS_PER_ERA: u64 = 146_097;
-    const DAYS_PER_CENTURY: u64 = 36_524;
-    /// From March on, the lengths of the months repeat: 31, 30, 31, 30, 31.
-    const DAYS_PER_FIVE_MONTHS: u64 = 153;
+    const DAYS_PER_400_YEARS: u64 = 146_097;
 
-    let days_since_year_zero = days + DAYS_BEFORE_EPOCH;
-    let era = days_since_year_zero / DAYS_PER_ERA;
-    let day_of_era = days_since_year_zero % DAYS_PER_ERA;
+    // The calendar repeats every 400 years, so whole cycles can be skipped.
+    let cycles = days / DAYS_PER_400_YEARS;
+    let mut days_left = days % DAYS_PER_400_YEARS;
+    let mut year = 1970 + 400 * cycles;
+    while days_left >= days_in_year(year) {
+        days_left -= days_in_year(year);
+        year += 1;
+    }
 
-    // Every fourth year has a leap day. The last year of a century has none, unless it also ends the era.
-    let leap_days = day_of_era / (4 * 365) - day_of_era / DAYS_PER_CENTURY + day_of_era / (DAYS_PER_ERA - 1);
-    let year_of_era = (day_of_era - leap_days) / 365;
-    let days_before_year = 365 * year_of_era + year_of_era / 4 - year_of_era / 100;
-    let day_of_year = day_of_era - days_before_year;
+    let mut month = 1;
+    while days_left >= days_in_month(year, month) {
+        days_left -= days_in_month(year, month);
+        month += 1;
+    }
+    let day_of_month = days_left + 1;
+    (year, month, day_of_month)
+}
 
-    // Adding 2 makes the divisions round to the actual month boundaries.
-    let months_since_march = (5 * day_of_year + 2) / DAYS_PER_FIVE_MONTHS;
-    let days_before_month = (DAYS_PER_FIVE_MONTHS * months_since_march + 2) / 5;
-    let day = day_of_year - days_before_month + 1;
+fn days_in_year(year: u64) -> u64 {
+    if is_leap_year(year) { 366 } else { 365 }
+}
 
-    let year = era * 400 + year_of_era;
-    let month = months_since_march + 3;
-    // Months 13 and 14 are January and February of the next calendar year.
-    if month > 12 { (year + 1, month - 12, day) } else { (year, month, day) }
+fn days_in_month(year: u64, month: u64) -> u64 {
+    match month {
+        2 if is_leap_year(year) => 29,
+        2 => 28,
+        4 | 6 | 9 | 11 => 30,
+        _ => 31,
+    }
+}
+
+fn is_leap_year(year: u64) -> bool {
+    if year.is_multiple_of(100) { year.is_multiple_of(400) } else { year.is_multiple_of(4) }
 }
 
 #[cfg(test)]

@@ -69,7 +69,8 @@ impl RunRecord {
         let manifest_path = directory.join(MANIFEST_FILE);
         let corrupt = |error| RecordedRunError::damaged(&manifest_path, error);
         let file = ManifestFile::deserialize(read_json(&manifest_path)?).map_err(corrupt)?;
-        let actual_checksum = checksum_of(&file.manifest, [&file.requests_checksum, &file.events_checksum]);
+        let actual_checksum =
+            compute_manifest_checksum(&file.manifest, [&file.requests_checksum, &file.events_checksum]);
         if actual_checksum != file.manifest_checksum {
             return Err(RecordedRunError::damaged(&manifest_path, CHECKSUM_MISMATCH));
         }
@@ -153,7 +154,7 @@ fn write_events_and_manifest(
     let events_checksum = write_events(directory, events)?;
     let manifest = serde_json::to_value(manifest)?;
     let requests_checksum = csv.checksum();
-    let manifest_checksum = checksum_of(&manifest, [&requests_checksum, &events_checksum]);
+    let manifest_checksum = compute_manifest_checksum(&manifest, [&requests_checksum, &events_checksum]);
     let file = ManifestFile {
         schema_version: SCHEMA_VERSION,
         manifest_checksum,
@@ -165,7 +166,7 @@ fn write_events_and_manifest(
 }
 
 /// Computes [`ManifestFile::manifest_checksum`]. It does not depend on how the JSON is formatted.
-fn checksum_of(manifest: &Value, file_checksums: [&str; 2]) -> String {
+fn compute_manifest_checksum(manifest: &Value, file_checksums: [&str; 2]) -> String {
     let mut checksum = LineChecksum::default();
     for file_checksum in file_checksums {
         checksum.add(file_checksum.as_bytes());
@@ -188,7 +189,7 @@ fn add_json(checksum: &mut LineChecksum, value: &Value) {
             }
         }
         Value::Number(number) if number.is_f64() => {
-            // Parsing can change the last digits of a fraction, so they must not count.
+            // Parsing can change the last digits of a fraction, so only the precision of an `f32` counts.
             let rounded = number.as_f64().unwrap_or(0.0) as f32;
             checksum.add(&rounded.to_le_bytes());
         }

@@ -90,7 +90,7 @@ pub struct InputImageStats {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunConditions {
-    /// How long requests were sent. `None` if the run had a fixed number of requests.
+    /// The length of a timed run. `None` if the run had a fixed number of requests.
     pub duration_s: Option<f64>,
     /// The requested duration of each failure, if any.
     pub fail_for_s: Option<f64>,
@@ -103,7 +103,7 @@ pub struct RunConditions {
     pub bandwidth_mbit: Vec<f64>,
     /// The number of nodes that were kept failed for the whole run.
     pub down: u16,
-    /// How long requests were sent before the measured load.
+    /// The length of the warm-up, which precedes the measured load.
     pub warm_up_s: Option<f64>,
     /// The time in which the load rose from zero, including the warm-up.
     pub ramp_s: Option<f64>,
@@ -134,15 +134,19 @@ impl RunConditions {
     /// Returns the seconds over which an open loop scheduled its `requests`, if that is known.
     pub(crate) fn schedule_s(&self, run: &LoadTestSettings, requests: u64) -> Option<f64> {
         let rate = run.rate?;
-        let ramp_outlasts_warm_up = match self.ramp_s {
-            Some(ramp_s) => self.warm_up_s.is_none_or(|warm_up_s| ramp_s > warm_up_s),
-            None => false,
-        };
-        if self.arrivals == "poisson" || ramp_outlasts_warm_up {
+        if self.arrivals == "poisson" || self.ramps_during_measured_load() {
             // The requests were unevenly spaced, so the time is known only if the run lasted its planned duration.
             return if run.partial { None } else { self.duration_s };
         }
         Some(requests as f64 / rate)
+    }
+
+    fn ramps_during_measured_load(&self) -> bool {
+        let Some(ramp_s) = self.ramp_s else { return false };
+        match self.warm_up_s {
+            Some(warm_up_s) => ramp_s > warm_up_s,
+            None => true,
+        }
     }
 }
 

@@ -91,7 +91,7 @@ impl Canvas {
 
     /// Connects the points. A single point is drawn as a dot.
     pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke<'_>) {
-        let Some((x, y)) = points.first() else { return };
+        let Some((first_x, first_y)) = points.first() else { return };
         // Paths do not accept percentages, so use a nested coordinate system that is 1000 units wide, and stretch it.
         let path: String = points.iter().map(|(x, y)| format!(" {:.1},{y:.1}", x * 1000.0)).collect();
         let height = self.height;
@@ -99,8 +99,8 @@ impl Canvas {
         // thus becomes a line of length zero, which shows as a dot.
         self.add(format_args!(
             "<svg viewBox=\"0 0 1000 {height}\" height=\"{height}\" preserveAspectRatio=\"none\" overflow=\"visible\"><path \
-             d=\"M{:.1},{y:.1}L{path}\" {}/></svg>",
-            x * 1000.0,
+             d=\"M{:.1},{first_y:.1}L{path}\" {}/></svg>",
+            first_x * 1000.0,
             stroke.attributes(),
         ));
     }
@@ -150,7 +150,8 @@ impl Canvas {
         // Starting at `ENTRY_GAP` cancels the gap after the rightmost entry.
         let mut shift = ENTRY_GAP;
         for (stroke, name) in entries.iter().rev() {
-            shift -= SAMPLE_WIDTH + ENTRY_GAP + CHARACTER_WIDTH * name.chars().count() as f64;
+            let name_width = CHARACTER_WIDTH * name.chars().count() as f64;
+            shift -= SAMPLE_WIDTH + ENTRY_GAP + name_width;
             let style = stroke.attributes();
             let middle = y - BASELINE_OFFSET;
             self.add(format_args!(
@@ -184,8 +185,8 @@ impl Canvas {
         const PADDING: f64 = 12.0;
         let Canvas { height, description, elements } = self;
         let x = LEFT_MARGIN + PADDING;
-        // The padding counts once on the left and twice on the right.
-        let width = FILE_WIDTH - LEFT_MARGIN - 3.0 * PADDING;
+        let right_margin = 2.0 * PADDING;
+        let width = FILE_WIDTH - x - right_margin;
         let outer_height = height + 2.0 * PADDING;
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {FILE_WIDTH} {outer_height}\" role=\"img\" \
@@ -223,7 +224,8 @@ impl Scale {
     /// Returns a scale from 0 to at least `max`.
     pub(crate) fn linear(max: f64) -> Scale {
         let step = round_up(max / MAX_LINEAR_STEPS);
-        Scale::Linear { step, max: (max / step).ceil().max(1.0) * step }
+        let step_count = (max / step).ceil().max(1.0);
+        Scale::Linear { step, max: step_count * step }
     }
 
     /// Returns a logarithmic scale that covers `min` to `max`.
@@ -245,7 +247,10 @@ impl Scale {
 
     pub(crate) fn ticks(self) -> Vec<f64> {
         match self {
-            Scale::Linear { step, max } => (0..=(max / step).round() as u32).map(|n| f64::from(n) * step).collect(),
+            Scale::Linear { step, max } => {
+                let step_count = (max / step).round() as u32;
+                (0..=step_count).map(|index| f64::from(index) * step).collect()
+            }
             Scale::Log { min, max } => {
                 let has_room = max / min <= MAX_DETAILED_LOG_RANGE;
                 let is_power_of_ten = |value: f64| (value.log10() - value.log10().round()).abs() < 1e-9;

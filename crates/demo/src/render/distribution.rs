@@ -72,9 +72,13 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
 
 fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
     // The x axis is logarithmic: p90 is one decade from the left, p99 is two, and so on. With n samples, it takes
-    // log10(n) decades to reach the slowest one. The axis extends at least to p99, and at most to the last tick.
-    let decades = ((latencies.count() as f64).log10().ceil() as usize).clamp(2, PERCENTILE_TICKS.len() - 1);
-    let x_of = |quantile: f64| -(1.0 - quantile).log10() / decades as f64;
+    // log10(n) decades to reach the slowest one.
+    let decades_to_slowest = (latencies.count() as f64).log10().ceil() as usize;
+    let decades_to_p99 = 2;
+    let decades_to_last_tick = PERCENTILE_TICKS.len() - 1;
+    let decades = decades_to_slowest.clamp(decades_to_p99, decades_to_last_tick);
+    let x_of = |quantile: f64| decade_of(quantile) / decades as f64;
+
     let panel = Panel { top: TOP, bottom: BOTTOM, scale: Scale::linear(summary.max) };
     let mut canvas = Canvas::new(HEIGHT, "Latency by percentile");
     canvas.grid(&panel, "Latency (ms)");
@@ -82,7 +86,7 @@ fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentile
     let mut points = Vec::new();
     for step in 0..=decades * POINTS_PER_TICK {
         let decade = step as f64 / POINTS_PER_TICK as f64;
-        let quantile = 1.0 - 10f64.powf(-decade);
+        let quantile = quantile_at(decade);
         let parts_per_100_000 = (quantile * 100_000.0).round() as u64;
         if let Some(micros) = latencies.percentile_micros(parts_per_100_000) {
             points.push((x_of(quantile), panel.y(micros as f64 / 1000.0)));
@@ -98,6 +102,16 @@ fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentile
     let ticks = (0..=decades).map(|decade| (decade as f64 / decades as f64, PERCENTILE_TICKS[decade].to_owned()));
     canvas.x_axis(BOTTOM, ticks, "Percentile");
     canvas.into_figure()
+}
+
+/// Returns the position of a quantile on the percentile axis: 1 for 0.9, 2 for 0.99, and so on.
+fn decade_of(quantile: f64) -> f64 {
+    -(1.0 - quantile).log10()
+}
+
+/// The inverse of [`decade_of`].
+fn quantile_at(decade: f64) -> f64 {
+    1.0 - 10f64.powf(-decade)
 }
 
 #[cfg(test)]

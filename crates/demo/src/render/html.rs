@@ -22,11 +22,13 @@ use crate::render::utilization::utilization;
 /// The page embeds a copy of `report.json` unless the copy would be larger than this.
 const MAX_EMBEDDED_BYTES: usize = 700_000;
 
-/// Renders the full page.
+/// Like `html_report`, for callers outside this crate, which have only the public part of a report.
 pub fn render_html(report: &LoadTestReport) -> String {
     html_report(&report.into())
 }
 
+/// Renders the full page. A [`RunReport`] consists of the public [`LoadTestReport`] (`base`), to which it dereferences,
+/// and the fields that later releases introduced (`added`).
 pub(super) fn html_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
     let nodes = sections::nodes(report);
@@ -86,15 +88,21 @@ fn subtitle(report: &RunReport) -> String {
 /// Renders the totals, the timeline, and the summary with the thresholds.
 fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
-    // `story` is the summary in sentences. Its headline sentences come first: the outcome, and then the throughput.
-    let outcome = report.story.first().map_or("Requests", String::as_str);
+    // `story` is the report in sentences. Its headline is two sentences: the outcome, and then the throughput.
+    let mut headline = report.story.iter().take(HEADLINE_SENTENCES);
+    let outcome = headline.next().map_or("Requests", String::as_str);
+    let throughput = headline.next();
+    let details = report.story.iter().skip(HEADLINE_SENTENCES);
 
-    // The outcome becomes a heading, and a tile already shows the throughput, so the summary skips both sentences. The
-    // throughput sentence is kept only if it also describes a target rate or a ramp.
-    let keeps_throughput = report.run.rate.is_some() || report.conditions.ramp_s.is_some();
-    let skipped = if keeps_throughput { HEADLINE_SENTENCES - 1 } else { HEADLINE_SENTENCES };
+    let mut summary_sentences = Vec::new();
+    // A tile already shows the throughput, so its sentence is needed only to describe a target rate or a ramp.
+    let has_rate_or_ramp = report.run.rate.is_some() || report.conditions.ramp_s.is_some();
+    if has_rate_or_ramp && let Some(throughput) = throughput {
+        summary_sentences.push(throughput);
+    }
+    summary_sentences.extend(details);
     // A no-break space keeps each number on the same line as its unit.
-    let sentences = report.story.iter().skip(skipped).map(|text| text.replace(" ms", "\u{a0}ms"));
+    let sentences = summary_sentences.iter().map(|text| text.replace(" ms", "\u{a0}ms"));
     let summary = sections::thresholds(report).content_html() + &page::list(sentences);
 
     let sections = [

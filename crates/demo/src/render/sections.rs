@@ -38,7 +38,7 @@ const MIN_TAIL_SAMPLES: f64 = 10.0;
 pub(super) fn results(report: &LoadTestReport) -> Section {
     let LoadTestReport { totals, attempts, verification, .. } = report;
     let cancelled = attempts.failed_by_reason.get(CANCELLED).copied().unwrap_or(0);
-    let unsuccessful = attempts.failed_by_reason.values().copied().fold(0, u64::saturating_add);
+    let failed_or_cancelled = attempts.failed_by_reason.values().copied().fold(0, u64::saturating_add);
     let facts = vec![
         (
             "Mean requests in flight",
@@ -46,7 +46,7 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
         ),
         ("Attempts", format_thousands(attempts.total)),
         ("Retries", format_thousands(attempts.retries)),
-        ("Failed attempts", format_thousands(unsuccessful - cancelled)),
+        ("Failed attempts", format_thousands(failed_or_cancelled - cancelled)),
         ("Cancelled attempts", format_thousands(cancelled)),
         ("Not sent", format_thousands(totals.not_sent)),
         ("Verified", format_thousands(verification.checked)),
@@ -310,10 +310,11 @@ fn failure_row(failure: &NodeFailureReport) -> [String; 11] {
     } else {
         format_period_length(failure.from_s, failure.until_s)
     };
-    let failover_time = failure.failover.map(|failover| match format_failover(failover) {
-        Some(time) if !failure.has_unknown_start => time,
-        _ => UNKNOWN.to_owned(),
-    });
+    let failover_time = match failure.failover {
+        None => None,
+        Some(_) if failure.has_unknown_start => Some(UNKNOWN.to_owned()),
+        Some(failover) => Some(format_failover(failover).unwrap_or_else(|| UNKNOWN.to_owned())),
+    };
     [
         format!("{time_prefix}{}", format_time(failure.from_s)),
         format!("node\u{a0}{} {}", failure.node, failure.verb()),
@@ -449,7 +450,8 @@ fn node_row(report: &LoadTestReport, row: &NodeReportRow, share: &NodeShare) -> 
     for value in status_values {
         cells.push(if has_status { value.into() } else { "–".into() });
     }
-    if report.run.attached.is_empty() {
+    let has_address_column = report.run.attached.is_empty();
+    if has_address_column {
         cells.push(row.address.as_str().into());
     }
     cells
@@ -466,10 +468,10 @@ fn address_table(report: &LoadTestReport) -> Option<Block> {
 }
 
 fn format_clock(&NodeClock { offset_ms, error_ms, .. }: &NodeClock) -> String {
-    let direction = if offset_ms > 0 { "ahead" } else { "behind" };
     let offset = if offset_ms == 0 {
         "same".to_owned()
     } else {
+        let direction = if offset_ms > 0 { "ahead" } else { "behind" };
         format!("{} {direction}", format_ms(offset_ms.unsigned_abs() as f64))
     };
     format!("{offset} (±{} ms)", format_thousands(error_ms))

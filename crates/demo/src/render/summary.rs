@@ -17,15 +17,20 @@ const COLUMNS: usize = 80;
 /// Renders the summary, with as many failures as fit on one screen, and at least one.
 pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
     for max_failures in (2..=MAX_SENTENCES).rev() {
-        let text = render_with(report, max_failures, all_recovered, color);
+        let text = render_with_failure_limit(report, max_failures, all_recovered, color);
         if text.lines().count() <= MAX_LINES {
             return text;
         }
     }
-    render_with(report, 1, all_recovered, color)
+    render_with_failure_limit(report, 1, all_recovered, color)
 }
 
-fn render_with(report: &LoadTestReport, max_failures: usize, all_recovered: bool, color: ColorMode) -> String {
+fn render_with_failure_limit(
+    report: &LoadTestReport,
+    max_failures: usize,
+    all_recovered: bool,
+    color: ColorMode,
+) -> String {
     let mut text = format!("\n{}\n\n", paint(&format_headline(&report.metrics), Bold, color));
     if let Some(requests) = describe_requests(report) {
         text += &row("Requests", Bold, &[requests], color);

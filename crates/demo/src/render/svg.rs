@@ -268,15 +268,16 @@ impl<'a> RunTimeline<'a> {
         const LABEL_HEIGHT: f64 = 13.0;
 
         let baseline = top + LABEL_HEIGHT;
-        let mut previous_label_end = 0.0;
+        let mut previous_label_end: Option<f64> = None;
         for failure in self.failures() {
             let x = self.x(failure.from_s);
-            if (previous_label_end..MAX_X).contains(&x) {
-                let has_previous = previous_label_end > 0.0;
-                let is_near_previous = has_previous && x < previous_label_end + NARROW_EXTRA_WIDTH;
-                let class = if is_near_previous || x > NARROW_MAX_X { "failure-label wide" } else { "failure-label" };
+            let overlaps_previous = previous_label_end.is_some_and(|end| x < end);
+            if x < MAX_X && !overlaps_previous {
+                let is_near_previous = previous_label_end.is_some_and(|end| x < end + NARROW_EXTRA_WIDTH);
+                let needs_wide_screen = is_near_previous || x > NARROW_MAX_X;
+                let class = if needs_wide_screen { "failure-label wide" } else { "failure-label" };
                 canvas.shifted_text((x, baseline), LABEL_INDENT, class, &format!("node {} failed", failure.node));
-                previous_label_end = x + LABEL_WIDTH;
+                previous_label_end = Some(x + LABEL_WIDTH);
             }
         }
     }
@@ -357,8 +358,8 @@ impl<'a> RunTimeline<'a> {
                 "fill=\"url(#hatch)\"",
                 &format!("node {node} failed for {length}"),
             );
-            if let Some(class) = label_class(right - left, LABEL_WIDTH) {
-                canvas.text(((left + right) / 2.0, baseline), &format!("failure-label middle{class}"), &length);
+            if let Some(fit) = label_fit(right - left, LABEL_WIDTH) {
+                canvas.text(((left + right) / 2.0, baseline), &fit.css_classes("failure-label middle"), &length);
             }
 
             // After its failure has ended, the node catches up before it is active again.
@@ -382,9 +383,11 @@ impl<'a> RunTimeline<'a> {
             let title = format!("node {node} is the coordinator");
             canvas.rect([left, bottom - BAR_HEIGHT, right, bottom], "class=\"reign\"", &title);
             if !self.has_compact_lanes()
-                && let Some(class) = label_class(right - left, LABEL_WIDTH)
+                && let Some(fit) = label_fit(right - left, LABEL_WIDTH)
             {
-                canvas.shifted_text((left, baseline - BAR_HEIGHT / 2.0), LABEL_INDENT, class, "coordinator");
+                let base_classes = "";
+                let classes = fit.css_classes(base_classes);
+                canvas.shifted_text((left, baseline - BAR_HEIGHT / 2.0), LABEL_INDENT, &classes, "coordinator");
             }
         }
     }
@@ -398,8 +401,8 @@ impl<'a> RunTimeline<'a> {
             let right = self.x(loss.until_s.unwrap_or(self.end_s));
             let title = format!("no contact with node {node}");
             canvas.rect([left, top, right, bottom], "class=\"ground\" opacity=\"0.8\"", &title);
-            if let Some(class) = label_class(right - left, LABEL_WIDTH) {
-                canvas.text(((left + right) / 2.0, baseline), &format!("middle{class}"), "no contact");
+            if let Some(fit) = label_fit(right - left, LABEL_WIDTH) {
+                canvas.text(((left + right) / 2.0, baseline), &fit.css_classes("middle"), "no contact");
             }
         }
     }
@@ -411,19 +414,31 @@ impl<'a> RunTimeline<'a> {
         let won = elections.iter().take(MAX_MARKERS).enumerate().filter(|(_, election)| election.coordinator() == node);
         let mut spans = Vec::new();
         for (position, election) in won {
-            let mut from = election.at_s;
-            let until = elections.get(position + 1).map_or(self.end_s, |next| next.at_s);
-            for failure in self.failures().filter(|failure| failure.node == node) {
-                let recovered_at = failure.active_again_s.unwrap_or(self.end_s);
-                if recovered_at > from && failure.from_s < until {
-                    spans.push((from, failure.from_s));
-                    from = recovered_at;
-                }
-            }
-            spans.push((from, until));
+            let term_end_s = elections.get(position + 1).map_or(self.end_s, |next| next.at_s);
+            spans.extend(self.uptime_spans(node, election.at_s, term_end_s));
         }
-        // A failure that covers the start or the end of a term leaves an empty or reversed span.
-        spans.retain(|(from, until)| from < until);
+        spans
+    }
+
+    /// Returns the parts of the period from `from_s` to `until_s` in which a node was neither failed nor recovering.
+    fn uptime_spans(&self, node: NodeId, from_s: f64, until_s: f64) -> Vec<(f64, f64)> {
+        let mut spans = Vec::new();
+        let mut up_since = from_s;
+        for failure in self.failures().filter(|failure| failure.node == node) {
+            let failed_at = failure.from_s;
+            let recovered_at = failure.active_again_s.unwrap_or(self.end_s);
+            let interrupts_uptime = recovered_at > up_since && failed_at < until_s;
+            if !interrupts_uptime {
+                continue;
+            }
+            if up_since < failed_at {
+                spans.push((up_since, failed_at));
+            }
+            up_since = recovered_at;
+        }
+        if up_since < until_s {
+            spans.push((up_since, until_s));
+        }
         spans
     }
 
@@ -438,14 +453,29 @@ fn mean_rate(seconds: &[TimelineBucket], count: impl Fn(&TimelineBucket) -> u64)
     seconds.iter().map(count).sum::<u64>() as f64 / seconds.len() as f64
 }
 
-/// Returns the suffix for a label's CSS class: empty if the label fits on any screen, `wide` if it fits only on a wide
-/// screen, and `None` if it never fits. `label_width` is its width on a wide screen.
-fn label_class(available_width: f64, label_width: f64) -> Option<&'static str> {
+/// The screens on which a label has enough space.
+#[derive(Clone, Copy)]
+enum LabelFit {
+    AnyScreen,
+    WideScreenOnly,
+}
+
+impl LabelFit {
+    fn css_classes(self, base_classes: &str) -> String {
+        match self {
+            LabelFit::AnyScreen => base_classes.to_owned(),
+            LabelFit::WideScreenOnly => format!("{base_classes} wide"),
+        }
+    }
+}
+
+/// Returns `None` if the label does not fit on any screen. `label_width` is its width on a wide screen.
+fn label_fit(available_width: f64, label_width: f64) -> Option<LabelFit> {
     const NARROW_SCREEN_FACTOR: f64 = 2.5;
     if available_width > label_width * NARROW_SCREEN_FACTOR {
-        Some("")
+        Some(LabelFit::AnyScreen)
     } else if available_width > label_width {
-        Some(" wide")
+        Some(LabelFit::WideScreenOnly)
     } else {
         None
     }

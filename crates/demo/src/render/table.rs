@@ -5,15 +5,16 @@ use super::page;
 use crate::format::{format_thousands, printable, wrap_text};
 
 /// Width of the text report.
-const COLUMNS: usize = 80;
+const TEXT_REPORT_WIDTH: usize = 80;
 /// Default limit on the rows of a table or list in HTML, which bounds the page's size.
 const MAX_HTML_ROWS: usize = 100;
 /// Width of a printed page in characters. `print.css` makes the page 703 pixels wide, and a digit of a wide font such as
 /// DejaVu Sans takes 6.4 pixels.
-const PRINTED_COLUMNS: usize = 109;
+const PRINTED_PAGE_WIDTH: usize = 109;
 /// A word with more characters than this, such as a path, may break anywhere in HTML. `report.css` uses the same number
 /// as the minimum width of such a cell.
 const MAX_UNBROKEN_WIDTH: usize = 20;
+const ROW_HEADER_COLUMN: usize = 0;
 
 pub(crate) struct Section {
     pub title: &'static str,
@@ -78,7 +79,7 @@ impl Block {
 }
 
 fn paragraph(text: &str) -> String {
-    wrap_text("  ", &printable(text), COLUMNS) + "\n"
+    wrap_text("  ", &printable(text), TEXT_REPORT_WIDTH) + "\n"
 }
 
 fn omission_note(shown: usize, total: usize) -> Option<String> {
@@ -143,7 +144,7 @@ pub(crate) struct Table {
 impl Table {
     pub fn new(headers: impl IntoIterator<Item = impl Into<Cell>>) -> Table {
         let headers = headers.into_iter().map(Into::into).collect();
-        Table { headers, text_columns: vec![0], rows: Vec::new(), max_rows: None }
+        Table { headers, text_columns: vec![ROW_HEADER_COLUMN], rows: Vec::new(), max_rows: None }
     }
 
     /// Sets the left-aligned columns, by default only the first. The others hold right-aligned numbers.
@@ -194,7 +195,7 @@ impl Table {
         let mut html = String::new();
         for &column in columns {
             let Some(cell) = cells.get(column) else { break };
-            let tag = if column == 0 { "th" } else { tag };
+            let tag = if column == ROW_HEADER_COLUMN { "th" } else { tag };
             let is_long = self.unbroken_width(column, cell) > MAX_UNBROKEN_WIDTH;
             let is_text = self.text_columns.contains(&column);
             let class = if is_text && is_long {
@@ -213,7 +214,8 @@ impl Table {
 
     /// Returns how many characters of a cell must fit on one line. Text wraps, but numbers and row headers do not.
     fn unbroken_width(&self, column: usize, cell: &Cell) -> usize {
-        if column > 0 && self.text_columns.contains(&column) { longest_word(&cell.text) } else { width(&cell.text) }
+        let can_wrap = column != ROW_HEADER_COLUMN && self.text_columns.contains(&column);
+        if can_wrap { longest_word(&cell.text) } else { width(&cell.text) }
     }
 
     /// Returns the characters that a column needs on paper, including one for its padding.
@@ -235,7 +237,7 @@ impl Table {
         let mut parts: Vec<Vec<String>> = Vec::new();
         for column in columns {
             match parts.last_mut() {
-                Some(part) if width(&part[0]) + width(&column[0]) <= COLUMNS => append_column(part, &column),
+                Some(part) if width(&part[0]) + width(&column[0]) <= TEXT_REPORT_WIDTH => append_column(part, &column),
                 _ => {
                     let mut part = first_column.clone();
                     append_column(&mut part, &column);
@@ -276,23 +278,30 @@ impl Table {
 }
 
 /// Divides columns of these widths evenly into the fewest parts that fit a printed page. Returns the column indices of
-/// each part, which always start with column 0.
+/// each part, which always start with the row headers.
 fn split_columns(widths: &[usize]) -> Vec<Vec<usize>> {
     let value_columns: Vec<usize> = (1..widths.len()).collect();
-    let fits = |part: &Vec<usize>| part.iter().map(|column| widths[*column]).sum::<usize>() <= PRINTED_COLUMNS;
-    // The initial value is the result for a table without value columns. Otherwise, try ever more parts until all fit.
-    let mut parts = vec![vec![0]];
-    for part_count in 1..=value_columns.len() {
-        let columns_per_part = value_columns.len().div_ceil(part_count);
-        parts.clear();
-        for columns in value_columns.chunks(columns_per_part) {
-            let mut part = vec![0];
-            part.extend_from_slice(columns);
-            parts.push(part);
-        }
+    if value_columns.is_empty() {
+        return vec![vec![ROW_HEADER_COLUMN]];
+    }
+    let fits = |part: &Vec<usize>| part.iter().map(|column| widths[*column]).sum::<usize>() <= PRINTED_PAGE_WIDTH;
+    let max_parts = value_columns.len();
+    for part_count in 1..max_parts {
+        let parts = split_evenly(&value_columns, part_count);
         if parts.iter().all(fits) {
-            break;
+            return parts;
         }
+    }
+    split_evenly(&value_columns, max_parts)
+}
+
+fn split_evenly(value_columns: &[usize], part_count: usize) -> Vec<Vec<usize>> {
+    let columns_per_part = value_columns.len().div_ceil(part_count);
+    let mut parts = Vec::new();
+    for columns in value_columns.chunks(columns_per_part) {
+        let mut part = vec![ROW_HEADER_COLUMN];
+        part.extend_from_slice(columns);
+        parts.push(part);
     }
     parts
 }
@@ -304,9 +313,9 @@ fn longest_word(text: &str) -> usize {
 /// Appends each padded cell of a column to its line. A wide cell that does not fit continues below.
 fn append_column(lines: &mut [String], column: &[String]) {
     for (line, cell) in lines.iter_mut().zip(column) {
-        let is_wide = width(cell) > COLUMNS / 2;
-        if is_wide && width(line) + width(cell.trim_end()) > COLUMNS {
-            *line = wrap_text(&format!("{line}  "), cell.trim(), COLUMNS);
+        let is_wide = width(cell) > TEXT_REPORT_WIDTH / 2;
+        if is_wide && width(line) + width(cell.trim_end()) > TEXT_REPORT_WIDTH {
+            *line = wrap_text(&format!("{line}  "), cell.trim(), TEXT_REPORT_WIDTH);
         } else {
             *line += cell;
         }
@@ -337,9 +346,9 @@ mod tests {
     fn table_of_any_width_is_split_into_printable_parts_that_keep_every_column() {
         for columns in 1..=40 {
             let parts = split_columns(&vec![10; columns]);
-            assert!(parts.iter().all(|part| part[0] == 0 && part.len() * 10 <= PRINTED_COLUMNS), "{parts:?}");
+            assert!(parts.iter().all(|part| part[0] == 0 && part.len() * 10 <= PRINTED_PAGE_WIDTH), "{parts:?}");
             assert!(parts.iter().flat_map(|part| &part[1..]).copied().eq(1..columns), "{parts:?}");
-            assert_eq!(parts.len() == 1, columns * 10 <= PRINTED_COLUMNS);
+            assert_eq!(parts.len() == 1, columns * 10 <= PRINTED_PAGE_WIDTH);
         }
     }
 
@@ -350,7 +359,7 @@ mod tests {
             let mut table = Table::new(["Time", "Loads", "Term"]).text_columns([0, 1]);
             table.row(["before load", &loads, "1"]);
             let text = table.to_text();
-            assert!(text.lines().all(|line| width(line) <= COLUMNS), "{text}");
+            assert!(text.lines().all(|line| width(line) <= TEXT_REPORT_WIDTH), "{text}");
             assert!((1..=nodes).all(|node| text.contains(&format!("node {node}: 0.25"))), "{text}");
         }
     }

@@ -79,6 +79,7 @@ pub fn render_text(report: &LoadTestReport) -> String {
     text_report(&report.into())
 }
 
+/// Like [`render_text`], for a [`RunReport`].
 pub(super) fn text_report(report: &RunReport) -> String {
     let LoadTestReport { tool, host, run, conditions, .. } = &report.base;
     let header = render_header_with_conditions(tool, host, run, conditions, &report.added.node_settings);
@@ -92,6 +93,7 @@ pub fn render_body(report: &LoadTestReport) -> String {
     text_body(&report.into())
 }
 
+/// Like [`render_body`], for a [`RunReport`].
 pub(crate) fn text_body(report: &RunReport) -> String {
     plain_summary(report) + &details(report)
 }

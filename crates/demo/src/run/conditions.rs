@@ -153,15 +153,18 @@ impl ConditionArguments {
             0 => (cores / usize::from(nodes)).max(1) as u32,
             workers => workers,
         };
-        let is_queue_set = configured.waiting_per_worker != JobsConfig::default().waiting_per_worker;
-        let min_queue = if is_queue_set { 0 } else { concurrent_requests };
+        let has_default_queue = configured.waiting_per_worker == JobsConfig::default().waiting_per_worker;
 
         let mut node_jobs = Vec::new();
         for index in 0..usize::from(nodes) {
             let workers = value_for_node(&self.workers, index).unwrap_or(default_workers);
+            let mut waiting_per_worker = configured.waiting_per_worker;
+            if has_default_queue {
+                waiting_per_worker = waiting_per_worker.max(concurrent_requests.div_ceil(workers));
+            }
             node_jobs.push(JobsConfig {
                 workers,
-                waiting_per_worker: configured.waiting_per_worker.max(min_queue.div_ceil(workers)),
+                waiting_per_worker,
                 simulated_delay_ms: value_for_node(&self.delay, index).unwrap_or(configured.simulated_delay_ms),
                 ..configured.clone()
             });

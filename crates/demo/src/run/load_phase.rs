@@ -100,19 +100,13 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     mut down: NodesDown,
     sink: S,
 ) -> Result<RecordedLoad<S>> {
-    let PreparedLoadTest { options, host, progress, observer, answers: live_stats, .. } = &*prepared;
+    let PreparedLoadTest { options, progress, observer, .. } = &*prepared;
     let conditions = &options.arguments.conditions;
     let plan = request_plan(prepared);
     let total_requests = plan.total();
     let shape = conditions.shape.shape(options.seed, conditions.team.share);
     let warm_up_time = shape.head_start;
-
-    // Start the threads that verify and record the responses.
-    let worker_count = verification_workers::worker_count(host.cores);
-    let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
-    let verdicts = queue.verdicts.clone();
-    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats.clone(), warm_up_time)?;
-    let threads = ResponseThreads { recorder, verdicts, workers, worker_count };
+    let (threads, queue, records) = ResponseThreads::start(prepared, sink, warm_up_time)?;
 
     // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
     let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
@@ -127,21 +121,53 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let watchers = spawn_watchers(prepared, &context.service, start_unix_ms);
     // The clients start when this future is first awaited. `maybe_done` allows awaiting it again after it completes.
     let mut clients_done = maybe_done(Box::pin(run_clients(context, limits.clone(), conditions.shape.warm_up)));
+    run_warm_up(prepared, signals, &mut clients_done, start).await;
 
-    if let Some(warm_up) = conditions.shape.warm_up {
-        progress.println(&format!("warming up for {} s", warm_up.as_secs_f64()));
-        let run_until_start = tokio::time::timeout(start.since(now()), &mut clients_done);
-        // The result can be ignored: after an interrupt, the next `run_until_interrupted` reports that interrupt again.
-        let _ = signals.run_until_interrupted(run_until_start).await;
-    }
-
-    // Send the measured load. The failure injection never completes, so this step ends with the clients.
     let instruments = Instruments::start(prepared, start, monitor)?;
     progress.start_clock();
     let mut driver = scenario_driver(prepared, counters.clone(), start, total_requests);
+    run_measured_load(prepared, signals, &mut clients_done, &mut driver, &mut down, &stop_sender).await;
+    let measured = instruments.finish(prepared, &limits, &counters);
+
+    // Let the cluster recover. After an interrupt, `run_until_interrupted` skips the wait entirely.
+    down.end(&mut driver).await;
+    let recovery = signals.run_until_interrupted(recover(prepared, &mut driver, total_requests, &down)).await;
+    observer.complete_history().await;
+    stop_watchers(prepared, watchers, start_unix_ms);
+
+    let (verification, sink) = threads.finish(measured.clients_waited).await?;
+    let result = assemble_result(prepared, &driver, recovery, verification, &measured, start_unix_ms);
+    Ok(RecordedLoad { result, sink, measured })
+}
+
+/// If the run has a warm-up, lets the clients send requests until `start`, when the measured load begins.
+async fn run_warm_up(
+    prepared: &PreparedLoadTest,
+    signals: &ShutdownSignalWatcher,
+    clients_done: &mut (impl Future<Output = ()> + Unpin),
+    start: MonotonicTime,
+) {
+    let Some(warm_up) = prepared.options.arguments.conditions.shape.warm_up else { return };
+    prepared.progress.println(&format!("warming up for {} s", warm_up.as_secs_f64()));
+    let run_until_start = tokio::time::timeout(start.since(now()), clients_done);
+    // The result can be ignored: after an interrupt, the next `run_until_interrupted` reports that interrupt again.
+    let _ = signals.run_until_interrupted(run_until_start).await;
+}
+
+/// Injects failures until the clients are done. After an interrupt, tells the clients to stop and waits for them.
+async fn run_measured_load(
+    prepared: &PreparedLoadTest,
+    signals: &ShutdownSignalWatcher,
+    clients_done: &mut (impl Future<Output = ()> + Unpin),
+    driver: &mut FailureScenarioDriver,
+    down: &mut NodesDown,
+    stop_sender: &watch::Sender<bool>,
+) {
+    let PreparedLoadTest { progress, answers: live_stats, .. } = prepared;
+    // Of these three futures, only `clients_done` ever completes.
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
-            () = &mut clients_done => {}
+            () = &mut *clients_done => {}
             () = driver.drive_with(live_stats) => {}
             () = down.renew(prepared) => {}
         }
@@ -152,20 +178,21 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         let _ = stop_sender.send(true);
         clients_done.await;
     }
-    let measured = instruments.finish(prepared, &limits, &counters);
+}
 
-    // Let the cluster recover. After an interrupt, `run_until_interrupted` skips the wait entirely.
-    down.end(&mut driver).await;
-    let recovery = signals.run_until_interrupted(recover(prepared, &mut driver, total_requests, &down)).await;
-    observer.complete_history().await;
-    stop_watchers(prepared, watchers, start_unix_ms);
-
-    // Collect the results.
-    let (verification, sink) = threads.finish(measured.clients_waited).await?;
+/// Builds [`RecordedLoad::result`], moving the notes of `prepared` into it.
+fn assemble_result(
+    prepared: &mut PreparedLoadTest,
+    driver: &FailureScenarioDriver,
+    recovery: Result<Recovery, ShutdownSignal>,
+    verification: VerificationStats,
+    measured: &Measurements,
+    start_unix_ms: u64,
+) -> LoadTestResult {
     let cut_short_by = recovery.as_ref().err().copied();
     let Recovery { all_back, rights } = recovery.unwrap_or_default();
-    let notes = report_notes(&driver, prepared, cut_short_by.is_some());
-    let result = LoadTestResult {
+    let notes = take_report_notes(driver, prepared, cut_short_by.is_some());
+    LoadTestResult {
         records: Vec::new(),
         verification,
         start_unix_ms,
@@ -175,8 +202,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         cut_short_by,
         all_back,
         rights,
-    };
-    Ok(RecordedLoad { result, sink, measured })
+    }
 }
 
 /// The threads that verify and record the responses.
@@ -188,6 +214,20 @@ struct ResponseThreads<S> {
 }
 
 impl<S: RecordSink> ResponseThreads<S> {
+    /// Returns the threads, the workers' queue of responses, and the recorder's channel.
+    fn start(
+        prepared: &PreparedLoadTest,
+        sink: S,
+        warm_up_time: Duration,
+    ) -> Result<(Self, VerificationQueue, mpsc::Sender<LoadRequestRecord>)> {
+        let worker_count = verification_workers::worker_count(prepared.host.cores);
+        let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
+        let verdicts = queue.verdicts.clone();
+        let live_stats = prepared.answers.clone();
+        let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats, warm_up_time)?;
+        Ok((ResponseThreads { recorder, verdicts, workers, worker_count }, queue, records))
+    }
+
     /// Waits until every response is verified and recorded. Returns the verification's results and the sink.
     async fn finish(self, clients_waited: Duration) -> Result<(VerificationStats, S)> {
         let ResponseThreads { recorder, verdicts, workers, worker_count } = self;
@@ -428,7 +468,11 @@ async fn wait_for_recovery(driver: &mut FailureScenarioDriver, total_requests: u
     }
 }
 
-fn report_notes(driver: &FailureScenarioDriver, prepared: &mut PreparedLoadTest, is_interrupted: bool) -> Vec<String> {
+fn take_report_notes(
+    driver: &FailureScenarioDriver,
+    prepared: &mut PreparedLoadTest,
+    is_interrupted: bool,
+) -> Vec<String> {
     let PreparedLoadTest { options, run, host, notes, own, .. } = prepared;
     let mut notes = std::mem::take(notes);
     if let Some(local_cluster) = own {

@@ -130,8 +130,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
-            // A terminal still shows the results in its footer. In a log, later events have buried them, so repeat
-            // them.
+            // A terminal still shows the results in its footer, but in a log, later events have buried the summary.
             let repeated_summary = if accepts_escape_codes(&std::io::stdout()) { "" } else { &summary };
             print_result(&format!("\nstopping\n{repeated_summary}"));
         }

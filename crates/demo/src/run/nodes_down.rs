@@ -31,7 +31,7 @@ pub(crate) struct NodesDown {
     /// When each node was last failed.
     failed_at: BTreeMap<NodeId, MonotonicTime>,
     /// When the nodes of an attached cluster should recover. `None` for the demo's own nodes.
-    until: Option<MonotonicTime>,
+    recover_at: Option<MonotonicTime>,
 }
 
 impl NodesDown {
@@ -48,25 +48,19 @@ impl NodesDown {
         }
 
         let nodes = choose_nodes(conditions, &observer.snapshot());
-        let mut until = None;
+        let mut recover_at = None;
         if is_attached && let Some(duration) = conditions.down_duration() {
             // `duration` lasts until the last request is sent, and the overhang until that request times out.
-            until = Some(now() + duration + conditions.failure_overhang());
+            recover_at = Some(now() + duration + conditions.failure_overhang());
         }
-        let duration = failure_length(until);
+        let duration = failure_length(recover_at);
         let failures = nodes.iter().map(|node| fail_node(prepared, *node, duration));
         let failed_at = futures::future::try_join_all(failures).await?;
 
         if !failed_at.is_empty() {
-            let settled_at = now() + SETTLE_TIME;
-            while now() < settled_at {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                for line in observer.poll_lines(LOAD_NOT_STARTED).await {
-                    progress.println(&line);
-                }
-            }
+            let_cluster_settle(prepared).await;
         }
-        Ok(NodesDown { failed_at: failed_at.into_iter().collect(), until })
+        Ok(NodesDown { failed_at: failed_at.into_iter().collect(), recover_at })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -80,7 +74,7 @@ impl NodesDown {
             let expires_at = *failed_at + MAX_FAILURE;
             // If a renewal fails, `expires_at` stays in the past. The minimum sleep then paces the retries.
             tokio::time::sleep(expires_at.since(now()).max(POLL_INTERVAL)).await;
-            let command = FailureCommand::Fail { node: *node, duration: failure_length(self.until) };
+            let command = FailureCommand::Fail { node: *node, duration: failure_length(self.recover_at) };
             if execute_command(&prepared.cluster, WITHOUT_STDIN, &command).await.is_ok() {
                 prepared.observer.record_injection(*node, prepared.observer.now_ms());
                 *failed_at = now();
@@ -91,10 +85,10 @@ impl NodesDown {
 
     /// Ends the failures of the demo's own nodes. Those of an attached cluster end by themselves.
     pub(super) async fn end(&self, driver: &mut FailureScenarioDriver) {
-        if let Some(until) = self.until
+        if let Some(recover_at) = self.recover_at
             && !self.is_empty()
         {
-            let seconds = until.since(now()).as_secs();
+            let seconds = recover_at.since(now()).as_secs();
             driver
                 .progress
                 .println(&format!("the failed nodes return in {seconds} s; a lower --timeout shortens this"));
@@ -106,6 +100,17 @@ impl NodesDown {
             if let Err(error) = execute_command(&driver.cluster, Some(node_stdins), &command).await {
                 driver.troubles.push(error);
             }
+        }
+    }
+}
+
+/// Waits for [`SETTLE_TIME`], and prints the nodes' events meanwhile.
+async fn let_cluster_settle(prepared: &PreparedLoadTest) {
+    let settled_at = now() + SETTLE_TIME;
+    while now() < settled_at {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        for line in prepared.observer.poll_lines(LOAD_NOT_STARTED).await {
+            prepared.progress.println(&line);
         }
     }
 }
@@ -139,10 +144,10 @@ async fn fail_node(
     Ok((node, now()))
 }
 
-/// Returns the length of a failure that starts now and should end at `until`.
-fn failure_length(until: Option<MonotonicTime>) -> Duration {
-    match until {
-        Some(until) => until.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE),
+/// Returns the length of a failure that starts now and should end at `recover_at`.
+fn failure_length(recover_at: Option<MonotonicTime>) -> Duration {
+    match recover_at {
+        Some(recover_at) => recover_at.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE),
         None => MAX_FAILURE,
     }
 }

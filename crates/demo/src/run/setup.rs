@@ -114,6 +114,20 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
 
 /// Like [`prepare`]. `options` is the result of [`RunSpec::resolve`].
 pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Result<PreparedLoadTest> {
+    let mut prepared = start_and_connect(spec, options).await?;
+    wait_until_ready(&mut prepared).await?;
+    if prepared.own.is_none() {
+        // The settings of attached nodes are known only now that the nodes have responded.
+        prepared.conditions.nodes = prepared.observer.node_conditions();
+    }
+    if prepared.options.arguments.op == OperationMix::Share {
+        prepared.share = Some(Arc::new(register_users(&prepared).await?));
+    }
+    Ok(prepared)
+}
+
+/// Loads the images, starts or finds the nodes, and creates their clients. The nodes may not be ready yet.
+async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<PreparedLoadTest> {
     let arguments = &options.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let host = host_info();
@@ -131,16 +145,8 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    // Start or find the nodes.
-    let TargetNodes { local_cluster, settings, node_jobs } = match &options.target {
-        ClusterTarget::Own { nodes } => {
-            start_own_nodes(spec, *nodes, host.cores, options.seed, &run_id, &directory, echo)?
-        }
-        ClusterTarget::Attached { addresses } => {
-            let settings = discover_nodes(addresses, &options).await?;
-            TargetNodes { local_cluster: None, settings, node_jobs: Vec::new() }
-        }
-    };
+    let TargetNodes { local_cluster, settings, node_jobs } =
+        start_or_find_nodes(spec, &options, host.cores, &run_id, &directory, echo).await?;
     check_down_leaves_a_node(&arguments.conditions, settings.nodes.len())?;
 
     // Describe the run.
@@ -152,9 +158,9 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     // Connect the clients, the observer and the live page.
     let max_in_flight = max_in_flight(arguments, run.nodes, open_file_limit);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
-    let client_settings = ClientSettings { upload_limit, ..settings.clone() };
-    let cluster = connect(client_settings.clone(), &arguments.conditions)?;
-    let behind_links = connect_load_client(client_settings, &arguments.conditions)?;
+    let load_settings = ClientSettings { upload_limit, ..settings.clone() };
+    let cluster = connect(load_settings.clone(), &arguments.conditions)?;
+    let behind_links = connect_load_client(load_settings, &arguments.conditions)?;
     let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
     let page = if arguments.no_page {
         None
@@ -162,7 +168,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
         dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress)
     };
 
-    let mut prepared = PreparedLoadTest {
+    Ok(PreparedLoadTest {
         options,
         run,
         conditions,
@@ -179,16 +185,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
         answers: live_stats,
         page,
         own: local_cluster,
-    };
-    wait_until_ready(&mut prepared).await?;
-    if prepared.own.is_none() {
-        // The settings of attached nodes are known only now that the nodes have responded.
-        prepared.conditions.nodes = prepared.observer.node_conditions();
-    }
-    if prepared.options.arguments.op == OperationMix::Share {
-        prepared.share = Some(Arc::new(register_users(&prepared).await?));
-    }
-    Ok(prepared)
+    })
 }
 
 fn progress_display(arguments: &DemoArguments, echo: NodeLogEcho) -> ProgressDisplay {
@@ -226,6 +223,23 @@ struct TargetNodes {
     settings: ClientSettings,
     /// The job settings of each node. Empty for an attached cluster.
     node_jobs: Vec<JobsConfig>,
+}
+
+async fn start_or_find_nodes(
+    spec: &RunSpec,
+    options: &DemoRunOptions,
+    cores: usize,
+    run_id: &str,
+    directory: &Path,
+    echo: NodeLogEcho,
+) -> Result<TargetNodes> {
+    match &options.target {
+        ClusterTarget::Own { nodes } => start_own_nodes(spec, *nodes, cores, options.seed, run_id, directory, echo),
+        ClusterTarget::Attached { addresses } => {
+            let settings = discover_nodes(addresses, options).await?;
+            Ok(TargetNodes { local_cluster: None, settings, node_jobs: Vec::new() })
+        }
+    }
 }
 
 fn start_own_nodes(
@@ -436,7 +450,7 @@ fn value_name(value: &impl clap::ValueEnum) -> String {
 /// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough,
 /// unless `--down` sets the number of failed nodes.
 async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
-    let PreparedLoadTest { options, run, directory, progress, observer, own, .. } = prepared;
+    let PreparedLoadTest { options, run, progress, observer, own, .. } = prepared;
     if own.is_none() && options.arguments.conditions.down.is_some() {
         return wait_for_all(observer, run, progress).await;
     }
@@ -457,9 +471,13 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
             }
         },
     );
-    let Err(error) = settled.await else { return Ok(()) };
+    settled.await.map_err(|error| not_ready_error(&error, prepared))?;
+    Ok(())
+}
 
-    let hint = match &error {
+fn not_ready_error(error: &LocalClusterError, prepared: &PreparedLoadTest) -> SetupError {
+    let PreparedLoadTest { directory, own, .. } = prepared;
+    let hint = match error {
         LocalClusterError::NotReady(_) if own.is_some() => {
             format!("; hint: check the node logs in {}", directory.display())
         }
@@ -468,7 +486,7 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
         }
         _ => String::new(),
     };
-    Err(SetupError::Unavailable(format!("{error}{hint}")).into())
+    SetupError::Unavailable(format!("{error}{hint}"))
 }
 
 /// Returns whether the load can start. After `grace_ends_at`, one Active node is enough, even without a coordinator.

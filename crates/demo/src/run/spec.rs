@@ -259,12 +259,9 @@ fn has_default_key_for(ca: Option<&Path>) -> bool {
         return false;
     }
     // The CA file next to the key identifies the key's cluster.
-    if let Some(ca) = ca
-        && are_different_clusters(ca, &key.with_file_name(CA_CERT_FILE))
-    {
-        return false;
-    }
-    true
+    let ca_of_key = key.with_file_name(CA_CERT_FILE);
+    let is_for_other_cluster = ca.is_some_and(|ca| are_different_clusters(ca, &ca_of_key));
+    !is_for_other_cluster
 }
 
 /// Returns `true` only if both CA files name a cluster and they have no certificate in common.

@@ -306,9 +306,14 @@ impl XAxis {
 
     /// Returns the position and text of each label, leaving out those that would collide with the previous one.
     fn labels(&self) -> Vec<(f64, String)> {
-        let mut ticks = self.ticks.clone();
-        ticks.dedup_by(|next, previous| next.x - previous.x < MIN_LABEL_GAP);
-        ticks.into_iter().map(|tick| (tick.x, tick.label)).collect()
+        let mut labels: Vec<(f64, String)> = Vec::new();
+        for tick in &self.ticks {
+            let collides = labels.last().is_some_and(|(previous_x, _)| tick.x - previous_x < MIN_LABEL_GAP);
+            if !collides {
+                labels.push((tick.x, tick.label.clone()));
+            }
+        }
+        labels
     }
 }
 

@@ -46,9 +46,10 @@ pub async fn run(
     let subdirectory_to_keep = None;
     crate::record::earlier_run::remove(directory, node_logs_to_keep, subdirectory_to_keep);
     // That removal ignores errors, but a leftover report would be taken for this run's, so make sure that it is gone.
-    match fs::remove_file(directory.join("report.json")) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Err(error) = fs::remove_file(directory.join("report.json"))
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
     let log = File::create(directory.join(LOG_FILE))?;
 

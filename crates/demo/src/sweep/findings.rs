@@ -145,28 +145,43 @@ fn least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
     Some(format!("Elections that the least-loaded node won: {}", counts.join(", ")))
 }
 
+/// Whether the cluster kept up with a `--rate`.
+#[derive(PartialEq)]
+enum RateVerdict {
+    Sustained,
+    Overloaded,
+    Inconclusive,
+}
+
+fn rate_verdict(summary: &CombinationSummary) -> RateVerdict {
+    match summary.sustained {
+        Some(true) => RateVerdict::Sustained,
+        Some(false) => RateVerdict::Overloaded,
+        None => RateVerdict::Inconclusive,
+    }
+}
+
 /// Names the highest rate that the cluster sustained, and the first rate that overloaded it.
 fn capacity(group: &[&CombinationSummary]) -> Option<String> {
     let throughputs = group.iter().filter_map(|summary| summary.get(THROUGHPUT));
     let peak = throughputs.map(|spread| spread.median).reduce(f64::max)?;
-    // `sustained` is `Some(true)` if the cluster kept up with a rate, `Some(false)` if not, and `None` if inconclusive.
-    let first_overloaded = group.iter().position(|summary| summary.sustained == Some(false));
+    let first_overloaded = group.iter().position(|summary| rate_verdict(summary) == RateVerdict::Overloaded);
     let below_overload = &group[..first_overloaded.unwrap_or(group.len())];
-    let mut text = match below_overload.iter().rfind(|summary| summary.sustained == Some(true)) {
+    let mut text = match below_overload.iter().rfind(|summary| rate_verdict(summary) == RateVerdict::Sustained) {
         Some(summary) => format!("Highest sustained rate: {} req/s", summary.number(Axis::RATE)?),
         None => "No rate was clearly sustained".to_owned(),
     };
 
     if let Some(index) = first_overloaded {
         if let Some(previous) = below_overload.last()
-            && previous.sustained.is_none()
+            && rate_verdict(previous) == RateVerdict::Inconclusive
         {
             let rate = previous.number(Axis::RATE)?;
             text += &format!("; {rate} is inconclusive, so try a longer --duration, or see its runs' reports");
         }
         let rate = group[index].number(Axis::RATE)?;
         text += &format!("; {rate} was too much, and the throughput peaked at {} req/s", format_value(peak));
-    } else if group.last()?.sustained.is_none() {
+    } else if rate_verdict(group.last()?) == RateVerdict::Inconclusive {
         text += "; higher rates are inconclusive, so try a longer --duration, or see their runs' reports";
     } else {
         text += "; add a higher rate to find the limit";

@@ -109,7 +109,8 @@ fn results_row(summary: &CombinationSummary, runs: &[&RunMeasurements]) -> [Cell
     let means = runs.iter().filter_map(|run| run.metrics.latency_ms.as_ref()).map(|ms| ms.mean);
     let success_rate = match summary.success_rate.map(format_percent) {
         Some(rate) if summary.failed > 0 => Cell::bad(&rate),
-        rate => or_missing(rate),
+        Some(rate) => rate.into(),
+        None => MISSING.into(),
     };
     [
         summary.name().into(),

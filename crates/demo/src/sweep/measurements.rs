@@ -95,8 +95,8 @@ pub struct Winner {
 /// For a run without failures, the winner of the first election is returned.
 fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
     let mut samples = Samples::default();
-    measure_load(report, &mut samples);
-    let mut elections = measure_failures(report, &mut samples);
+    sample_load(report, &mut samples);
+    let mut elections = sample_failures(report, &mut samples);
     if report.failures.is_empty()
         && let Some(first) = report.elections.first()
     {
@@ -108,7 +108,7 @@ fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
         // If the least-loaded node's log was behind, another node won and then transferred the leadership to it.
         let node = election.handed_over_to.unwrap_or(election.coordinator.node);
         // The coordinator that the election replaced does not count as a candidate.
-        let replaced = election.vacancy.map(|coordinator| coordinator.node);
+        let replaced = election.vacancy.map(|former_coordinator| former_coordinator.node);
         let candidates: Vec<_> =
             election.standings.iter().filter(|standing| Some(standing.member.node) != replaced).collect();
         let Some(winner) = candidates.iter().find(|candidate| candidate.member.node == node) else { continue };
@@ -119,7 +119,7 @@ fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
     (samples.into_means(), winners)
 }
 
-fn measure_load(report: &RunReport, samples: &mut Samples) {
+fn sample_load(report: &RunReport, samples: &mut Samples) {
     samples.add(THROUGHPUT, report.metrics.requests_per_sec);
     if let Some(latency) = &report.metrics.latency_ms {
         samples.add(P95, latency.p95);
@@ -138,7 +138,7 @@ fn measure_load(report: &RunReport, samples: &mut Samples) {
 }
 
 /// Adds samples for each recovery and failover. Returns the elections of those failovers.
-fn measure_failures<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a ElectionResult> {
+fn sample_failures<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a ElectionResult> {
     let mut elections = Vec::new();
     for failure in &report.failures {
         if let Some(sync) = &failure.recovery {

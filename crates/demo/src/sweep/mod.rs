@@ -66,26 +66,23 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         announce_run(plan, planned, plan.remaining_time(&run_times, expected_run_time), &progress);
         let started = now();
         let run_path = directory.join(&planned.directory);
-        let mut spec = sweep.spec_for(planned)?;
-        spec.arguments.conditions.team.sweep_id = Some(results.id.clone());
-        let exit = tokio::select! {
-            exit = child::run(&spec, &run_path, signals) => exit,
-            never = child::relay_waits(&run_path, &progress) => match never {},
-        };
-        let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_path.display()))?;
+        let (child_code, signal) = run_child(sweep, planned, &results.id, &run_path, &progress, signals).await?;
         run_times.push(now().since(started));
 
         let measurements = read_measurements(&run_path, &progress);
         // A run without a report has failed, even if it exited with 0.
-        let exit_code = if measurements.is_none() && code == 0 { EXIT_FAILURE } else { code };
+        let exit_code = if measurements.is_none() && child_code == 0 { EXIT_FAILURE } else { child_code };
         let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
         print_outcome(sweep, &outcome, &run_path, &progress);
         let has_error = ended_with_error(sweep, &outcome);
         results.outcomes.push(outcome);
         write_reports(&directory, &results, &host)?;
 
-        interrupted_by = signal;
-        if signal.is_some() || (has_error && must_stop_after_error(sweep, &results)) {
+        if signal.is_some() {
+            interrupted_by = signal;
+            break;
+        }
+        if has_error && must_stop_after_error(sweep, &results) {
             break;
         }
     }
@@ -101,6 +98,24 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         Some(signal) => Ok(signal.exit_code()),
         None => Ok(results.exit_code()),
     }
+}
+
+/// Performs one run in a child process. Returns its exit code, and the signal for which it was stopped, if any.
+async fn run_child(
+    sweep: &Sweep,
+    planned: &PlannedRun,
+    sweep_id: &str,
+    run_path: &Path,
+    progress: &ProgressDisplay,
+    signals: &interrupt::ShutdownSignalWatcher,
+) -> Result<(u8, Option<interrupt::ShutdownSignal>)> {
+    let mut spec = sweep.spec_for(planned)?;
+    spec.arguments.conditions.team.sweep_id = Some(sweep_id.to_owned());
+    let exit = tokio::select! {
+        exit = child::run(&spec, run_path, signals) => exit,
+        never = child::relay_waits(run_path, progress) => match never {},
+    };
+    exit.with_context(|| format!("cannot start a run in {}", run_path.display()))
 }
 
 /// Creates the sweep's directory and its empty results. Fails if the sweep would overwrite unrelated files.
@@ -146,10 +161,11 @@ fn check_run_directories(plan: &SweepPlan, directory: &Path) -> Result<(), Setup
         let has_earlier_run = earlier_run::check(&run).map_err(SetupError::Usage)?;
         if has_earlier_run {
             diagnostic!("note: this sweep replaces the run in {}", run.display());
-        } else if !directory.join(SUMMARY_FILE).exists() {
-            // The directory holds no run, but may hold a log. After an earlier sweep, that would be the log of a run
-            // that could not start. There was no earlier sweep, so such a file is the user's and must not be
-            // overwritten.
+            continue;
+        }
+        // An earlier sweep may have left the log of a run that could not start. Any other log is the user's own file.
+        let has_earlier_sweep = directory.join(SUMMARY_FILE).exists();
+        if !has_earlier_sweep {
             earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
         }
     }

@@ -117,16 +117,17 @@ impl SweepPlan {
         }
     }
 
-    /// Estimates the time for the remaining runs, given how long the finished ones `took`. A run is expected to take as
+    /// Estimates the time for the remaining runs, given the `run_times` of the finished ones. A run should take as
     /// long as the last one of its combination. If that combination has not run yet, the mean of all finished runs is
     /// used. Before any run has finished, `expected` is used.
-    pub fn remaining_time(&self, took: &[Duration], expected: Option<Duration>) -> Option<Duration> {
-        let fallback = if took.is_empty() { expected? } else { took.iter().sum::<Duration>() / took.len() as u32 };
+    pub fn remaining_time(&self, run_times: &[Duration], expected: Option<Duration>) -> Option<Duration> {
+        let fallback =
+            if run_times.is_empty() { expected? } else { run_times.iter().sum::<Duration>() / run_times.len() as u32 };
         let mut by_combination = vec![fallback; self.combinations.len()];
-        for (run, duration) in self.runs.iter().zip(took) {
+        for (run, duration) in self.runs.iter().zip(run_times) {
             by_combination[run.combination] = *duration;
         }
-        let remaining = self.runs.iter().skip(took.len()).map(|run| by_combination[run.combination]);
+        let remaining = self.runs.iter().skip(run_times.len()).map(|run| by_combination[run.combination]);
         Some(remaining.fold(Duration::ZERO, Duration::saturating_add))
     }
 }

@@ -52,18 +52,13 @@ pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
             Ok(spec) => assistant.run(spec, signals).await,
             Err(error) => Err(error.into()),
         };
-        let failure = match &result {
-            Ok(None) => None,
-            Ok(Some(_signal)) => Some("it was interrupted".to_owned()),
-            Err(error) => Some(format!("{error:#}")),
-        };
-        if let Some(failure) = failure {
-            assistant.post(AssistantState::Failed(failure));
-            // If this fails, the lead still notices that this machine has stopped posting.
-            let _ = board.flush().await;
+        match &result {
+            Ok(RunEnd::Completed) => {}
+            Ok(RunEnd::Interrupted(_)) => assistant.post_failure("it was interrupted".to_owned()).await,
+            Err(error) => assistant.post_failure(format!("{error:#}")).await,
         }
 
-        if let Some(signal) = result? {
+        if let RunEnd::Interrupted(signal) = result? {
             return Ok(signal.exit_code());
         }
         if !plan.more_runs {
@@ -71,6 +66,12 @@ pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         }
         sweep_id = plan.sweep_id;
     }
+}
+
+enum RunEnd {
+    Completed,
+    /// Either this machine or the lead was interrupted.
+    Interrupted(ShutdownSignal),
 }
 
 /// This machine's place in the run of a lead that has accepted it.
@@ -96,30 +97,14 @@ async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<As
             }
         }
 
-        let leads = board.live().into_iter().map(|heard| heard.post).filter(|post| post.is_lead);
-        let mut open_leads = Vec::new();
-        for post in leads {
-            check_release(&post)?;
-            let Role::Lead(LeadState { plan, assistants, .. }) = post.role else { continue };
-            let accepted_position = assistants.iter().position(|id| *id == board.id);
-            // A lead accepts an offer by listing the machine. Only the current offer counts: another lead that lists
-            // this machine, such as that of the sweep's previous run, is neither joined nor made a new offer.
-            if let Some(accepted_position) = accepted_position
-                && offered_to == Some(post.id)
-            {
-                // The assistants come after the lead, and messages number the machines from 1.
-                let index = accepted_position as u32 + 1;
-                say(&format!("assisting {} as machine {} of {}", post.name, index + 1, plan.machines));
-                return Ok(Some(Assignment { lead: post.id, plan, index }));
+        let open_leads = match scan_leads(board, offered_to, sweep_id)? {
+            LeadScan::Accepted { lead_name, assignment } => {
+                let machine_number = assignment.index + 1;
+                say(&format!("assisting {lead_name} as machine {machine_number} of {}", assignment.plan.machines));
+                return Ok(Some(assignment));
             }
-            let qualifies = sweep_id.is_none() || plan.sweep_id.as_ref() == sweep_id;
-            let machines_with_lead = assistants.len() + 1;
-            let needs_machines = machines_with_lead < plan.machines as usize;
-            if qualifies && needs_machines && accepted_position.is_none() {
-                open_leads.push(post.id);
-            }
-        }
-
+            LeadScan::NotAccepted { open_leads } => open_leads,
+        };
         offered_to = choose_lead(board, offered_to, &open_leads);
         board.state.lock().role = match offered_to {
             Some(lead) => Role::Assistant { lead, state: AssistantState::Offered },
@@ -131,6 +116,44 @@ async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<As
         }
         tick().await;
     }
+}
+
+enum LeadScan {
+    Accepted {
+        lead_name: String,
+        assignment: Assignment,
+    },
+    /// `open_leads` are the leads to which this machine can offer itself.
+    NotAccepted {
+        open_leads: Vec<MachineId>,
+    },
+}
+
+/// Reads the leads' posts to see whether the lead `offered_to` has accepted this machine by listing it as an assistant.
+fn scan_leads(board: &Board, offered_to: Option<MachineId>, sweep_id: Option<&String>) -> Result<LeadScan> {
+    let leads = board.live().into_iter().map(|heard| heard.post).filter(|post| post.is_lead);
+    let mut open_leads = Vec::new();
+    for post in leads {
+        check_release(&post)?;
+        let Role::Lead(LeadState { plan, assistants, .. }) = post.role else { continue };
+        if let Some(position) = assistants.iter().position(|id| *id == board.id) {
+            if offered_to != Some(post.id) {
+                // This lead accepted an earlier offer, e.g. for the sweep's previous run.
+                continue;
+            }
+            // The assistants' shares come after the lead's.
+            let assignment = Assignment { lead: post.id, plan, index: position as u32 + 1 };
+            return Ok(LeadScan::Accepted { lead_name: post.name, assignment });
+        }
+
+        let matches_sweep = sweep_id.is_none() || plan.sweep_id.as_ref() == sweep_id;
+        let machines_with_lead = assistants.len() + 1;
+        let needs_machines = machines_with_lead < plan.machines as usize;
+        if matches_sweep && needs_machines {
+            open_leads.push(post.id);
+        }
+    }
+    Ok(LeadScan::NotAccepted { open_leads })
 }
 
 enum SweepStatus {
@@ -185,13 +208,19 @@ impl Assistant {
         self.board.state.lock().role = Role::Assistant { lead: self.lead, state };
     }
 
+    async fn post_failure(&self, cause: String) {
+        self.post(AssistantState::Failed(cause));
+        // If the flush fails, the lead still notices that this machine has stopped posting.
+        let _ = self.board.flush().await;
+    }
+
     /// Returns the lead's state, unless the lead is lost, which means that it has not posted for 15 seconds.
     fn lead_state(&self) -> Option<LeadState> {
         if let Role::Lead(state) = self.board.find(self.lead)?.post.role { Some(state) } else { None }
     }
 
-    /// Runs this machine's share. Returns the signal that interrupted this machine or the lead, if any.
-    async fn run(&self, mut spec: RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<ShutdownSignal>> {
+    /// Runs this machine's share, and delivers the records to the lead.
+    async fn run(&self, mut spec: RunSpec, signals: &ShutdownSignalWatcher) -> Result<RunEnd> {
         // Each run gets its own directory inside `--out`.
         if let Some(out) = &mut spec.arguments.out {
             out.push(run_directory::run_id(unix_millis(), std::process::id()));
@@ -202,7 +231,7 @@ impl Assistant {
             Ok(started) => started?,
             Err(signal) => {
                 self.check_stop_was_interrupt(signals)?;
-                return Ok(Some(signal));
+                return Ok(RunEnd::Interrupted(signal));
             }
         };
         // Remember where the lead collects the records. If the lead is lost later, the error's hint needs that path.
@@ -213,7 +242,7 @@ impl Assistant {
 
         self.post(AssistantState::Finished);
         // The load may have delayed the lead's posts, so restart the timeout after which the lead counts as lost.
-        self.board.renew_patience();
+        self.board.restart_loss_timeout();
         let directory = &prepared.directory;
         let delivery = signals.run_until_interrupted(transfer::deliver(&self.board, self.lead, directory)).await;
         self.board.state.lock().is_transferring = false;
@@ -227,9 +256,9 @@ impl Assistant {
 
         let is_lead_interrupted = self.lead_state().is_some_and(|lead| lead.is_interrupted);
         match signals.received() {
-            Some(signal) => Ok(Some(signal)),
-            None if is_lead_interrupted => Ok(Some(ShutdownSignal::Interrupted)),
-            None => Ok(None),
+            Some(signal) => Ok(RunEnd::Interrupted(signal)),
+            None if is_lead_interrupted => Ok(RunEnd::Interrupted(ShutdownSignal::Interrupted)),
+            None => Ok(RunEnd::Completed),
         }
     }
 

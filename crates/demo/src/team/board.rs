@@ -64,23 +64,29 @@ impl Board {
         });
         board.flush().await?;
         for node in 0..board.urls.len() {
-            let board = board.clone();
-            spawn(async move {
-                loop {
-                    let result = board.refresh(node).await;
-                    let is_fast = result.is_ok() && board.state.lock().is_transferring;
-                    tokio::time::sleep(if is_fast { TICK } else { REFRESH_INTERVAL }).await;
-                }
-            });
+            spawn(board.clone().keep_refreshing(node));
         }
         Ok(board)
+    }
+
+    /// Exchanges posts with one node until the process exits.
+    async fn keep_refreshing(self: Arc<Self>, node: usize) {
+        loop {
+            let has_responded = self.refresh(node).await.is_ok();
+            let pause = if has_responded && self.state.lock().is_transferring { TICK } else { REFRESH_INTERVAL };
+            tokio::time::sleep(pause).await;
+        }
     }
 
     /// Waits until a node has this machine's current post.
     pub async fn flush(&self) -> Result<(), SetupError> {
         let attempts = (0..self.urls.len()).map(|node| self.refresh(node).boxed());
-        let Err(error) = futures::future::select_ok(attempts).await else { return Ok(()) };
-        Err(match &error {
+        futures::future::select_ok(attempts).await.map_err(|error| self.setup_error(&error))?;
+        Ok(())
+    }
+
+    fn setup_error(&self, error: &NodeRequestError) -> SetupError {
+        match error {
             NodeRequestError::Refused(problem) if problem.code == ProblemCode::Unauthorized => {
                 SetupError::Unavailable(NO_TOKEN.to_owned())
             }
@@ -88,7 +94,7 @@ impl Board {
                 format!("the nodes are too old to connect several machines; hint: upgrade one to {RELEASE}"),
             ),
             _ => SetupError::unavailable_at(&format!("cannot reach the cluster: {error}"), &self.urls),
-        })
+        }
     }
 
     /// Fails if no node has responded for a long time.
@@ -108,7 +114,7 @@ impl Board {
 
     /// Gives every machine another [`LOST_AGE`] before it counts as lost. This is called after the load, which may have
     /// kept posts from getting through.
-    pub fn renew_patience(&self) {
+    pub fn restart_loss_timeout(&self) {
         self.state.lock().grace_ends_at = now() + LOST_AGE;
     }
 
@@ -219,14 +225,16 @@ impl BoardState {
         if let Ok(chunk) = serde_json::from_str::<Chunk>(&message.text) {
             self.chunks.insert(chunk.from, chunk);
         }
-        // A chunk does not parse as a post, so its handling ends here.
-        let Some(post) = parse_post(&message.text) else { return };
-        if post.id == own_id {
-            return;
+        if let Some(post) = parse_post(&message.text)
+            && post.id != own_id
+        {
+            self.store_post(now, post, message.age_ms);
         }
+    }
 
+    fn store_post(&mut self, now: MonotonicTime, post: Post, age_ms: u64) {
         // The age and the countdown come from the network, so both are capped to keep the time arithmetic in range.
-        let age = Duration::from_millis(message.age_ms).min(MAX_AGE);
+        let age = Duration::from_millis(age_ms).min(MAX_AGE);
         let heard = self.others.entry(post.id).or_insert_with(|| Heard {
             post: post.clone(),
             received_at: now,

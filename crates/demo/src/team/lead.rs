@@ -62,14 +62,16 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
         result = lead.run(spec, signals) => result,
     };
     board.state.lock().is_transferring = false;
-    let reported = match result {
-        Ok(Some(records)) => lead.report(records, &run_id, &spec.arguments).map(Some),
-        Ok(None) => Ok(None),
+    let run_end = match result {
+        Ok(Some(records)) => {
+            lead.publish_report(records, &run_id, &spec.arguments).map(|exit_code| RunEnd::Reported { exit_code })
+        }
+        Ok(None) => Ok(RunEnd::InterruptedBeforeStart),
         Err(error) => Err(error),
     };
 
     // Tell the assistants how the run ended.
-    let outcome = match &reported {
+    let outcome = match &run_end {
         Ok(_) => Ok(()),
         Err(error) => Err(format!("{error:#}")),
     };
@@ -79,11 +81,15 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
     });
     // If this fails, the assistants still notice that the lead has stopped posting.
     let _ = board.flush().await;
-    match reported? {
-        Some(code) => Ok(code),
-        // The run was interrupted before the load started, so it has no report.
-        None => Ok(signals.received().map_or(EXIT_FAILURE, ShutdownSignal::exit_code)),
+    match run_end? {
+        RunEnd::Reported { exit_code } => Ok(exit_code),
+        RunEnd::InterruptedBeforeStart => Ok(signals.received().map_or(EXIT_FAILURE, ShutdownSignal::exit_code)),
     }
+}
+
+enum RunEnd {
+    Reported { exit_code: u8 },
+    InterruptedBeforeStart,
 }
 
 /// Posts the plan, unless another run of the team is in progress.
@@ -145,10 +151,10 @@ impl Lead {
         prepared.progress.end();
 
         // The load may have delayed the assistants' posts, so restart the timeout after which they count as lost.
-        self.board.renew_patience();
+        self.board.restart_loss_timeout();
         say("collecting the records of the other machines");
         // A transfer must not compete with the load of a slower machine.
-        while self.assistants.iter().any(|assistant| self.is_still_sending(assistant)) {
+        while self.assistants.iter().any(|assistant| self.is_still_sending_load(assistant)) {
             tick().await;
         }
         self.board.state.lock().is_transferring = true;
@@ -250,7 +256,7 @@ impl Lead {
     }
 
     /// An assistant stays in the `Ready` state until it has sent its whole load.
-    fn is_still_sending(&self, assistant: &Assistant) -> bool {
+    fn is_still_sending_load(&self, assistant: &Assistant) -> bool {
         matches!(self.state_of(assistant.id), Ok(AssistantState::Ready { .. }))
     }
 
@@ -292,7 +298,7 @@ impl Lead {
 
     /// Merges the records, publishes the report and returns the exit code. If a record is missing, it publishes a
     /// partial report and then fails.
-    fn report(&self, collected: CollectedRecords, run_id: &str, arguments: &DemoArguments) -> Result<u8> {
+    fn publish_report(&self, collected: CollectedRecords, run_id: &str, arguments: &DemoArguments) -> Result<u8> {
         let FinishedRun { record: own_record, written: own_written, interrupted_by, all_recovered } = collected.own;
         let mut records = vec![own_record];
         let mut lost = Vec::new();

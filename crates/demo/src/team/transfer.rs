@@ -47,11 +47,9 @@ pub async fn deliver(board: &Board, lead: MachineId, directory: &Path) -> Result
         // This flag makes the board refresh faster.
         board.state.lock().is_transferring = wanted.is_some();
         if let Some(at) = wanted {
-            let is_due = match last_sent {
-                Some((position, time)) if position == at => now().since(time) > RESEND_INTERVAL,
-                _ => true,
-            };
-            if is_due {
+            let was_just_sent =
+                last_sent.is_some_and(|(position, time)| position == at && now().since(time) <= RESEND_INTERVAL);
+            if !was_just_sent {
                 let chunk = Chunk { from: board.id, at, base64: BASE64_STANDARD.encode(read_chunk(directory, at)?) };
                 let result = board.send(lead, &chunk).await;
                 last_sent = if result.is_ok() { Some((at, now())) } else { None };

@@ -137,7 +137,7 @@ impl ShareWorkload {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, ShareWorkloadState> {
+    fn lock_state(&self) -> MutexGuard<'_, ShareWorkloadState> {
         self.state.lock()
     }
 
@@ -154,7 +154,7 @@ impl ShareWorkload {
         let wait_for_image = async {
             loop {
                 sealed_count.mark_unchanged();
-                if let Some(image) = self.state().selector.next(client, sequence) {
+                if let Some(image) = self.lock_state().selector.next(client, sequence) {
                     return image;
                 }
                 // `self` owns the sender, so the channel stays open.
@@ -225,7 +225,7 @@ impl ShareWorkload {
 
     /// Makes a sealed image available for views, and wakes the recipients that are waiting for one.
     fn publish_image(&self, image_index: u32, image: SharedImage) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.images.insert(image_index, Arc::new(image));
         state.selector.add(image_index);
         drop(state);
@@ -233,7 +233,7 @@ impl ShareWorkload {
     }
 
     async fn view(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
-        let Some(image) = self.state().images.get(&image_index).cloned() else {
+        let Some(image) = self.lock_state().images.get(&image_index).cloned() else {
             unreachable!("the selector only returns stored images")
         };
         // The outcome is unknown until a response arrives.
@@ -285,7 +285,7 @@ impl ShareWorkload {
     }
 
     fn update_outcomes(&self, image: u32, client: u32, update: impl FnOnce(&mut ViewOutcomes)) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let by_client = state.outcomes.entry(image).or_default();
         update(by_client.entry(client).or_default());
     }
@@ -314,7 +314,7 @@ impl ShareWorkload {
     }
 
     fn unresolved_views(&self) -> Vec<UnresolvedView> {
-        let state = self.state();
+        let state = self.lock_state();
         let mut unresolved = Vec::new();
         for (&image_index, by_client) in &state.outcomes {
             for (&client, outcomes) in by_client {
@@ -329,31 +329,30 @@ impl ShareWorkload {
     /// Repeats a view request until the cluster responds or `deadline` passes, and records the outcome.
     async fn retry_view(&self, view: UnresolvedView, deadline: MonotonicTime) {
         let UnresolvedView { image_index, client, id } = view;
-        let Some(image) = self.state().images.get(&image_index).cloned() else { return };
+        let Some(image) = self.lock_state().images.get(&image_index).cloned() else { return };
         let recipient = &self.users[client as usize];
-        loop {
+        let outcome = loop {
             let secret = std::iter::once(recipient.secret());
             let (_tried_nodes, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await;
-            match result {
-                Ok(ImageViewOutcome::Released(_, view_key)) => {
-                    // Unlike in `view`, this response does not go to the verification workers, so it is checked here.
-                    // If the key does not unseal the image, the outcome stays unknown, which fails the run.
-                    let verify_task = spawn_blocking(move || {
-                        let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
-                        compare_bytes(&plaintext, &image.original.bytes)
-                    });
-                    if matches!(verify_task.await, Ok(Ok(()))) {
-                        self.record_release(image_index, client, id);
-                    }
-                    return;
-                }
-                Ok(ImageViewOutcome::Denied(_)) => {
-                    self.record_denial(image_index, client, id);
-                    return;
-                }
-                Err(_) if now() < deadline => tokio::time::sleep(RESOLVE_RETRY_DELAY).await,
-                Err(_) => return,
+            if let Ok(outcome) = result {
+                break outcome;
             }
+            if now() >= deadline {
+                return;
+            }
+            tokio::time::sleep(RESOLVE_RETRY_DELAY).await;
+        };
+
+        match outcome {
+            ImageViewOutcome::Released(_, view_key) => {
+                // Unlike in `view`, this response does not go to the verification workers, so it is checked here.
+                // If the key does not unseal the image, the outcome stays unknown, which fails the run.
+                let verification = spawn_blocking(move || unseals_to_original(&image, &view_key)).await;
+                if let Ok(true) = verification {
+                    self.record_release(image_index, client, id);
+                }
+            }
+            ImageViewOutcome::Denied(_) => self.record_denial(image_index, client, id),
         }
     }
 
@@ -363,7 +362,7 @@ impl ShareWorkload {
         let images;
         let mut outcomes;
         {
-            let mut state = self.state();
+            let mut state = self.lock_state();
             images = state.images.clone();
             outcomes = std::mem::take(&mut state.outcomes);
         }
@@ -406,6 +405,11 @@ pub enum ShareOperation {
 
 fn failure(reason: &str, detail: &str, attempts: Vec<JobAttempt>) -> FailedRequestError {
     FailedRequestError { reason: reason.to_owned(), detail: detail.to_owned(), attempts }
+}
+
+fn unseals_to_original(image: &SharedImage, view_key: &ViewKey) -> bool {
+    let Ok(plaintext) = image.file.open(view_key) else { return false };
+    compare_bytes(&plaintext, &image.original.bytes).is_ok()
 }
 
 fn verification_input(image: &SharedImage, view_key: &ViewKey) -> SealedImageCheck {

@@ -79,9 +79,9 @@ impl ShareWorkloadPlan {
         let round = image / self.owners();
         let block_start = u64::from(image) * u64::from(recipient_count) + u64::from(round);
         let clients = u64::from(self.clients);
-        // The range spans all clients, so that the next client fills in if the block includes the owner.
-        (block_start..block_start + clients)
-            .map(|position| (position % clients) as u32)
+        let clients_from_block_start = (0..clients).map(|offset| ((block_start + offset) % clients) as u32);
+        // If the block includes the owner, the client after the block takes the owner's place.
+        clients_from_block_start
             .filter(|client| *client != self.owner(image))
             .take(recipient_count as usize)
             .map(|client| (client, self.view_quota(image, client)))
@@ -109,7 +109,8 @@ pub struct ViewTargetSelector {
     plan: ShareWorkloadPlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
-    /// Number of view requests so far, by image and client. Only the counts of recipients are complete and used.
+    /// Number of view requests so far, by image and client. Only `pick_authorized` reads the counts, so
+    /// unauthorized requests need not be counted.
     attempts: BTreeMap<(u32, u32), u64>,
 }
 

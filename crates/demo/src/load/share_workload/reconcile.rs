@@ -78,7 +78,7 @@ impl ViewReconciliationTotals {
     pub fn from_accounts(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
         let mut totals = ViewReconciliationTotals::default();
         for account in accounts {
-            totals.add(account);
+            totals.add_image(account);
         }
         totals
     }
@@ -99,10 +99,12 @@ impl ViewReconciliationTotals {
         }
     }
 
-    fn add(&mut self, account: &ImageViewAccounting) {
+    fn add_image(&mut self, account: &ImageViewAccounting) {
+        let ImageViewAccounting { given: granted_quotas, asked: outcomes_by_recipient, told: fetched_report, .. } =
+            account;
         let image = account.number;
         self.images += 1;
-        for outcomes in account.asked.values() {
+        for outcomes in outcomes_by_recipient.values() {
             self.keys_released += outcomes.released.len() as u64;
             self.refused += outcomes.denied;
             self.unanswered += outcomes.unknown.len() as u64;
@@ -110,7 +112,8 @@ impl ViewReconciliationTotals {
                 self.record_fault(image, &format!("{} requests have an unknown outcome", outcomes.unknown.len()));
             }
         }
-        let report = match &account.told {
+
+        let report = match fetched_report {
             Ok(report) => report,
             Err(error) => {
                 self.unanswered += 1;
@@ -121,11 +124,11 @@ impl ViewReconciliationTotals {
         if let Err(error) = audit::verify(report) {
             self.broken_chains += 1;
             self.record_fault(image, &error.to_string());
-        } else if report.terms.rights != account.given {
+        } else if report.terms.rights != *granted_quotas {
             self.broken_chains += 1;
             self.record_fault(image, "the initial permissions differ from those granted by the owner");
         }
-        let recipients: BTreeSet<UserId> = report.rights.keys().chain(account.asked.keys()).copied().collect();
+        let recipients: BTreeSet<UserId> = report.rights.keys().chain(outcomes_by_recipient.keys()).copied().collect();
         for recipient in recipients {
             self.add_recipient(account, report, recipient);
         }
@@ -142,25 +145,25 @@ impl ViewReconciliationTotals {
         self.burnt += balance.burnt;
         self.leased += balance.leased;
 
-        let accounted = balance.left + balance.spent + balance.revoked + balance.burnt + balance.leased;
-        let audited = audited_views(report, recipient);
-        let entries = audited.len() as u64;
+        let balance_total = balance.left + balance.spent + balance.revoked + balance.burnt + balance.leased;
+        let audited_requests = audited_views(report, recipient);
+        let entries = audited_requests.len() as u64;
         let keys = outcomes.released.len() as u64;
 
         // One faulty view can show up in several comparisons, so take the largest discrepancy instead of the sum.
-        let keys_without_entry = outcomes.released.difference(&audited).count() as u64;
+        let keys_without_entry = outcomes.released.difference(&audited_requests).count() as u64;
         let keys_over_quota = keys.saturating_sub(balance.granted);
-        let surplus_views = accounted.saturating_sub(balance.granted);
+        let surplus_views = balance_total.saturating_sub(balance.granted);
         let overspent = keys_without_entry.max(keys_over_quota).max(surplus_views);
         self.overspent += overspent;
 
-        let entries_without_key = audited.difference(&outcomes.released).count() as u64;
+        let entries_without_key = audited_requests.difference(&outcomes.released).count() as u64;
         let miscounted_views = balance.spent.abs_diff(entries);
-        let missing_views = balance.granted.saturating_sub(accounted);
+        let missing_views = balance.granted.saturating_sub(balance_total);
         let lost = entries_without_key.max(miscounted_views).max(missing_views);
         self.lost += lost;
 
-        if overspent + lost > 0 {
+        if overspent > 0 || lost > 0 {
             self.record_fault(
                 account.number,
                 &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {balance:?}"),
