@@ -12,25 +12,25 @@ const SMALL_REQUEST_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct BufferPool {
     /// This pool's idle buffers, or `None` if this is a handle to the [`process_pool`].
-    own: Option<FreeList>,
-    /// The limit on the total capacity of `own`. Unused for the process pool, which has a separate limit.
+    own_buffers: Option<FreeList>,
+    /// The limit on the total capacity of `own_buffers`. Unused for the process pool, which has a separate limit.
     max_bytes: usize,
 }
 
 /// Returns a handle to the pool that all threads of the process share.
 pub const fn process_pool() -> BufferPool {
-    BufferPool { own: None, max_bytes: 0 }
+    BufferPool { own_buffers: None, max_bytes: 0 }
 }
 
 impl BufferPool {
     /// Creates a pool that retains at most `max_bytes` bytes while idle. Zero disables pooling.
     pub const fn new(max_bytes: usize) -> Self {
-        BufferPool { own: Some(FreeList::new()), max_bytes }
+        BufferPool { own_buffers: Some(FreeList::new()), max_bytes }
     }
 
     /// Returns the total capacity of the pooled buffers.
     pub fn pooled_bytes(&self) -> usize {
-        self.own.as_ref().map_or(0, FreeList::bytes)
+        self.own_buffers.as_ref().map_or(0, FreeList::bytes)
     }
 
     /// Returns a buffer of exactly `length` bytes **with unspecified contents**, possibly left by an earlier job.
@@ -56,27 +56,28 @@ impl BufferPool {
     }
 
     fn take_recycled(&mut self, capacity: usize) -> Option<Vec<u8>> {
-        let Some(own) = &mut self.own else { return buffers::take(capacity) };
-        // Skip greatly oversized buffers. The caller may hold the result for long, and a larger job may need them.
-        let max_capacity = capacity.max(SMALL_REQUEST_BYTES).saturating_mul(MAX_OVERSIZE_FACTOR);
+        let Some(own_buffers) = &mut self.own_buffers else { return buffers::take(capacity) };
         // Taking the smallest buffer that fits gives each step of a repeated job the buffer that it had before.
         // Otherwise buffers would shrink and grow again, and the part that grows has to be zeroed.
-        let best_fit = own.best_fit(capacity)?;
-        if best_fit > max_capacity {
+        let smallest_capacity = own_buffers.best_fit(capacity)?;
+        // Skip greatly oversized buffers. The caller may hold the result for long, and a larger job may need them.
+        let max_capacity = capacity.max(SMALL_REQUEST_BYTES).saturating_mul(MAX_OVERSIZE_FACTOR);
+        if smallest_capacity > max_capacity {
             return None;
         }
-        own.take(capacity, best_fit)
+        // `take` expects a range of capacities. Only the best fit lies in this one.
+        own_buffers.take(capacity, smallest_capacity)
     }
 
     /// Returns a buffer to the pool. A full pool drops its least recently used buffers.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
-        let Some(own) = &mut self.own else {
+        let Some(own_buffers) = &mut self.own_buffers else {
             buffers::recycle(buffer);
             return;
         };
         if (1..=self.max_bytes).contains(&buffer.capacity()) {
-            own.put(buffer);
-            own.shrink_to(self.max_bytes);
+            own_buffers.put(buffer);
+            own_buffers.shrink_to(self.max_bytes);
         }
     }
 }

@@ -161,11 +161,11 @@ fn next_box(file: &[u8], unread: &mut Range<usize>) -> Option<IsoBox> {
 
     let start = unread.start;
     let mut reader = FieldReader::new(file, unread.clone());
-    let length = reader.uint(4)?;
-    let kind = reader.four_cc()?;
+    let length = reader.read_uint(4)?;
+    let kind = reader.read_four_cc()?;
     let end = match length {
         EXTENDS_TO_END => unread.end,
-        HAS_64_BIT_LENGTH => start.checked_add(reader.uint(8)?)?,
+        HAS_64_BIT_LENGTH => start.checked_add(reader.read_uint(8)?)?,
         _ => start.checked_add(length)?,
     };
     unread.start = end;
@@ -208,15 +208,15 @@ impl MetaBox {
         let mut parsed = MetaBox { children, items: Vec::new(), primary_item: None };
         if let Some(pitm) = parsed.child(b"pitm") {
             let mut reader = FieldReader::new(file, pitm.body.clone());
-            let version = reader.version()?;
-            let id_size = if version == 0 { 2 } else { 4 };
-            parsed.primary_item = Some(reader.uint(id_size)?);
+            let version = reader.read_version()?;
+            let id_bytes = if version == 0 { 2 } else { 4 };
+            parsed.primary_item = Some(reader.read_uint(id_bytes)?);
         }
         if let Some(iinf) = parsed.child(b"iinf") {
             let mut reader = FieldReader::new(file, iinf.body.clone());
-            let version = reader.version()?;
-            let count_size = if version == 0 { 2 } else { 4 };
-            let _entry_count = reader.uint(count_size)?;
+            let version = reader.read_version()?;
+            let count_bytes = if version == 0 { 2 } else { 4 };
+            let _entry_count = reader.read_uint(count_bytes)?;
             parsed.items = boxes(file, reader.unread).filter_map(|entry| parse_item(file, &entry)).collect();
         }
         Some(parsed)
@@ -240,21 +240,21 @@ impl MetaBox {
         let iprp = self.child(b"iprp")?;
         let ipma = find_box(file, iprp.body.clone(), b"ipma")?;
         let mut reader = FieldReader::new(file, ipma.body);
-        let version = reader.uint(1)?;
-        let flags = reader.uint(3)?;
-        let id_size = if version == 0 { 2 } else { 4 };
+        let version = reader.read_uint(1)?;
+        let flags = reader.read_uint(3)?;
+        let id_bytes = if version == 0 { 2 } else { 4 };
         let has_wide_indexes = flags & WIDE_INDEXES_FLAG != 0;
-        let index_size = if has_wide_indexes { 2 } else { 1 };
+        let index_bytes = if has_wide_indexes { 2 } else { 1 };
         // The mask removes the highest bit, which marks the property as essential.
         let index_mask = if has_wide_indexes { 0x7fff } else { 0x7f };
 
-        let item_count = reader.uint(4)?;
+        let item_count = reader.read_uint(4)?;
         for _ in 0..item_count {
-            let id = reader.uint(id_size)?;
-            let property_count = reader.uint(1)?;
+            let id = reader.read_uint(id_bytes)?;
+            let property_count = reader.read_uint(1)?;
             let mut indexes = Vec::new();
             for _ in 0..property_count {
-                indexes.push(reader.uint(index_size)? & index_mask);
+                indexes.push(reader.read_uint(index_bytes)? & index_mask);
             }
             if Some(id) == self.primary_item {
                 return Some(indexes);
@@ -272,26 +272,15 @@ impl MetaBox {
 
         let Some(iloc) = self.child(b"iloc") else { return Some(Vec::new()) };
         let mut reader = FieldReader::new(file, iloc.body.clone());
-        let version = reader.version()?;
-        // Four nibbles give the sizes of the later fields, in bytes.
-        let sizes = reader.uint(2)?;
-        let offset_size = (sizes >> 12) & 0x0f;
-        let length_size = (sizes >> 8) & 0x0f;
-        let base_size = (sizes >> 4) & 0x0f;
-        let index_size = if version == 0 { 0 } else { sizes & 0x0f };
-        // Without a length field, an extent would have no explicit end. That form is not supported.
-        if !matches!(length_size, 4 | 8) {
-            return None;
-        }
-        let id_size = if version < 2 { 2 } else { 4 };
+        let format = ExtentFormat::read(&mut reader)?;
 
         let mut extents = Vec::new();
-        let count_size = if version < 2 { 2 } else { 4 };
-        let item_count = reader.uint(count_size)?;
+        let item_count = reader.read_uint(format.count_bytes)?;
         for _ in 0..item_count {
-            let id = reader.uint(id_size)?;
-            let construction_method = if version == 0 { RELATIVE_TO_FILE } else { reader.uint(2)? & 0x0f };
-            let is_in_another_file = reader.uint(2)? != 0;
+            let id = reader.read_uint(format.id_bytes)?;
+            let construction_method =
+                if format.has_construction_method { reader.read_uint(2)? & 0x0f } else { RELATIVE_TO_FILE };
+            let is_in_another_file = reader.read_uint(2)? != 0;
             if is_in_another_file {
                 return None;
             }
@@ -300,13 +289,13 @@ impl MetaBox {
                 RELATIVE_TO_IDAT => self.child(b"idat")?.body.clone(),
                 _ => return None,
             };
-            let base = container.start.checked_add(reader.uint(base_size)?)?;
+            let base = container.start.checked_add(reader.read_uint(format.base_bytes)?)?;
 
-            let extent_count = reader.uint(2)?;
+            let extent_count = reader.read_uint(2)?;
             for _ in 0..extent_count {
-                let _index = reader.uint(index_size)?;
-                let start = base.checked_add(reader.uint(offset_size)?)?;
-                let end = start.checked_add(reader.uint(length_size)?)?;
+                let _index = reader.read_uint(format.index_bytes)?;
+                let start = base.checked_add(reader.read_uint(format.offset_bytes)?)?;
+                let end = start.checked_add(reader.read_uint(format.length_bytes)?)?;
                 if end > container.end {
                     return None;
                 }
@@ -317,27 +306,58 @@ impl MetaBox {
     }
 }
 
+/// The fields that the entries of an `iloc` box have, and their sizes. A field of size 0 is absent.
+struct ExtentFormat {
+    has_construction_method: bool,
+    count_bytes: usize,
+    id_bytes: usize,
+    offset_bytes: usize,
+    length_bytes: usize,
+    base_bytes: usize,
+    index_bytes: usize,
+}
+
+impl ExtentFormat {
+    /// Reads the start of an `iloc` box.
+    fn read(reader: &mut FieldReader<'_>) -> Option<ExtentFormat> {
+        let version = reader.read_version()?;
+        // Each of these four nibbles gives the size of one field.
+        let sizes = reader.read_uint(2)?;
+        let format = ExtentFormat {
+            has_construction_method: version > 0,
+            count_bytes: if version < 2 { 2 } else { 4 },
+            id_bytes: if version < 2 { 2 } else { 4 },
+            offset_bytes: (sizes >> 12) & 0x0f,
+            length_bytes: (sizes >> 8) & 0x0f,
+            base_bytes: (sizes >> 4) & 0x0f,
+            index_bytes: if version == 0 { 0 } else { sizes & 0x0f },
+        };
+        // Without a length field, an extent would have no explicit end. That form is not supported.
+        if matches!(format.length_bytes, 4 | 8) { Some(format) } else { None }
+    }
+}
+
 /// Parses an `infe` box. Returns `None` for versions before 2, which have no item type.
 fn parse_item(file: &[u8], entry: &IsoBox) -> Option<Item> {
     let mut reader = FieldReader::new(file, entry.body.clone());
-    let version = reader.version()?;
+    let version = reader.read_version()?;
     if entry.kind != *b"infe" || version < 2 {
         return None;
     }
     let flags_offset = entry.body.start + VERSION_AND_FLAGS_BYTES - 1;
-    let id_size = if version == 2 { 2 } else { 4 };
-    let id = reader.uint(id_size)?;
-    let _protection_index = reader.uint(2)?;
+    let id_bytes = if version == 2 { 2 } else { 4 };
+    let id = reader.read_uint(id_bytes)?;
+    let _protection_index = reader.read_uint(2)?;
     let kind_offset = reader.unread.start;
-    let kind = reader.four_cc()?;
+    let kind = reader.read_four_cc()?;
     Some(Item { id, kind, kind_offset, flags_offset })
 }
 
 fn parse_dimensions(file: &[u8], ispe: &IsoBox) -> Option<(u32, u32)> {
     let mut reader = FieldReader::new(file, ispe.body.clone());
-    let _version = reader.version()?;
-    let width = reader.uint(4)? as u32;
-    let height = reader.uint(4)? as u32;
+    let _version = reader.read_version()?;
+    let width = reader.read_uint(4)? as u32;
+    let height = reader.read_uint(4)? as u32;
     Some((width, height))
 }
 
@@ -366,7 +386,7 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Reads an unsigned integer of `length` bytes.
-    fn uint(&mut self, length: usize) -> Option<usize> {
+    fn read_uint(&mut self, length: usize) -> Option<usize> {
         let mut value: usize = 0;
         for &byte in self.take(length)? {
             value = value.checked_mul(256)? | usize::from(byte);
@@ -375,12 +395,12 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Reads a four-character code.
-    fn four_cc(&mut self) -> Option<[u8; 4]> {
+    fn read_four_cc(&mut self) -> Option<[u8; 4]> {
         self.take(4)?.try_into().ok()
     }
 
     /// Reads the version and flags at the start of a box's body, and returns the version.
-    fn version(&mut self) -> Option<u8> {
+    fn read_version(&mut self) -> Option<u8> {
         Some(self.take(VERSION_AND_FLAGS_BYTES)?[0])
     }
 }

@@ -305,7 +305,8 @@ struct PngSampleReader<'a> {
     buffer: Vec<u8>,
     /// The index of the first unread sample in `buffer`.
     position: usize,
-    interlaced: bool,
+    /// Whether the entire image was decoded up front.
+    is_fully_buffered: bool,
     channels: usize,
 }
 
@@ -317,22 +318,21 @@ impl<'a> PngSampleReader<'a> {
         let reader = decoder.read_info().map_err(|error| decode::corruption_error(ImageFileFormat::Png, &error))?;
         let (color_type, _) = reader.output_color_type();
         let channels = color_type.samples();
-        let mut samples =
-            PngSampleReader { reader, buffer: Vec::new(), position: 0, interlaced: probe.interlaced, channels };
-        if samples.interlaced {
+        let mut buffer = Vec::new();
+        if probe.interlaced {
             // Interlaced rows arrive out of order, so decode the entire image.
             let mut no_pooling = BufferPool::new(0);
             let decoded = decode(png, probe, limits, &mut no_pooling)?.into_8_bit();
-            append_usable_samples(&mut samples.buffer, &decoded.samples, channels);
+            append_usable_samples(&mut buffer, &decoded.samples, channels);
         }
-        Ok(samples)
+        Ok(PngSampleReader { reader, buffer, position: 0, is_fully_buffered: probe.interlaced, channels })
     }
 
     /// Fills `data` from the next samples.
     fn read(&mut self, data: &mut [u8]) -> Result<(), ImageError> {
-        while self.buffer.len() - self.position < 8 * data.len() {
-            if self.interlaced {
-                // The buffer already holds the entire image.
+        let needed_samples = 8 * data.len();
+        while self.buffer.len() - self.position < needed_samples {
+            if self.is_fully_buffered {
                 return Err(ImageError::NoLabel);
             }
             match self.reader.next_row() {
@@ -342,7 +342,7 @@ impl<'a> PngSampleReader<'a> {
             }
         }
         extract_bits(&self.buffer[self.position..], data);
-        self.position += 8 * data.len();
+        self.position += needed_samples;
         Ok(())
     }
 }

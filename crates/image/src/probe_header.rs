@@ -29,6 +29,9 @@ const START_OF_IMAGE: u8 = 0xd8;
 const END_OF_IMAGE: u8 = 0xd9;
 const START_OF_SCAN: u8 = 0xda;
 
+/// The size of a JPEG marker, including the preceding 0xff.
+const MARKER_BYTES: usize = 2;
+
 const TRUNCATED_JPEG: ImageError = ImageError::Truncated { format: ImageFileFormat::Jpeg };
 
 /// Image properties read from the header.
@@ -199,36 +202,19 @@ struct JpegFrame {
 
 /// Reads a JPEG's segments up to the first scan, where the pixel data starts.
 fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
-    const MARKER_BYTES: usize = 2;
     const LENGTH_BYTES: usize = 2;
 
     // Start after the file's signature, which is the start-of-image marker.
-    let mut offset = MARKER_BYTES;
+    let mut reader = JpegReader { file, offset: MARKER_BYTES, has_skipped_stray_byte: false };
     let mut frame = None;
-    let mut has_stray_byte = false;
     loop {
-        let marker = match file.get(offset..offset + MARKER_BYTES).ok_or(TRUNCATED_JPEG)? {
-            // Any number of 0xff bytes may precede a marker as padding.
-            [0xff, 0xff] => {
-                offset += 1;
-                continue;
-            }
-            [0xff, marker] => *marker,
-            // Viewers skip any number of stray bytes, but this crate's decoder skips only one.
-            _ if !has_stray_byte => {
-                has_stray_byte = true;
-                offset += 1;
-                continue;
-            }
-            _ => return Err(ImageError::UnusualJpeg),
-        };
-        offset += MARKER_BYTES;
+        let marker = reader.read_marker()?;
         // These markers have neither a length nor a body.
         if matches!(marker, TEMPORARY | FIRST_RESTART..=LAST_RESTART | START_OF_IMAGE) {
             continue;
         }
 
-        let rest = file.get(offset..).unwrap_or_default();
+        let rest = file.get(reader.offset..).unwrap_or_default();
         let (length_field, body) = rest.split_first_chunk::<LENGTH_BYTES>().ok_or(TRUNCATED_JPEG)?;
         if is_frame_marker(marker) && frame.is_none() {
             frame = Some(parse_jpeg_frame(marker, body, limits)?);
@@ -247,7 +233,42 @@ fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageE
         if length < LENGTH_BYTES {
             return Err(corruption_error(ImageFileFormat::Jpeg, "invalid segment length"));
         }
-        offset += length;
+        reader.offset += length;
+    }
+}
+
+/// A position in a JPEG file.
+struct JpegReader<'a> {
+    file: &'a [u8],
+    offset: usize,
+    has_skipped_stray_byte: bool,
+}
+
+impl JpegReader<'_> {
+    /// Advances past the next marker, and returns that marker.
+    fn read_marker(&mut self) -> Result<u8, ImageError> {
+        loop {
+            let next_bytes = self.file.get(self.offset..self.offset + MARKER_BYTES).ok_or(TRUNCATED_JPEG)?;
+            match *next_bytes {
+                // Any number of 0xff bytes may precede a marker as padding.
+                [0xff, 0xff] => self.offset += 1,
+                [0xff, marker] => {
+                    self.offset += MARKER_BYTES;
+                    return Ok(marker);
+                }
+                _ => self.skip_stray_byte()?,
+            }
+        }
+    }
+
+    /// Fails on a file's second stray byte. Viewers skip any number of them, but this crate's decoder skips only one.
+    fn skip_stray_byte(&mut self) -> Result<(), ImageError> {
+        if self.has_skipped_stray_byte {
+            return Err(ImageError::UnusualJpeg);
+        }
+        self.has_skipped_stray_byte = true;
+        self.offset += 1;
+        Ok(())
     }
 }
 

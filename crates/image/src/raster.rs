@@ -28,17 +28,19 @@ impl Raster {
             return Raster { width, height, channels, samples };
         }
         // Alpha is the last channel. The blended pixels are smaller, so they can overwrite the buffer from its start.
-        let colors = channels - 1;
+        let color_channels = channels - 1;
         for pixel in 0..width * height {
-            let alpha = u16::from(samples[pixel * channels + colors]);
-            for color in 0..colors {
-                let sample = u16::from(samples[pixel * channels + color]);
+            let source_start = pixel * channels;
+            let target_start = pixel * color_channels;
+            let alpha = u16::from(samples[source_start + color_channels]);
+            for channel in 0..color_channels {
+                let sample = u16::from(samples[source_start + channel]);
                 let blended = (sample * alpha + WHITE * (OPAQUE - alpha)) / OPAQUE;
-                samples[pixel * colors + color] = blended as u8;
+                samples[target_start + channel] = blended as u8;
             }
         }
-        samples.truncate(width * height * colors);
-        Raster { width, height, channels: colors, samples }
+        samples.truncate(width * height * color_channels);
+        Raster { width, height, channels: color_channels, samples }
     }
 
     pub fn size(&self) -> (usize, usize) {
@@ -119,7 +121,8 @@ struct Coverage {
 
 /// Returns what target pixel `index` covers when an axis shrinks from `source_len` to `target_len` pixels.
 fn coverage(index: usize, source_len: usize, target_len: usize) -> Coverage {
-    // Divide the axis into `source_len * target_len` units, so that every pixel boundary is an integer.
+    // Divide the axis into `source_len * target_len` units, so that every pixel boundary is an integer. Each of the
+    // `source_len` source pixels is then `target_len` units long, and vice versa.
     let source_pixel_units = target_len;
     let target_pixel_units = source_len;
     let start = index * target_pixel_units;

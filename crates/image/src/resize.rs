@@ -14,16 +14,16 @@ use crate::metadata::jpeg::JpegStream;
 use crate::probe_header::{ImageInfo, probe};
 use crate::raster::Raster;
 
-/// Maximum width or height of a downscaled copy, in pixels. Larger than most screens. Images more elongated than 16:9,
-/// such as panoramas and long screenshots, may exceed it.
+/// The long side to which an ordinary photo is scaled down, in pixels. Larger than most screens. Images more elongated
+/// than 16:9, such as panoramas and long screenshots, may stay longer.
 pub const MAX_SIDE: u32 = 2560;
 
-/// The short side does not shrink below this, so that an elongated image stays readable. [`MAX_PIXELS`] and
-/// [`MAX_LONG_SIDE`] take precedence.
-const MIN_SHORT_SIDE: f64 = 1440.0;
+/// The short side does not shrink below this, so that an elongated image stays readable. [`BROWSER_MAX_PIXELS`] and
+/// [`BROWSER_MAX_SIDE`] take precedence.
+const READABLE_SHORT_SIDE: f64 = 1440.0;
 /// Limits of what phone browsers display reliably.
-const MAX_PIXELS: f64 = 16_000_000.0;
-const MAX_LONG_SIDE: f64 = 32_000.0;
+const BROWSER_MAX_PIXELS: f64 = 16_000_000.0;
+const BROWSER_MAX_SIDE: f64 = 32_000.0;
 
 /// JPEG quality of a downscaled copy, out of 100.
 const JPEG_QUALITY: u8 = 85;
@@ -38,7 +38,8 @@ struct ThumbnailStep {
     quality: u8,
 }
 
-/// The settings to try for a grid thumbnail. The first step whose JPEG fits [`MAX_THUMBNAIL_BYTES`] is used.
+/// The settings to try for a grid thumbnail. The first step whose JPEG fits [`MAX_THUMBNAIL_BYTES`] is used,
+/// or the last step if none fits.
 const THUMBNAIL_STEPS: [ThumbnailStep; 5] = [
     ThumbnailStep { short_side: 400.0, quality: 72 },
     ThumbnailStep { short_side: 400.0, quality: 55 },
@@ -50,7 +51,7 @@ const MAX_THUMBNAIL_BYTES: usize = 30 << 10;
 
 /// Previews omit larger color profiles. A phone's Display P3 profile is about 600 bytes.
 const MAX_PREVIEW_PROFILE_BYTES: usize = 2 << 10;
-/// The same limit for the screen-sized copy.
+/// The screen-sized copy omits larger color profiles.
 const MAX_PROFILE_BYTES: usize = 1 << 20;
 /// A limit that omits every color profile.
 const NO_PROFILE: usize = 0;
@@ -233,11 +234,11 @@ fn screen_size((width, height): (usize, usize)) -> (usize, usize) {
     let long_side = width.max(height) as f64;
 
     let screen_scale = f64::from(MAX_SIDE) / long_side;
-    let readable_scale = MIN_SHORT_SIDE / short_side;
+    let readable_scale = READABLE_SHORT_SIDE / short_side;
     let preferred_scale = screen_scale.max(readable_scale);
 
-    let max_scale_by_area = (MAX_PIXELS / (short_side * long_side)).sqrt();
-    let max_scale_by_side = MAX_LONG_SIDE / long_side;
+    let max_scale_by_area = (BROWSER_MAX_PIXELS / (short_side * long_side)).sqrt();
+    let max_scale_by_side = BROWSER_MAX_SIDE / long_side;
     let max_scale = max_scale_by_area.min(max_scale_by_side);
     scaled_size((width, height), preferred_scale.min(max_scale))
 }

@@ -61,7 +61,7 @@ struct Segment {
 }
 
 /// A segment, and the output rows to fill from it.
-struct SegmentRead<'a> {
+struct ClaimedRows<'a> {
     segment: &'a mut Segment,
     rows: ChunksExactMut<'a, u8>,
 }
@@ -130,7 +130,8 @@ impl<'a> SealedImageReader<'a> {
     /// format or the data is too short.
     pub fn read_prefix(&mut self, prefix: &mut Vec<u8>, length: usize) -> Option<()> {
         let start = prefix.len();
-        let end = length.next_multiple_of(self.layout.row_bytes()).max(start);
+        let length_of_whole_rows = length.next_multiple_of(self.layout.row_bytes());
+        let end = length_of_whole_rows.max(start);
         if end > self.layout.data_bytes() {
             return None;
         }
@@ -139,6 +140,7 @@ impl<'a> SealedImageReader<'a> {
     }
 
     /// Returns `length` bytes of data from offset `start`. `prefix` is the data read so far, and must reach `start`.
+    /// It consists of whole rows, so it may already include the first bytes of the payload.
     pub fn read_payload(
         mut self,
         prefix: &[u8],
@@ -158,8 +160,9 @@ impl<'a> SealedImageReader<'a> {
         Some(data)
     }
 
-    /// Fills `data` with the next rows. `offset` is the number of bytes read so far.
-    fn read_rows(&mut self, offset: usize, mut data: &mut [u8]) -> Option<()> {
+    /// Fills `data` with the next rows. `offset` is the number of bytes read so far. Only a decoded image needs it,
+    /// because segments track their own positions.
+    fn read_rows(&mut self, offset: usize, data: &mut [u8]) -> Option<()> {
         let row_bytes = self.layout.row_bytes();
         let segments = match &mut self.source {
             SealedPayloadSource::Decoded(decoded) => {
@@ -170,26 +173,15 @@ impl<'a> SealedImageReader<'a> {
             SealedPayloadSource::Segments(segments) => segments,
         };
 
-        // Divide the output among the segments that supply it.
-        let mut reads = Vec::new();
-        for segment in segments.iter_mut().filter(|segment| segment.unread_rows > 0) {
-            let length = data.len().min(segment.unread_rows * row_bytes);
-            if length == 0 {
-                break;
-            }
-            let output = data.split_off_mut(..length)?;
-            segment.unread_rows -= length / row_bytes;
-            reads.push(SegmentRead { segment, rows: output.chunks_exact_mut(row_bytes) });
-        }
-
+        let mut claims = claim_rows(segments, data, row_bytes)?;
         if self.form == Some(SealedImageEncoding::Stored) {
-            for SegmentRead { segment, rows } in reads {
+            for ClaimedRows { segment, rows } in claims {
                 for row in rows {
                     segment.read_stored_row(self.file, row)?;
                 }
             }
         } else {
-            for group in reads.chunks_mut(LANES) {
+            for group in claims.chunks_mut(LANES) {
                 read_compact_rows(self.file, group)?;
             }
         }
@@ -269,17 +261,15 @@ fn read_native_layout(chunks: &mut PngChunkIter<'_>, limits: &ImageSizeLimits) -
 }
 
 /// Returns the file range of each segment. `chunks` must consist of `IDAT` chunks and a final `IEND`.
-fn find_segments(chunks: PngChunkIter<'_>, layout: &SealedImageLayout) -> Option<Vec<Range<usize>>> {
+fn find_segments(mut chunks: PngChunkIter<'_>, layout: &SealedImageLayout) -> Option<Vec<Range<usize>>> {
     let mut idat_ranges = Vec::new();
-    let mut has_ended = false;
-    for chunk in chunks {
-        match &chunk.kind {
-            b"IDAT" if !has_ended => idat_ranges.push(chunk.start..chunk.start + chunk.data.len()),
-            b"IEND" if !has_ended => has_ended = true,
-            _ => return None,
-        }
+    let mut chunk = chunks.next()?;
+    while chunk.kind == *b"IDAT" {
+        idat_ranges.push(chunk.start..chunk.start + chunk.data.len());
+        chunk = chunks.next()?;
     }
-    if !has_ended {
+    let is_last_chunk = chunks.next().is_none();
+    if chunk.kind != *b"IEND" || !is_last_chunk {
         return None;
     }
 
@@ -298,11 +288,30 @@ fn read_locator(samples: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(banner_rows.try_into().ok()?))
 }
 
+/// Divides the output `data` among the segments that supply it, and deducts those rows from their `unread_rows`.
+fn claim_rows<'a>(
+    segments: &'a mut [Segment],
+    mut data: &'a mut [u8],
+    row_bytes: usize,
+) -> Option<Vec<ClaimedRows<'a>>> {
+    let mut claims = Vec::new();
+    for segment in segments.iter_mut().filter(|segment| segment.unread_rows > 0) {
+        let length = data.len().min(segment.unread_rows * row_bytes);
+        if length == 0 {
+            break;
+        }
+        let output = data.split_off_mut(..length)?;
+        segment.unread_rows -= length / row_bytes;
+        claims.push(ClaimedRows { segment, rows: output.chunks_exact_mut(row_bytes) });
+    }
+    Some(claims)
+}
+
 /// Decodes a group of segments together, one row of each at a time.
-fn read_compact_rows(file: &[u8], group: &mut [SegmentRead<'_>]) -> Option<()> {
-    while group.iter().any(|read| read.rows.len() > 0) {
+fn read_compact_rows(file: &[u8], group: &mut [ClaimedRows<'_>]) -> Option<()> {
+    while group.iter().any(|claim| claim.rows.len() > 0) {
         let mut next_rows = Vec::with_capacity(LANES);
-        for SegmentRead { segment, rows } in group.iter_mut() {
+        for ClaimedRows { segment, rows } in group.iter_mut() {
             let Some(data) = rows.next() else { continue };
             segment.reader.consume(file, FILTER_BYTE_CODE)?;
             next_rows.push(EncodedRow { reader: &mut segment.reader, data });
@@ -310,9 +319,9 @@ fn read_compact_rows(file: &[u8], group: &mut [SegmentRead<'_>]) -> Option<()> {
         decode_rows(file, &mut next_rows)?;
     }
 
-    for read in group {
-        if read.segment.unread_rows == 0 {
-            read.segment.read_compact_trailer(file)?;
+    for claim in group {
+        if claim.segment.unread_rows == 0 {
+            claim.segment.read_compact_trailer(file)?;
         }
     }
     Some(())

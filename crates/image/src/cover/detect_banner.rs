@@ -42,8 +42,9 @@ struct BannerSimilarity {
 
 fn measure_similarity(file: &[u8], limits: &ImageSizeLimits) -> Option<BannerSimilarity> {
     let probe = probe(file, limits).ok()?;
-    // The banner spans the full width and is half as high, so a wider image would not have enough rows for it.
-    let max_width = 2 * (u64::from(probe.height) + MAX_MISSING_ROWS);
+    // The banner spans the full width and is half as high, so the image's height limits its plausible width.
+    let max_banner_rows = u64::from(probe.height) + MAX_MISSING_ROWS;
+    let max_width = 2 * max_banner_rows;
     let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.width) <= max_width;
     if probe.animated || !has_plausible_size {
         return None;

@@ -117,7 +117,8 @@ fn built_in_banner(width: u32) -> CompressedBanner {
 }
 
 fn custom_banner(custom_image: &RgbImage, width: u32) -> CompressedBanner {
-    // Each pixel of the fitted image becomes a square of `scale` × `scale` pixels in the banner.
+    // A banner wider than `MAX_COVER_SIDE` is drawn at a fraction of its size, and then enlarged: each pixel becomes a
+    // square of `scale` × `scale` pixels.
     let mut scale = 1;
     while width / scale > MAX_COVER_SIDE {
         scale *= 2;
@@ -140,7 +141,8 @@ fn custom_banner(custom_image: &RgbImage, width: u32) -> CompressedBanner {
 /// background.
 fn fit_to_banner(source: &RgbImage, width: u32) -> RgbImage {
     let (source_width, source_height) = (u64::from(source.width()), u64::from(source.height()));
-    let height = (source_height * u64::from(width) / source_width).clamp(MIN_BANNER_ROWS, u64::from(width) / 2);
+    let height_at_full_width = source_height * u64::from(width) / source_width;
+    let height = height_at_full_width.clamp(MIN_BANNER_ROWS, u64::from(width) / 2);
     let scaled_width = (source_width * height / source_height).clamp(1, u64::from(width));
     let scaled = resize(source, scaled_width as u32, height as u32, FilterType::Triangle);
     let mut fitted = RgbImage::from_pixel(width, height as u32, image::Rgb(BACKGROUND));

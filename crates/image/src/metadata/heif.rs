@@ -30,7 +30,8 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 
     // Cut off whatever follows the last needed box.
     let file = &file[..top_level.last()?.body.end];
-    let mut editor = Editor { file, retained: Vec::new(), erased: Vec::new(), patches: Vec::new(), has_jpeg: false };
+    let mut editor =
+        Editor { file, retained: Vec::new(), force_zeroed: Vec::new(), patches: Vec::new(), has_jpeg: false };
     for child in &top_level {
         match &child.kind {
             b"ftyp" => editor.retain(child),
@@ -41,7 +42,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
             b"mdat" if has_sequence => editor.retain(child),
             // For a still image, `strip_items` retains the parts of the body that hold pixels.
             b"mdat" => editor.retain_header(child),
-            _ => editor.discard(child),
+            _ => editor.turn_into_padding(child),
         }
     }
     editor.finish()
@@ -63,13 +64,13 @@ fn top_level_boxes(file: &[u8]) -> Option<Vec<IsoBox>> {
     Some(top_level)
 }
 
-/// Collects the edits to a file.
+/// Collects the edits to a file. They are applied in the order of the fields: `retained`, `force_zeroed`, `patches`.
 struct Editor<'a> {
     file: &'a [u8],
     /// Everything outside these ranges is zeroed.
     retained: Vec<Range<usize>>,
     /// Ranges that are zeroed even inside a retained range.
-    erased: Vec<Range<usize>>,
+    force_zeroed: Vec<Range<usize>>,
     patches: Vec<Patch>,
     /// Whether an item is a JPEG, which may contain metadata of its own.
     has_jpeg: bool,
@@ -91,7 +92,7 @@ impl Editor<'_> {
     }
 
     /// Turns a box into a `free` (padding) box of the same length. Its body is not retained, and is therefore zeroed.
-    fn discard(&mut self, child: &IsoBox) {
+    fn turn_into_padding(&mut self, child: &IsoBox) {
         self.retain_header(child);
         self.patches.push(Patch { offset: child.kind_range().start, bytes: b"free".to_vec() });
     }
@@ -105,12 +106,12 @@ impl Editor<'_> {
                 // These boxes describe the items and their structure, but hold no item data.
                 b"hdlr" | b"dinf" | b"pitm" | b"iloc" | b"iinf" | b"iref" | b"iprp" | b"grpl" => self.retain(child),
                 b"idat" => self.retain_header(child),
-                _ => self.discard(child),
+                _ => self.turn_into_padding(child),
             }
         }
         // A `udes` property holds the user's title, description and tags.
         let descriptions = meta.properties(self.file).filter(|property| property.kind == *b"udes");
-        self.erased.extend(descriptions.map(|description| description.body));
+        self.force_zeroed.extend(descriptions.map(|description| description.body));
         self.strip_items(&meta)
     }
 
@@ -118,21 +119,23 @@ impl Editor<'_> {
     fn strip_items(&mut self, meta: &MetaBox) -> Option<()> {
         let image_ids: BTreeSet<usize> =
             meta.items.iter().filter(|item| IMAGE_TYPES.contains(&&item.kind)).map(|item| item.id).collect();
-        if meta.primary_item.is_some_and(|primary| !image_ids.contains(&primary)) {
+        let would_erase_primary = meta.primary_item.is_some_and(|primary| !image_ids.contains(&primary));
+        if would_erase_primary {
             return None;
         }
 
         // Remember where each erased item starts, because a reduced `Exif` item is written back there.
         let mut first_extents = BTreeMap::new();
         for (id, extent) in meta.extents(self.file)? {
-            if !image_ids.contains(&id) {
-                first_extents.entry(id).or_insert_with(|| extent.clone());
-                self.erased.push(extent);
-            } else if extent.is_empty() {
+            if image_ids.contains(&id) {
                 // A length of 0 means the rest of the file, which could include anything.
-                return None;
-            } else {
+                if extent.is_empty() {
+                    return None;
+                }
                 self.retained.push(extent);
+            } else {
+                first_extents.entry(id).or_insert_with(|| extent.clone());
+                self.force_zeroed.push(extent);
             }
         }
         self.has_jpeg = meta.items.iter().any(|item| item.kind == *b"jpeg");
@@ -162,7 +165,7 @@ impl Editor<'_> {
             match &child.kind {
                 b"mvhd" => self.retain(&child),
                 b"trak" => self.strip_track(&child)?,
-                _ => self.discard_with_items(&child)?,
+                _ => self.remove_from_movie(&child)?,
             }
         }
         Some(())
@@ -183,37 +186,28 @@ impl Editor<'_> {
             match &child.kind {
                 // The track's header, references, groups, edit list and media.
                 b"tkhd" | b"tref" | b"trgr" | b"edts" | b"mdia" => self.retain(&child),
-                _ => self.discard_with_items(&child)?,
+                _ => self.remove_from_movie(&child)?,
             }
         }
         Some(())
     }
 
-    /// Discards a box inside `moov`. If it is a `meta` box, also erases its EXIF and XMP items, whose data
+    /// Turns a box inside `moov` into padding. If it is a `meta` box, also erases its EXIF and XMP items, whose data
     /// would otherwise remain in the retained `mdat` box.
-    fn discard_with_items(&mut self, child: &IsoBox) -> Option<()> {
+    fn remove_from_movie(&mut self, child: &IsoBox) -> Option<()> {
         if child.kind == *b"meta" {
             let extents = MetaBox::parse(self.file, child)?.extents(self.file)?;
-            self.erased.extend(extents.into_iter().map(|(_, extent)| extent));
+            self.force_zeroed.extend(extents.into_iter().map(|(_, extent)| extent));
         }
-        self.discard(child);
+        self.turn_into_padding(child);
         Some(())
     }
 
     /// Applies the edits to a copy of the file. Returns `None` if an embedded JPEG still has metadata.
-    fn finish(mut self) -> Option<Vec<u8>> {
+    fn finish(self) -> Option<Vec<u8>> {
         let mut output = self.file.to_vec();
         zero_outside(&mut output, self.retained);
-
-        // Sorted, so that overlapping ranges are zeroed only once.
-        self.erased.sort_unstable_by_key(|range| range.start);
-        let mut zeroed_until = 0;
-        for range in self.erased {
-            let start = zeroed_until.max(range.start);
-            zeroed_until = zeroed_until.max(range.end);
-            output[start..zeroed_until].fill(0);
-        }
-
+        zero_inside(&mut output, self.force_zeroed);
         for Patch { offset, bytes } in self.patches {
             output[offset..offset + bytes.len()].copy_from_slice(&bytes);
         }
@@ -221,6 +215,18 @@ impl Editor<'_> {
             return None;
         }
         Some(output)
+    }
+}
+
+/// Zeroes `ranges`. Each byte is written only once, even if many ranges overlap.
+fn zero_inside(file: &mut [u8], mut ranges: Vec<Range<usize>>) {
+    ranges.sort_unstable_by_key(|range| range.start);
+    let mut zeroed_until = 0;
+    for range in ranges {
+        let start = range.start.max(zeroed_until);
+        let end = range.end.max(zeroed_until);
+        file[start..end].fill(0);
+        zeroed_until = end;
     }
 }
 

@@ -40,46 +40,42 @@ impl JpegStream {
     pub fn extract(file: &[u8]) -> Option<JpegStream> {
         let mut bytes = Vec::with_capacity(file.len());
         bytes.extend_from_slice(SIGNATURE);
-        let mut rest = file.get(SIGNATURE.len()..)?;
+        let mut rest = skip_stray_bytes(file.get(SIGNATURE.len()..)?);
         let mut has_scan = false;
         let mut has_exif = false;
         // The number of color components, if the image is sequential rather than progressive.
         let mut sequential_components = None;
-        loop {
-            // Skip stray bytes, and split off the next segment. Stop at the end of the image or at a truncated segment.
-            rest = &rest[next_marker_offset(rest)..];
-            let &[_, marker, length_high, length_low, ..] = rest else { break };
-            if has_scan && !may_follow_scan(marker) {
+
+        while let Some(Segment { marker, body, encoded }) = Segment::parse(rest) {
+            let has_image_ended = has_scan && !may_follow_scan(marker);
+            if has_image_ended {
                 break;
             }
-            let length = MARKER_BYTES + usize::from(u16::from_be_bytes([length_high, length_low]));
-            let Some(body) = rest.get(MARKER_BYTES + LENGTH_BYTES..length) else { break };
-            let (segment, after) = rest.split_at(length);
-            rest = after;
+            rest = &rest[encoded.len()..];
 
-            if !is_metadata(marker) || affects_display(marker, body) {
-                bytes.extend_from_slice(segment);
+            let is_first_exif = !has_exif && marker == APP1 && body.starts_with(EXIF_PREFIX);
+            if is_first_exif {
+                has_exif = true;
+                push_orientation_segment(&mut bytes, body);
+            } else if is_needed_for_display(marker, body) {
+                bytes.extend_from_slice(encoded);
             }
-            match marker {
-                // EXIF segments were not copied above. Replace the first one with its orientation alone.
-                APP1 if !has_exif && body.starts_with(EXIF_PREFIX) => {
-                    has_exif = true;
-                    push_orientation_segment(&mut bytes, body);
-                }
-                BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME => sequential_components = body.get(FRAME_COMPONENTS_OFFSET),
-                START_OF_SCAN => {
-                    has_scan = true;
-                    let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
-                    bytes.extend_from_slice(entropy_coded);
-                    rest = after;
-                    // A sequential image is complete after a scan that has all of its components.
-                    let scan_components = body.first();
-                    if scan_components == sequential_components {
-                        break;
-                    }
-                }
-                _ => {}
+
+            if matches!(marker, BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME) {
+                sequential_components = body.get(FRAME_COMPONENTS_OFFSET);
             }
+            if marker == START_OF_SCAN {
+                has_scan = true;
+                let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
+                bytes.extend_from_slice(entropy_coded);
+                rest = after;
+                // A sequential image is complete after a scan that has all of its components.
+                let scan_components = body.first();
+                if scan_components == sequential_components {
+                    break;
+                }
+            }
+            rest = skip_stray_bytes(rest);
         }
         if has_scan { Some(JpegStream::finish(bytes, rest)) } else { None }
     }
@@ -105,6 +101,29 @@ impl JpegStream {
 /// trailing metadata cannot be told apart from the last scan.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     JpegStream::extract(file).filter(|stream| stream.had_end_marker).map(|stream| stream.bytes)
+}
+
+struct Segment<'a> {
+    marker: u8,
+    body: &'a [u8],
+    /// The whole segment, including its marker and length.
+    encoded: &'a [u8],
+}
+
+impl Segment<'_> {
+    /// Parses the segment at the start of `data`. Returns `None` if there is no complete segment.
+    fn parse(data: &[u8]) -> Option<Segment<'_>> {
+        let &[_, marker, length_high, length_low, ..] = data else { return None };
+        // The declared length covers the length field and the body.
+        let declared_length = usize::from(u16::from_be_bytes([length_high, length_low]));
+        let encoded = data.get(..MARKER_BYTES + declared_length)?;
+        let body = encoded.get(MARKER_BYTES + LENGTH_BYTES..)?;
+        Some(Segment { marker, body, encoded })
+    }
+}
+
+fn skip_stray_bytes(data: &[u8]) -> &[u8] {
+    &data[next_marker_offset(data)..]
 }
 
 /// Appends an EXIF segment with only the orientation of `exif`, unless the image is upright.
@@ -133,12 +152,12 @@ fn next_marker_offset(data: &[u8]) -> usize {
     data.windows(2).position(|pair| matches!(pair, [0xff, 0xc0..=0xcf | 0xd8..=0xfe])).unwrap_or(data.len())
 }
 
-/// Whether an application segment determines the color space or the default Huffman tables.
-fn affects_display(marker: u8, body: &[u8]) -> bool {
+/// Whether to copy a segment. Metadata is needed only if it determines the color space or the default Huffman tables.
+fn is_needed_for_display(marker: u8, body: &[u8]) -> bool {
     match marker {
         APP0 => body.starts_with(b"JFIF\0") || body.starts_with(b"AVI1"),
         APP2 => body.starts_with(b"ICC_PROFILE\0"),
         APP14 => body.starts_with(b"Adobe"),
-        _ => false,
+        _ => !is_metadata(marker),
     }
 }

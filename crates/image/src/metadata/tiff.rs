@@ -37,6 +37,16 @@ const TILE_LENGTHS: usize = 325;
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let tiff = Tiff::new(file)?;
     let mut output = file.to_vec();
+    let retained_ranges = rewrite_directories(&tiff, &mut output)?;
+
+    let retained_end = retained_ranges.iter().map(|range| range.end).max()?;
+    output.truncate(retained_end);
+    zero_outside(&mut output, retained_ranges);
+    if embeds_jpeg_metadata(&output) { None } else { Some(output) }
+}
+
+/// Removes the metadata entries from each directory in `output`. Returns the byte ranges that the pages still need.
+fn rewrite_directories(tiff: &Tiff<'_>, output: &mut [u8]) -> Option<Vec<Range<usize>>> {
     let header = tiff.range(0, 2 * tiff.word_bytes)?;
     let mut retained_ranges = vec![header];
     let mut offset = tiff.first_directory_offset()?;
@@ -61,12 +71,11 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 
         let is_last_page = directory.next_offset == 0;
         if is_last_page {
-            output.truncate(retained_ranges.iter().map(|range| range.end).max()?);
-            zero_outside(&mut output, retained_ranges);
-            return if embeds_jpeg_metadata(&output) { None } else { Some(output) };
+            return Some(retained_ranges);
         }
         offset = directory.next_offset;
     }
+    // The file has too many pages.
     None
 }
 
@@ -124,28 +133,28 @@ impl<'a> Tiff<'a> {
 
     /// Reads the second word of the header.
     fn first_directory_offset(&self) -> Option<usize> {
-        self.word(self.word_bytes)
+        self.word_at(self.word_bytes)
     }
 
     fn read_directory(&self, offset: usize) -> Option<Directory> {
-        let count = self.uint(offset, self.entry_count_bytes())?;
+        let count = self.uint_at(offset, self.directory_header_bytes())?;
         if count > MAX_ENTRIES_PER_PAGE {
             return None;
         }
         let mut entries = BTreeMap::new();
-        let mut position = offset + self.entry_count_bytes();
+        let mut position = offset + self.directory_header_bytes();
         for _ in 0..count {
-            let tag = self.uint(position, TAG_BYTES)?;
+            let tag = self.uint_at(position, TAG_BYTES)?;
             entries.insert(tag, position);
             position += self.entry_bytes();
         }
-        Some(Directory { entries, next_offset: self.word(position)? })
+        Some(Directory { entries, next_offset: self.word_at(position)? })
     }
 
     fn encode_directory(&self, directory: &Directory) -> Vec<u8> {
-        let mut bytes = self.encode_uint(directory.entries.len(), self.entry_count_bytes());
-        for &entry in directory.entries.values() {
-            bytes.extend_from_slice(&self.file[entry..entry + self.entry_bytes()]);
+        let mut bytes = self.encode_uint(directory.entries.len(), self.directory_header_bytes());
+        for &entry_offset in directory.entries.values() {
+            bytes.extend_from_slice(&self.file[entry_offset..entry_offset + self.entry_bytes()]);
         }
         bytes.extend(self.encode_uint(directory.next_offset, self.word_bytes));
         bytes
@@ -170,8 +179,8 @@ impl<'a> Tiff<'a> {
     /// Returns the locations of the values that are too large to be stored in their directory entries.
     fn external_values(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
         let mut ranges = Vec::new();
-        for &entry in directory.entries.values() {
-            let values = self.values(entry)?;
+        for &entry_offset in directory.entries.values() {
+            let values = self.locate_values(entry_offset)?;
             if values.range.len() > self.word_bytes {
                 ranges.push(values.range);
             }
@@ -181,48 +190,48 @@ impl<'a> Tiff<'a> {
 
     /// Returns the locations of a page's strips or tiles.
     fn pixel_data(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
-        for (offsets_tag, lengths_tag) in [(STRIP_OFFSETS, STRIP_LENGTHS), (TILE_OFFSETS, TILE_LENGTHS)] {
-            let Some(&offsets_entry) = directory.entries.get(&offsets_tag) else { continue };
-            let Some(&lengths_entry) = directory.entries.get(&lengths_tag) else { continue };
-            let offsets = self.integers(offsets_entry)?;
-            let lengths = self.integers(lengths_entry)?;
-            let pieces = offsets.zip(lengths).take(MAX_RANGES);
-            return pieces.map(|(offset, length)| self.range(offset, length)).collect();
-        }
-        None
+        let has_strips =
+            directory.entries.contains_key(&STRIP_OFFSETS) && directory.entries.contains_key(&STRIP_LENGTHS);
+        let offsets_tag = if has_strips { STRIP_OFFSETS } else { TILE_OFFSETS };
+        let lengths_tag = if has_strips { STRIP_LENGTHS } else { TILE_LENGTHS };
+        let offsets = self.integers(directory, offsets_tag)?;
+        let lengths = self.integers(directory, lengths_tag)?;
+        let pieces = offsets.zip(lengths).take(MAX_RANGES);
+        pieces.map(|(offset, length)| self.range(offset, length)).collect()
     }
 
     /// Locates the values of the entry at this offset.
-    fn values(&self, entry: usize) -> Option<Values> {
-        let type_field = entry + TAG_BYTES;
+    fn locate_values(&self, entry_offset: usize) -> Option<Values> {
+        let type_field = entry_offset + TAG_BYTES;
         let count_field = type_field + TYPE_BYTES;
         let value_field = count_field + self.word_bytes;
-        let bytes_per_value = match self.uint(type_field, TYPE_BYTES)? {
+        let bytes_per_value = match self.uint_at(type_field, TYPE_BYTES)? {
             1 | 2 | 6 | 7 => 1,         // BYTE, ASCII, SBYTE, UNDEFINED
             3 | 8 => 2,                 // SHORT, SSHORT
             4 | 9 | 11 => 4,            // LONG, SLONG, FLOAT
             5 | 10 | 12 | 16 | 17 => 8, // RATIONAL, SRATIONAL, DOUBLE, LONG8, SLONG8
             _ => return None,
         };
-        let length = self.word(count_field)?.checked_mul(bytes_per_value)?;
+        let length = self.word_at(count_field)?.checked_mul(bytes_per_value)?;
         // Values that fit in a word are stored in the entry itself.
-        let offset = if length <= self.word_bytes { value_field } else { self.word(value_field)? };
+        let offset = if length <= self.word_bytes { value_field } else { self.word_at(value_field)? };
         Some(Values { range: self.range(offset, length)?, bytes_per_value })
     }
 
-    /// Reads the values of the entry at this offset as integers.
-    fn integers(&self, entry: usize) -> Option<impl Iterator<Item = usize>> {
-        let Values { range, bytes_per_value } = self.values(entry)?;
+    /// Reads the values of the entry with this tag as integers.
+    fn integers(&self, directory: &Directory, tag: usize) -> Option<impl Iterator<Item = usize>> {
+        let entry_offset = *directory.entries.get(&tag)?;
+        let Values { range, bytes_per_value } = self.locate_values(entry_offset)?;
         let offsets = range.step_by(bytes_per_value);
-        Some(offsets.map_while(move |offset| self.uint(offset, bytes_per_value)))
+        Some(offsets.map_while(move |offset| self.uint_at(offset, bytes_per_value)))
     }
 
     fn first_integer(&self, directory: &Directory, tag: usize) -> Option<usize> {
-        let entry = *directory.entries.get(&tag)?;
-        self.integers(entry)?.next()
+        self.integers(directory, tag)?.next()
     }
 
-    fn entry_count_bytes(&self) -> usize {
+    /// Returns the size of a directory's first field, the number of entries.
+    fn directory_header_bytes(&self) -> usize {
         let is_big_tiff = self.word_bytes == 8;
         if is_big_tiff { 8 } else { 2 }
     }
@@ -237,12 +246,12 @@ impl<'a> Tiff<'a> {
         if end <= self.file.len() { Some(offset..end) } else { None }
     }
 
-    fn word(&self, offset: usize) -> Option<usize> {
-        self.uint(offset, self.word_bytes)
+    fn word_at(&self, offset: usize) -> Option<usize> {
+        self.uint_at(offset, self.word_bytes)
     }
 
     /// Reads an unsigned integer of `length` bytes in the file's byte order.
-    fn uint(&self, offset: usize, length: usize) -> Option<usize> {
+    fn uint_at(&self, offset: usize, length: usize) -> Option<usize> {
         let bytes = &self.file[self.range(offset, length)?];
         let mut value: usize = 0;
         for index in 0..length {

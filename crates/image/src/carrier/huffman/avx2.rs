@@ -49,19 +49,7 @@ pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -
     let (all_blocks, _) = row.as_chunks::<BLOCK_BYTES>();
     for blocks in all_blocks.chunks(BLOCKS_PER_BATCH) {
         for (block, encoded) in blocks.iter().zip(&mut batch) {
-            let mut bits = reverse_bits(load_block(block));
-            let mut fifteens = find_fifteens(bits, splat(TOP_BITS));
-            let mut lengths = splat(DATA_BITS);
-            repeat_rounds(|| {
-                let above_fifteen = above_lowest_bit(fifteens);
-                // Adding the bits above the fifteen to themselves shifts them left by one, which inserts a zero.
-                bits = add(bits, and(bits, above_fifteen));
-                lengths = add(lengths, one_if_found(above_fifteen));
-                // The remaining fifteens have moved with those bits.
-                fifteens = shift_left::<1>(and(fifteens, above_fifteen));
-                is_zero(fifteens)
-            })?;
-            *encoded = EncodedBlock { bits: to_array(bits), lengths: to_array(lengths) };
+            *encoded = encode_block(block)?;
         }
 
         for encoded in &batch[..blocks.len()] {
@@ -71,6 +59,25 @@ pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -
         }
     }
     Some(writer)
+}
+
+/// Reverses the bits of a block's bytes, and inserts the stuffed bits.
+#[inline]
+#[target_feature(enable = "avx2,bmi2")]
+fn encode_block(block: &[u8; BLOCK_BYTES]) -> Option<EncodedBlock> {
+    let mut bits = reverse_bits(load_block(block));
+    let mut fifteens = find_fifteens(bits, splat(TOP_BITS));
+    let mut lengths = splat(DATA_BITS);
+    repeat_until_done(|| {
+        let above_fifteen = above_lowest_bit(fifteens);
+        // Adding the bits above the fifteen to themselves shifts them left by one, which inserts a zero.
+        bits = add(bits, and(bits, above_fifteen));
+        lengths = add(lengths, one_if_found(above_fifteen));
+        // The remaining fifteens have moved with those bits.
+        fifteens = shift_left::<1>(and(fifteens, above_fifteen));
+        is_zero(fifteens)
+    })?;
+    Some(EncodedBlock { bits: to_array(bits), lengths: to_array(lengths) })
 }
 
 /// Distributes a block over the lanes, six consecutive bytes to each.
@@ -111,7 +118,7 @@ fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> O
     }
 
     for block_index in 0..rows[0].data.len() / BLOCK_BYTES {
-        // Decode the next block of every row.
+        // Decode the next block of every row. `groups[g][v]` holds the block's group `g` for the rows of vector `v`.
         let mut groups = [[splat(0); N]; GROUPS_PER_BLOCK];
         for group in &mut groups {
             *group = read_six_bytes(file, &mut positions)?;
@@ -130,8 +137,8 @@ fn decode_vectors<const N: usize>(file: &[u8], rows: &mut [EncodedRow<'_>]) -> O
             for (lane, row) in vector_rows.iter_mut().enumerate() {
                 let (blocks, _) = row.data.as_chunks_mut::<BLOCK_BYTES>();
                 let (output_words, _) = blocks.get_mut(block_index)?.as_chunks_mut::<8>();
-                for (output_word, word) in output_words.iter_mut().zip(&words) {
-                    *output_word = word[lane].to_le_bytes();
+                for (output_word, word_by_lane) in output_words.iter_mut().zip(&words) {
+                    *output_word = word_by_lane[lane].to_le_bytes();
                 }
             }
         }
@@ -162,7 +169,7 @@ fn read_six_bytes<const N: usize>(file: &[u8], positions: &mut [Lanes; N]) -> Op
 
     // The top bits of the nibbles that may still be followed by a stuffed bit.
     let mut unchecked = [splat(TOP_BITS); N];
-    repeat_rounds(|| {
+    repeat_until_done(|| {
         let mut remaining_fifteens = splat(0);
         for vector in 0..N {
             let above_fifteen = above_lowest_bit(find_fifteens(bits[vector], unchecked[vector]));
@@ -187,7 +194,7 @@ fn read_word(file: &[u8], offset: usize) -> Option<i64> {
 
 /// Repeats `round` until it returns true, meaning that all lanes are done. Gives up after [`MAX_ROUNDS`].
 #[inline(always)]
-fn repeat_rounds(mut round: impl FnMut() -> bool) -> Option<()> {
+fn repeat_until_done(mut round: impl FnMut() -> bool) -> Option<()> {
     for count in 1..MAX_ROUNDS + 1 {
         let is_done = round();
         if is_done && count >= MIN_ROUNDS {

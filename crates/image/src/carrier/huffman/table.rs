@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 
 use super::{BitReader, BitWriter, EncodedRow, HuffmanCode};
 
-/// Maximum combined code length of two nibbles, in bits.
-const MAX_PAIR_BITS: u16 = 10;
+/// Maximum combined code length of a byte's two nibbles, in bits.
+const MAX_BYTE_CODE_BITS: u16 = 10;
 /// Selects the code length in an entry of [`DECODE_TABLE`]. Six bits are also enough for the sum of four lengths.
 const LENGTH_MASK: u16 = 0b11_1111;
 
@@ -23,13 +23,13 @@ static ENCODE_TABLE: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
 
 /// The inverse of [`ENCODE_TABLE`], indexed by the next ten input bits. An entry's low byte is the number of bits
 /// consumed, and its high byte is the decoded value.
-static DECODE_TABLE: LazyLock<[u16; 1 << MAX_PAIR_BITS]> = LazyLock::new(|| {
+static DECODE_TABLE: LazyLock<[u16; 1 << MAX_BYTE_CODE_BITS]> = LazyLock::new(|| {
     // Invalid input consumes ten bits and decodes to zero.
-    let invalid_entry = MAX_PAIR_BITS;
-    let mut table = [invalid_entry; 1 << MAX_PAIR_BITS];
+    let invalid_entry = MAX_BYTE_CODE_BITS;
+    let mut table = [invalid_entry; 1 << MAX_BYTE_CODE_BITS];
     for (byte, code) in (0..).zip(*ENCODE_TABLE) {
         // Fill every entry whose index has this code in its low bits, whatever input follows in its high bits.
-        for following_bits in 0..1 << (MAX_PAIR_BITS - code.length) {
+        for following_bits in 0..1 << (MAX_BYTE_CODE_BITS - code.length) {
             let index: u16 = (following_bits << code.length) | code.bits;
             table[usize::from(index)] = (byte << 8) | code.length;
         }
@@ -91,10 +91,11 @@ fn decode_groups<'r, 'd, const N: usize>(
 }
 
 #[inline(always)]
-fn read_four_bytes(reader: &mut BitReader, file: &[u8], table: &[u16; 1 << MAX_PAIR_BITS]) -> Option<[u8; 4]> {
+fn read_four_bytes(reader: &mut BitReader, file: &[u8], table: &[u16; 1 << MAX_BYTE_CODE_BITS]) -> Option<[u8; 4]> {
     let mut bits = reader.peek(file)?;
     let mut bytes = [0; 4];
-    // Summing whole entries also sums their code lengths, which then have to be masked only once.
+    // The code length is in an entry's low bits, so the low bits of this sum are the total code length. Masking the
+    // sum once saves masking each entry.
     let mut entry_sum = 0u32;
     for byte in &mut bytes {
         let next_ten_bits = bits as usize % table.len();
