@@ -93,20 +93,22 @@ pub fn take(length: usize) -> Option<Vec<u8>> {
     }
     let mut guard = POOL.lock();
     let pool = guard.as_mut()?;
-    // `freeze` must copy the contents of a buffer with more spare capacity than `max_capacity` allows. Accept only half
-    // of that allowance here, because the caller may write a little less than `length`.
-    let largest_accepted = length.midpoint(max_capacity(length as u64) as usize);
-    let buffer = pool.take(length, largest_accepted);
-    if buffer.is_none() {
-        // The caller's new buffer will join the pool later. Leave room for it, so that a small pool grows only up to
-        // `MAX_SPARE_BYTES`, and a larger pool does not grow.
-        let budget = pool.bytes.max(MAX_SPARE_BYTES);
-        let evicted = pool.shrink_to(budget.saturating_sub(length));
-        // Freeing is slow, so release the lock first.
-        drop(guard);
-        drop(evicted);
+    // `freeze` copies a buffer that is too large for its contents. Stay well below that capacity, because the caller
+    // may write a little less than `length`.
+    let largest_without_copy = max_capacity(length as u64) as usize;
+    let largest_accepted = length.midpoint(largest_without_copy);
+    if let Some(buffer) = pool.take(length, largest_accepted) {
+        return Some(buffer);
     }
-    buffer
+
+    // The caller's new buffer will join the pool later. Leave room for it, so that a small pool grows only up to
+    // `MAX_SPARE_BYTES`, and a larger pool does not grow.
+    let budget = pool.bytes.max(MAX_SPARE_BYTES);
+    let evicted = pool.shrink_to(budget.saturating_sub(length));
+    // Freeing is slow, so release the lock first.
+    drop(guard);
+    drop(evicted);
+    None
 }
 
 /// Returns an empty buffer with room for `length` bytes.

@@ -51,7 +51,7 @@ const MAX_WARM_UP_BACKLOG: u64 = 3;
 
 /// Differences in [`Candidate::extra_load`] below this value, in hundredths of a job per worker, are noise. A node's
 /// load rises by this much if it is starved of CPU for another 5% of the time, which is half of [`RELATIVE_NOISE`].
-const LOAD_PRECISION: u32 = 25;
+const LOAD_NOISE: u32 = 25;
 
 /// The size of a job, for the workers and for the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Candidate {
     /// Makes optimistic assumptions about a node that is warming up, so that it gets jobs to measure. The node counts as
     /// the fastest. If it `has_turn` (it is the least recently used node), its job count is also taken as zero, so its
     /// workers seem free. `backlog.work` is unchanged, because those bytes still occupy the network link.
-    fn with_warm_up(mut self, has_turn: bool) -> Candidate {
+    fn with_warm_up_optimism(mut self, has_turn: bool) -> Candidate {
         if self.is_warming_up() {
             self.backlog.service_time = None;
             if has_turn {
@@ -131,7 +131,7 @@ pub struct Prediction {
 impl Prediction {
     /// Whether the job alone would take measurably longer than `time`.
     pub fn is_slower_than(&self, time: f64) -> bool {
-        self.alone > time + imprecision(time)
+        self.alone > time + noise_margin(time)
     }
 }
 
@@ -185,16 +185,17 @@ impl CompletionModel {
     pub fn new(times: impl Iterator<Item = ServiceTime> + Clone) -> CompletionModel {
         let measured = times.clone().filter(|time| !time.is_lower_bound);
         let count = measured.clone().count().max(1) as f64;
-        let mean = |value: fn(ServiceTime) -> f64| measured.clone().map(value).sum::<f64>() / count;
+        let work_sum: f64 = measured.clone().map(|time| time.mean_work.0 as f64).sum();
+        let share_sum: f64 = measured.clone().map(|time| f64::from(time.variable_percent.min(100)) / 100.0).sum();
         let model = CompletionModel {
-            mean_work: mean(|time| time.mean_work.0 as f64).max(1.0),
-            variable_share: mean(|time| f64::from(time.variable_percent.min(100)) / 100.0),
+            mean_work: (work_sum / count).max(1.0),
+            variable_share: share_sum / count,
             // A placeholder: computing the real value needs the two fields above.
             best_time: DEFAULT_JOB_TIME,
         };
 
-        // The best time uses the high end of each node's range, whereas `mean_job_time` uses the low end. A node thus
-        // counts as slow only if its entire range lies above the fastest node's.
+        // A node's time for the mean job is known only as a range. The best time is the high end of the fastest node's
+        // range, so that another node counts as slow only if its entire range lies above that.
         let upper_estimate = |time| model.time_range(time).end;
         let best_time = match measured.map(upper_estimate).reduce(f64::min) {
             Some(fastest) => fastest,
@@ -212,7 +213,7 @@ impl CompletionModel {
 
     /// Whether a node with this service time is measurably slower than the fastest one.
     pub fn is_slow(&self, time: Option<ServiceTime>) -> bool {
-        self.mean_job_time(time) > self.best_time + imprecision(self.best_time)
+        self.mean_job_time(time) > self.best_time + noise_margin(self.best_time)
     }
 
     /// The age at which the measurements of a slow node expire, in seconds. A node that has become fast again must
@@ -242,26 +243,25 @@ impl CompletionModel {
     /// Returns the node for a new job: the earliest one, unless a node that is warming up has its turn.
     pub fn choose<K: Copy + Eq>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
         let (next_in_turn, _) = nodes.iter().min_by_key(|(_, node)| node.last_used_at)?;
-        let optimistic = nodes.iter().map(|(key, node)| node.with_warm_up(key == next_in_turn));
-        let (index, mut reason) = self.rank(optimistic, job)?;
+        let optimistic = nodes.iter().map(|(key, node)| node.with_warm_up_optimism(key == next_in_turn));
+        let (index, optimistic_reason) = self.select_best(optimistic, job)?;
         let (key, node) = &nodes[index];
         // If the node won only because of the optimistic assumptions, do not report it as faster or less loaded.
-        if node.is_warming_up() && self.earliest(nodes, job)?.node != *key {
-            reason = PlacementReason::Turn;
-        }
+        let won_by_optimism = node.is_warming_up() && self.earliest(nodes, job)?.node != *key;
+        let reason = if won_by_optimism { PlacementReason::Turn } else { optimistic_reason };
         Some(Choice { node: *key, prediction: self.predict(node, job), reason })
     }
 
     /// Returns the node that would complete the job first, according to the measurements so far.
     pub fn earliest<K: Copy>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
-        let (index, reason) = self.rank(nodes.iter().map(|(_, node)| *node), job)?;
+        let (index, reason) = self.select_best(nodes.iter().map(|(_, node)| *node), job)?;
         let (key, node) = &nodes[index];
         Some(Choice { node: *key, prediction: self.predict(node, job), reason })
     }
 
     /// Returns the index of the best node and the rule that selected it. Three rules narrow down the nodes until one is
     /// left: earliest completion, least load, and least recent use (that node is likely to be free first).
-    fn rank(&self, nodes: impl Iterator<Item = Candidate>, job: JobSize) -> Option<(usize, PlacementReason)> {
+    fn select_best(&self, nodes: impl Iterator<Item = Candidate>, job: JobSize) -> Option<(usize, PlacementReason)> {
         let mut nodes: Vec<_> = nodes.enumerate().collect();
         if let [(index, _)] = nodes[..] {
             return Some((index, PlacementReason::OnlyCandidate));
@@ -270,14 +270,15 @@ impl CompletionModel {
         // Treat extra loads that are within noise of the lowest as equal.
         let least_extra_load = nodes.iter().map(|(_, node)| node.extra_load).min()?;
         for (_, node) in &mut nodes {
-            if node.extra_load.hundredths() - least_extra_load.hundredths() < LOAD_PRECISION {
+            if node.extra_load.hundredths() - least_extra_load.hundredths() < LOAD_NOISE {
                 node.extra_load = least_extra_load;
             }
         }
 
         // Keep the nodes whose completion time is within noise of the earliest.
-        let times = nodes.iter().map(|(_, node)| self.predict(node, job));
-        let limit = times.map(|time| time.completion + imprecision(time.alone)).reduce(f64::min)?;
+        let predictions = nodes.iter().map(|(_, node)| self.predict(node, job));
+        let completions_with_noise = predictions.map(|times| times.completion + noise_margin(times.alone));
+        let limit = completions_with_noise.reduce(f64::min)?;
         nodes.retain(|(_, node)| self.predict(node, job).completion <= limit);
         if let [(index, _)] = nodes[..] {
             return Some((index, PlacementReason::FinishesSooner));
@@ -335,7 +336,7 @@ impl CompletionModel {
 }
 
 /// Returns the largest difference from `time` that noise can explain.
-fn imprecision(time: f64) -> f64 {
+fn noise_margin(time: f64) -> f64 {
     RELATIVE_NOISE * time + SCHEDULING_NOISE
 }
 

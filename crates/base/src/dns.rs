@@ -26,11 +26,14 @@ pub struct DnsLookupError {
 
 type DnsLookupResult = Result<Vec<SocketAddr>, DnsLookupError>;
 
+/// A channel that holds `None` until the lookup completes.
+type PendingLookup = watch::Receiver<Option<DnsLookupResult>>;
+
 /// The running lookup and the last completed lookup of one address.
 #[derive(Default)]
 struct Lookups {
     /// Concurrent lookups share this one, so a hung resolver ties up one thread per name rather than one per attempt.
-    pending: Option<watch::Receiver<Option<DnsLookupResult>>>,
+    pending: Option<PendingLookup>,
     previous: Option<DnsLookupResult>,
 }
 
@@ -56,7 +59,7 @@ pub async fn resolve(address: &HostAndPort) -> DnsLookupResult {
 }
 
 async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLookupResult) -> DnsLookupResult {
-    let mut receiver = start_lookup(address, look_up).map_err(|error| resolve_error(address, &error))?;
+    let mut receiver = start_or_join_lookup(address, look_up).map_err(|error| resolve_error(address, &error))?;
     let fallback = async {
         tokio::time::sleep(FRESH_RESULT_TIMEOUT).await;
         previous_addresses(address)
@@ -88,6 +91,7 @@ pub fn pending_lookup_error(address: &HostAndPort) -> Option<DnsLookupError> {
     match previous {
         // The connection uses the previous addresses instead of waiting.
         Some(Ok(_)) => None,
+        // The previous failure is the best explanation for the wait.
         Some(Err(error)) => Some(error),
         None => Some(DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() }),
     }
@@ -95,10 +99,10 @@ pub fn pending_lookup_error(address: &HostAndPort) -> Option<DnsLookupError> {
 
 /// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
 /// delay shutdown.
-fn start_lookup(
+fn start_or_join_lookup(
     address: &HostAndPort,
     look_up: fn(&HostAndPort) -> DnsLookupResult,
-) -> io::Result<watch::Receiver<Option<DnsLookupResult>>> {
+) -> io::Result<PendingLookup> {
     let mut lookups = LOOKUPS.lock();
     let pending = &mut lookups.entry(address.clone()).or_default().pending;
     if let Some(receiver) = pending {

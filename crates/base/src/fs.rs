@@ -38,9 +38,12 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
         DURABLE.lock().retain(|directory| directory.exists());
     }
     create_private_directories(path)?;
-    // Callers only write to the directory after this function returns, so a non-empty directory has already been
-    // synced.
-    if is_temporary(path) || fs::read_dir(path)?.next().is_some() {
+    if is_temporary(path) {
+        return Ok(());
+    }
+    // Callers only write to the directory after this function returns, so a directory with entries was synced before.
+    let has_entries = fs::read_dir(path)?.next().is_some();
+    if has_entries {
         return Ok(());
     }
     // Sync the ancestors even if this call created none, since the process that created them may have been killed
@@ -56,20 +59,23 @@ fn sync_ancestors(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) ->
     // Some virtual drives on Windows have no canonical paths.
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
     let device = file_id(&path)?.device;
+    match sync_ancestors_on_device(&path, device, sync) {
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => Ok(()),
+        result => result,
+    }
+}
+
+/// Syncs the ancestors of `path` that are on `device`. Each sync makes the directory one level below durable.
+fn sync_ancestors_on_device(path: &Path, device: u64, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     for directory in path.ancestors() {
         let Some(parent) = directory.parent() else { break };
         if DURABLE.lock().contains(directory) {
             continue;
         }
-        let result = match file_id(parent) {
-            Ok(id) if id.device != device => break,
-            Ok(_) => sync(parent),
-            Err(error) => Err(error),
-        };
-        match result {
-            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => break,
-            result => result?,
+        if file_id(parent)?.device != device {
+            break;
         }
+        sync(parent)?;
         DURABLE.lock().insert(directory.to_owned());
     }
     Ok(())
@@ -157,19 +163,18 @@ pub fn replace_file_with(
 ) -> io::Result<()> {
     let staging_path = staging.path(path);
     let mut file = staging.create(&staging_path)?;
-    let mut result = write(&mut file);
-    if result.is_ok() && !is_temporary(path) {
-        result = sync_file(&file);
-    }
+    let written = write(&mut file).and_then(|()| sync_unless_temporary(&file, path));
     // On Windows, readers cannot open the file before it is closed.
     drop(file);
-    if result.is_ok() {
-        result = rename(&staging_path, path);
-    }
-    if result.is_err() {
+    let replaced = written.and_then(|()| rename(&staging_path, path));
+    if replaced.is_err() {
         let _ = fs::remove_file(&staging_path);
     }
-    result
+    replaced
+}
+
+fn sync_unless_temporary(file: &File, path: &Path) -> io::Result<()> {
+    if is_temporary(path) { Ok(()) } else { sync_file(file) }
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 static STDOUT_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 static STDERR_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 /// The number of [`NonBlockingOutput`] guards.
-static GUARDS: AtomicUsize = AtomicUsize::new(0);
+static NON_BLOCKING_GUARDS: AtomicUsize = AtomicUsize::new(0);
 static DEFERRED_ERROR: OnceLock<StdoutError> = OnceLock::new();
 
 /// Writes a line to stderr like `eprintln!`, but drops it if the write fails.
@@ -98,7 +98,7 @@ pub fn write_diagnostic(text: impl Display) {
 
 fn write_stderr(record: Vec<u8>) {
     match STDERR_QUEUE.get() {
-        Some(queue) => enqueue(queue, record),
+        Some(queue) => write_through_queue(queue, record),
         // There is nowhere to report a failure.
         None => {
             let _ = io::stderr().write_all(&record);
@@ -109,7 +109,7 @@ fn write_stderr(record: Vec<u8>) {
 /// Queues a line that a running node logs to stdout. Like a diagnostic, it is dropped if the write fails.
 pub fn log_to_stdout(line: &str) {
     let queue = STDOUT_QUEUE.get_or_init(|| start_queue(io::stdout()));
-    enqueue(queue, format!("{line}\n").into_bytes());
+    write_through_queue(queue, format!("{line}\n").into_bytes());
 }
 
 /// Waits briefly for queued output. Call it before `std::process::exit`, which skips the destructor of
@@ -128,7 +128,7 @@ pub fn wait_for_diagnostics() {
     }
 }
 
-fn stderr_queue() -> &'static LogQueue {
+fn get_or_start_stderr_queue() -> &'static LogQueue {
     STDERR_QUEUE.get_or_init(|| start_queue(io::stderr()))
 }
 
@@ -136,10 +136,10 @@ fn start_queue(stream: impl Write + Send + 'static) -> LogQueue {
     LogQueue::start(stream).expect("failed to start the output thread")
 }
 
-fn enqueue(queue: &LogQueue, record: Vec<u8>) {
+fn write_through_queue(queue: &LogQueue, record: Vec<u8>) {
     queue.push(record);
     // Without a `NonBlockingOutput` guard, nothing would flush the queue before the process exits.
-    if GUARDS.load(Ordering::Relaxed) == 0 {
+    if NON_BLOCKING_GUARDS.load(Ordering::Relaxed) == 0 {
         queue.flush(FLUSH_TIMEOUT);
     }
 }
@@ -149,7 +149,7 @@ pub struct QueuedStderr;
 
 impl Write for QueuedStderr {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        enqueue(stderr_queue(), record.to_vec());
+        write_through_queue(get_or_start_stderr_queue(), record.to_vec());
         Ok(record.len())
     }
 
@@ -164,15 +164,15 @@ pub struct NonBlockingOutput(());
 impl NonBlockingOutput {
     pub fn begin() -> NonBlockingOutput {
         // Start the queue now, because diagnostics bypass it until it exists.
-        stderr_queue();
-        GUARDS.fetch_add(1, Ordering::Relaxed);
+        get_or_start_stderr_queue();
+        NON_BLOCKING_GUARDS.fetch_add(1, Ordering::Relaxed);
         NonBlockingOutput(())
     }
 }
 
 impl Drop for NonBlockingOutput {
     fn drop(&mut self) {
-        GUARDS.fetch_sub(1, Ordering::Relaxed);
+        NON_BLOCKING_GUARDS.fetch_sub(1, Ordering::Relaxed);
         flush_queues();
     }
 }

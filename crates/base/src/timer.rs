@@ -46,18 +46,19 @@ pub async fn sleep_until(time: MonotonicTime) {
 
 /// Sleeps until within a millisecond or two of `time`, on any system. Does not yield if `time` has passed.
 pub async fn sleep_precisely_until(time: MonotonicTime) {
-    let coarse_end = if PACER.is_some() { time - PRECISE_WINDOW } else { time };
-    if coarse_end > now() {
-        tokio::time::sleep(coarse_end.since(now())).await;
+    // If there is a pacer, Tokio's timer is coarse and must stop early, so that it cannot overshoot.
+    let tokio_deadline = if PACER.is_some() { time - PRECISE_WINDOW } else { time };
+    if tokio_deadline > now() {
+        tokio::time::sleep(tokio_deadline.since(now())).await;
     }
-    if let Some(pacer) = PACER.as_ref()
-        && time > now()
-    {
-        let (waker, woken) = oneshot::channel();
+
+    let Some(pacer) = PACER.as_ref() else { return };
+    if time > now() {
+        let (wake_on_drop, wakeup) = oneshot::channel();
         // Sending cannot fail, because the pacer never exits.
-        let _ = pacer.send(Sleeper { deadline: time, _waker: waker });
-        // The pacer wakes this task by dropping `waker`, so an error is the expected result.
-        let _ = woken.await;
+        let _ = pacer.send(Sleeper { deadline: time, _wake_on_drop: wake_on_drop });
+        // The pacer wakes this task by dropping the sender, so an error is the expected result.
+        let _ = wakeup.await;
     }
 }
 
@@ -70,7 +71,7 @@ pub fn calibrate() {
 struct Sleeper {
     deadline: MonotonicTime,
     /// Dropping this sender wakes the task.
-    _waker: oneshot::Sender<()>,
+    _wake_on_drop: oneshot::Sender<()>,
 }
 
 /// The channel to the pacer thread, or `None` if the thread is not needed or could not be started.

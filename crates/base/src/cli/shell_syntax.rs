@@ -73,26 +73,32 @@ fn split_windows(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     loop {
         // Skip the whitespace before the next word.
         while bytes.next_if(u8::is_ascii_whitespace).is_some() {}
-        let first = match bytes.peek() {
-            None | Some(b'#') => return Some(words),
-            Some(first) => *first,
-        };
-        let mut word = Vec::new();
-        while let Some(byte) = bytes.next_if(|byte| !byte.is_ascii_whitespace()) {
-            let starts_flag_value = first == b'-' && word.ends_with(b"=");
-            let opens_quote = match byte {
-                b'"' => true,
-                b'\'' => first == b'\'' || starts_flag_value,
-                _ => false,
-            };
-            if opens_quote {
-                read_quoted(&mut bytes, byte, &mut word)?;
-            } else {
-                word.push(byte);
-            }
+        if matches!(bytes.peek(), None | Some(b'#')) {
+            return Some(words);
         }
-        words.push(word);
+        words.push(read_word(&mut bytes)?);
     }
+}
+
+/// Reads up to the next unquoted whitespace, and removes the quotes. Returns `None` on an unterminated quote.
+fn read_word(bytes: &mut Peekable<impl Iterator<Item = u8>>) -> Option<Vec<u8>> {
+    let is_flag = bytes.peek() == Some(&b'-');
+    let starts_with_single_quote = bytes.peek() == Some(&b'\'');
+    let mut word = Vec::new();
+    while let Some(byte) = bytes.next_if(|byte| !byte.is_ascii_whitespace()) {
+        let starts_flag_value = is_flag && word.ends_with(b"=");
+        let opens_quote = match byte {
+            b'"' => true,
+            b'\'' => starts_with_single_quote || starts_flag_value,
+            _ => false,
+        };
+        if opens_quote {
+            read_quoted(bytes, byte, &mut word)?;
+        } else {
+            word.push(byte);
+        }
+    }
+    Some(word)
 }
 
 /// Appends the bytes before the closing `quote` to `word`. Returns `None` if the line ends first.

@@ -87,18 +87,16 @@ impl EnvOverrides {
     pub fn apply(&self, config: &mut ClusterConfig, listen: Option<(u16, String)>) -> Result<(), ConfigError> {
         self.apply_timings(config)?;
         let id = self.node()?;
-        let port_override = match listen {
-            Some((port, source)) => Some(PortOverride { port, source }),
-            None => {
-                let port = self.parse_var(PORT, integer_parser(1..=u16::MAX))?;
-                port.map(|port| PortOverride { port, source: PORT.to_owned() })
-            }
-        };
+        let port_override = self.port_override(listen)?;
 
         if let Some(nodes) = self.parse_var(PEERS_JSON, parse_peers_json)? {
             config.nodes = nodes;
             config.origins.record("nodes", PEERS_JSON);
-            ensure_listed(config, id, port_override.as_ref())?;
+            if let Ok(listed) = config.node(id) {
+                warn_if_port_differs(listed, port_override.as_ref());
+            } else {
+                config.nodes.push(loopback_node(id, port_override.as_ref())?);
+            }
             config.nodes.sort_by_key(|node| node.id);
             check_reachable(config, id)?;
         }
@@ -112,6 +110,15 @@ impl EnvOverrides {
         // The configuration was valid before the overrides, so any error is caused by them. Include them in the
         // message.
         config.validate().map_err(|error| ConfigError::Variable(format!("{self}: {error}")))
+    }
+
+    /// Returns the port from `listen`, or else the one from `PORT`.
+    fn port_override(&self, listen: Option<(u16, String)>) -> Result<Option<PortOverride>, ConfigError> {
+        if let Some((port, source)) = listen {
+            return Ok(Some(PortOverride { port, source }));
+        }
+        let port = self.parse_var(PORT, integer_parser(1..=u16::MAX))?;
+        Ok(port.map(|port| PortOverride { port, source: PORT.to_owned() }))
     }
 
     fn apply_timings(&self, config: &mut ClusterConfig) -> Result<(), ConfigError> {
@@ -153,34 +160,30 @@ impl fmt::Display for EnvOverrides {
     }
 }
 
-/// Adds this node at a loopback address if `PEERS_JSON` omits it. Warns if the node is listed with another port.
-fn ensure_listed(
-    config: &mut ClusterConfig,
-    id: NodeId,
-    port_override: Option<&PortOverride>,
-) -> Result<(), ConfigError> {
-    if let Ok(listed) = config.node(id) {
-        let listed_port = listed.http.port();
-        if let Some(PortOverride { port, source }) = port_override
-            && listed_port != *port
-        {
-            log::warn!("node {id}: ignoring port {listed_port} from {PEERS_JSON} because {source} specifies {port}");
-        }
-        return Ok(());
+/// Warns if the override replaces the port that `PEERS_JSON` lists for this node.
+fn warn_if_port_differs(listed: &ConfiguredNode, port_override: Option<&PortOverride>) {
+    let Some(PortOverride { port, source }) = port_override else { return };
+    let id = listed.id;
+    let listed_port = listed.http.port();
+    if listed_port != *port {
+        log::warn!("node {id}: ignoring port {listed_port} from {PEERS_JSON} because {source} specifies {port}");
     }
+}
 
+/// Returns the entry to use for this node if `PEERS_JSON` omits it.
+fn loopback_node(id: NodeId, port_override: Option<&PortOverride>) -> Result<ConfiguredNode, ConfigError> {
     let Some(port_override) = port_override else {
         return Err(variable_error(PORT, "not set; hint: set this node's HTTP port, e.g. PORT=8001"));
     };
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, port_override.port)).into();
-    config.nodes.push(ConfiguredNode { id, http, peer: None });
-    Ok(())
+    Ok(ConfiguredNode { id, http, peer: None })
 }
 
 /// Rejects a loopback address for this node if any of its peers is on another machine.
 fn check_reachable(config: &ClusterConfig, id: NodeId) -> Result<(), ConfigError> {
-    let is_local = |node: &ConfiguredNode| node.http.is_loopback();
-    if config.node(id).is_ok_and(is_local) && !config.nodes.iter().all(is_local) {
+    let is_on_loopback = config.node(id).is_ok_and(|node| node.http.is_loopback());
+    let has_remote_node = config.nodes.iter().any(|node| !node.http.is_loopback());
+    if is_on_loopback && has_remote_node {
         let message = format!(
             "node {id} has no address that other machines can reach; hint: add one, e.g. \
              \"{id}\":\"https://10.0.0.1:8001\""

@@ -168,24 +168,7 @@ impl ClusterConfig {
     /// Fails if the given file is missing, a key is unknown, or the values are inconsistent.
     pub fn load(explicit_path: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
         let Some(path) = resolve_config_path(explicit_path) else { return Ok(ClusterConfig::default()) };
-        let bytes = read_config_file(path)?;
-        let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
-        let text = decode_text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
-        let file: toml::Table =
-            toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
-        let invalid_value = |error| invalid(toml_errors::value_error_message(&text, &error));
-        // This parse only checks the values. Its errors have line numbers, which errors from a table lack.
-        toml::from_str::<ClusterConfig>(&text).map_err(invalid_value)?;
-
-        // Replace timings that were copied from the first release's file with the current defaults.
-        let migrated = legacy_defaults::migrate_legacy_timings(file.clone());
-        let origins = SettingOrigins::from_file(path, &migrated);
-        let mut config: ClusterConfig = migrated.try_into().map_err(invalid_value)?;
-        config.origins = origins;
-        if let Some(warning) = legacy_defaults::replaced_timings_warning(&file, &config) {
-            config.origins.warning = Some(format!("{}: {warning}", path.display()));
-        }
-
+        let mut config = parse_config_file(path)?;
         config.data = expand_tilde(config.data);
         config.secrets = config.secrets.map(expand_tilde);
         config.kept = config.kept.map(expand_tilde);
@@ -320,6 +303,29 @@ impl ClusterConfig {
 fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
     let default_paths = [Path::new(DEFAULT_CONFIG), Path::new(BUNDLE_CONFIG)];
     explicit_path.or_else(|| default_paths.into_iter().find(|path| path.exists()))
+}
+
+/// Reads and parses the file, and records it as the origin of its settings.
+fn parse_config_file(path: &Path) -> Result<ClusterConfig, ConfigError> {
+    let bytes = read_config_file(path)?;
+    let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
+    let text = decode_text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let file: toml::Table =
+        toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
+
+    let invalid_value = |error| invalid(toml_errors::value_error_message(&text, &error));
+    // Check the values against the text first, because errors from converting the table below lack line numbers.
+    toml::from_str::<ClusterConfig>(&text).map_err(invalid_value)?;
+
+    // Replace timings that were copied from the first release's file with the current defaults.
+    let migrated = legacy_defaults::migrate_legacy_timings(file.clone());
+    let origins = SettingOrigins::from_file(path, &migrated);
+    let mut config: ClusterConfig = migrated.try_into().map_err(invalid_value)?;
+    config.origins = origins;
+    if let Some(warning) = legacy_defaults::replaced_timings_warning(&file, &config) {
+        config.origins.warning = Some(format!("{}: {warning}", path.display()));
+    }
+    Ok(config)
 }
 
 fn read_config_file(path: &Path) -> Result<Vec<u8>, ConfigError> {

@@ -31,25 +31,30 @@ const RAFT_TIMING_COUNT: usize = 3;
 /// changed any timing, only the Raft timings are removed, and only if none of those three was changed.
 pub fn migrate_legacy_timings(mut file: Table) -> Table {
     let raft_timings = &LEGACY_TIMINGS[..RAFT_TIMING_COUNT];
-    if are_unchanged(&file, &LEGACY_TIMINGS) {
+    if are_absent_or_legacy(&file, &LEGACY_TIMINGS) {
         remove_timings(&mut file, &LEGACY_TIMINGS);
-    } else if are_unchanged(&file, raft_timings) {
+    } else if are_absent_or_legacy(&file, raft_timings) {
         remove_timings(&mut file, raft_timings);
     }
 
-    // A file that sets only some Raft timings may conflict with the current defaults for the others. Such a file was
-    // valid in the first release, so give the omitted timings their legacy values.
-    if let Some(Value::Table(election)) = file.get_mut("election")
-        && !are_raft_timings_increasing(election)
-    {
-        for (_, key, legacy_value) in raft_timings {
-            election.entry(*key).or_insert(Value::Integer(*legacy_value));
-        }
+    if let Some(Value::Table(election)) = file.get_mut("election") {
+        complete_raft_timings(election);
     }
     file
 }
 
-/// Returns a warning that lists the timings in `file` that `config`, its migrated form, replaced with other values.
+/// Gives the omitted Raft timings their legacy values, if the current defaults would conflict with the timings that
+/// the `[election]` section sets. A file that was valid in the first release thus remains valid.
+fn complete_raft_timings(election: &mut Table) {
+    if are_raft_timings_increasing(election) {
+        return;
+    }
+    for &(_, key, legacy_value) in &LEGACY_TIMINGS[..RAFT_TIMING_COUNT] {
+        election.entry(key).or_insert(Value::Integer(legacy_value));
+    }
+}
+
+/// Returns a warning if the migration changed any timing. `file` is the original, and `config` is the result.
 pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<String> {
     let effective = Table::try_from(config).ok()?;
     let mut settings = Vec::new();
@@ -59,7 +64,9 @@ pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<
         let Some(used) = setting(&effective, section, key).and_then(Value::as_integer) else { continue };
         if written != used {
             settings.push(format!("{key} = {written} (replaced by {used})"));
-            first_replaced.get_or_insert((key, written));
+            if first_replaced.is_none() {
+                first_replaced = Some((key, written));
+            }
         }
     }
 
@@ -74,7 +81,7 @@ pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<
 }
 
 /// Whether each of `timings` is absent from `file` or has its legacy value.
-fn are_unchanged(file: &Table, timings: &[(&str, &str, i64)]) -> bool {
+fn are_absent_or_legacy(file: &Table, timings: &[(&str, &str, i64)]) -> bool {
     timings.iter().all(|&(section, key, legacy_value)| {
         setting(file, section, key).is_none_or(|value| value.as_integer() == Some(legacy_value))
     })

@@ -121,29 +121,41 @@ impl<'a> Assignment<'a> {
     /// Describes the problem in terms of the setting's type. Returns `None` if the parser's message is better.
     fn diagnose(&self) -> Option<String> {
         let Assignment { key, value, .. } = *self;
+        if self.accepts(value) {
+            // The assignment is valid on its own, so the error has another cause.
+            return None;
+        }
         let is_valid_toml = toml::from_str::<Table>(&format!("key = {value}")).is_ok();
         let is_malformed_string = !is_valid_toml && value.starts_with(QUOTES);
-        let is_error_elsewhere = self.accepts(value);
-        if is_error_elsewhere || is_malformed_string {
+        if is_malformed_string {
             return None;
         }
 
         let unquoted = value.trim_matches(QUOTES);
-        if self.accepts("true") {
+        let expects_boolean = self.accepts("true");
+        if expects_boolean {
             return Some(self.diagnose_boolean(unquoted));
         }
-        if self.accepts("1") {
+        let expects_number = self.accepts("1");
+        if expects_number {
             return Some(self.diagnose_number(unquoted));
         }
         if let Some(list) = self.suggest_list(unquoted) {
             return Some(format!("expected a list; hint: write {key} = {list}"));
         }
 
-        if is_valid_toml {
-            // The value has the wrong type, e.g. a number for a path. Quotes can help only if it has none yet.
-            let is_already_quoted = value.contains(QUOTES);
-            return if is_already_quoted { None } else { self.diagnose_missing_quotes(unquoted) };
+        if !is_valid_toml {
+            return self.diagnose_bare_text(unquoted);
         }
+        // The value has the wrong type, e.g. a number for a path. Quotes can help only if the value has none yet.
+        if value.contains(QUOTES) {
+            return None;
+        }
+        self.diagnose_missing_quotes(unquoted)
+    }
+
+    /// Explains text that is not a TOML value at all, as in `strategy = raft`.
+    fn diagnose_bare_text(&self, unquoted: &str) -> Option<String> {
         if let Some(diagnosis) = self.diagnose_missing_quotes(unquoted) {
             return Some(diagnosis);
         }
@@ -197,7 +209,8 @@ impl<'a> Assignment<'a> {
         } else {
             ""
         };
-        if self.accepts("0.5") {
+        let allows_decimals = self.accepts("0.5");
+        if allows_decimals {
             format!("{unquoted} is not a number{unit}; hint: use digits only, with a period as the decimal separator")
         } else {
             format!("{unquoted} is not a whole number{unit}; hint: use digits only")

@@ -128,13 +128,13 @@ fn check_nodes(nodes: &[ConfiguredNode]) -> Result<(), ConfigError> {
                 "invalid node ID {id}: IDs must be unique and nonzero; hint: number the nodes from 1"
             ));
         }
-        check_addresses(node, &mut addresses)?;
+        reserve_addresses(node, &mut addresses)?;
     }
     Ok(())
 }
 
 /// Checks that the node's two addresses conflict neither with each other nor with `used`, and adds them to `used`.
-fn check_addresses(node: &ConfiguredNode, used: &mut BTreeMap<HostAndPort, NodeId>) -> Result<(), ConfigError> {
+fn reserve_addresses(node: &ConfiguredNode, used: &mut BTreeMap<HostAndPort, NodeId>) -> Result<(), ConfigError> {
     let ConfiguredNode { id, http, .. } = node;
     let peer = node.peer_address();
     for address in [http, &peer] {
@@ -240,10 +240,11 @@ fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigErro
 
 fn check_failures(failures: &FailureConfig) -> Result<(), ConfigError> {
     check_range("failures.probability", failures.probability, 0.0..=1.0)?;
-    // Comparisons with NaN are false, so NaN is rejected too.
-    let has_valid_durations = failures.every_s > 0.0 && failures.min_s > 0.0 && failures.max_s >= failures.min_s;
+    let FailureConfig { every_s, min_s, max_s, .. } = *failures;
     let max_duration = SimulateFailureRequest::MAX_DURATION.as_secs_f64();
-    if !has_valid_durations || failures.max_s > max_duration {
+    // Comparisons with NaN are false, so NaN is rejected too.
+    let is_valid = every_s > 0.0 && 0.0 < min_s && min_s <= max_s && max_s <= max_duration;
+    if !is_valid {
         return invalid(format!("[failures] requires every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"));
     }
     Ok(())

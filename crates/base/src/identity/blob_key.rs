@@ -35,10 +35,8 @@ impl BlobKey {
     }
 
     /// Decrypts a blob. Returns `None` if the key is wrong or the blob was modified.
-    pub fn open(&self, mut ciphertext: Vec<u8>) -> Option<Vec<u8>> {
-        let length = self.cipher().open_in_place(zero_nonce(), Aad::empty(), &mut ciphertext).ok()?.len();
-        ciphertext.truncate(length);
-        Some(ciphertext)
+    pub fn open(&self, ciphertext: Vec<u8>) -> Option<Vec<u8>> {
+        self.decrypt(zero_nonce(), ciphertext)
     }
 
     /// Derives the key for mutable metadata that accompanies the immutable blob.
@@ -63,11 +61,15 @@ impl BlobKey {
     /// Decrypts the output of [`seal_with_nonce`](Self::seal_with_nonce).
     pub fn open_with_nonce(&self, ciphertext: &[u8]) -> Option<Vec<u8>> {
         let (nonce, content) = ciphertext.split_at_checked(NONCE_LEN)?;
-        let mut content = content.to_vec();
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-        let length = self.cipher().open_in_place(nonce, Aad::empty(), &mut content).ok()?.len();
-        content.truncate(length);
-        Some(content)
+        self.decrypt(nonce, content.to_vec())
+    }
+
+    /// Decrypts `buffer` in place and removes the authentication tag.
+    fn decrypt(&self, nonce: Nonce, mut buffer: Vec<u8>) -> Option<Vec<u8>> {
+        let plaintext_len = self.cipher().open_in_place(nonce, Aad::empty(), &mut buffer).ok()?.len();
+        buffer.truncate(plaintext_len);
+        Some(buffer)
     }
 
     fn cipher(&self) -> LessSafeKey {

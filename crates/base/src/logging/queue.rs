@@ -53,7 +53,7 @@ impl LogQueue {
     /// Queues one or more complete lines. Never waits for the destination.
     pub fn push(&self, record: Vec<u8>) {
         let shared = self.shared();
-        let mut state = shared.state();
+        let mut state = shared.lock();
         while state.bytes + record.len() > MAX_QUEUED_BYTES {
             let Some(oldest) = state.pop() else { break };
             state.dropped_lines += oldest.split_inclusive(|byte| *byte == b'\n').count();
@@ -68,7 +68,7 @@ impl LogQueue {
     /// Waits up to `timeout` until the records queued so far are written.
     pub fn flush(&self, timeout: Duration) {
         let shared = self.shared();
-        let state = shared.state();
+        let state = shared.lock();
         let pushed = state.pushed;
         let _guard = shared.changed.wait_timeout_while(state, timeout, |state| state.finished < pushed);
     }
@@ -81,7 +81,7 @@ impl LogQueue {
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        self.0.state().is_closed = true;
+        self.0.lock().is_closed = true;
         self.0.changed.notify_all();
     }
 }
@@ -95,15 +95,19 @@ impl QueueState {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, QueueState> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_for_record_or_close(&self) -> MutexGuard<'_, QueueState> {
+        let is_idle = |state: &mut QueueState| state.records.is_empty() && !state.is_closed;
+        self.changed.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs until the queue is closed and empty.
     fn write_records(&self, destination: &mut dyn Write) {
         loop {
-            let state = self.changed.wait_while(self.state(), |state| state.records.is_empty() && !state.is_closed);
-            let mut state = state.unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.wait_for_record_or_close();
             let Some(mut record) = state.pop() else { return };
             let dropped = mem::take(&mut state.dropped_lines);
             // After this write, every record that has left the queue is either written or reported as dropped.
@@ -116,7 +120,7 @@ impl Shared {
             }
             // The reader may have exited, and there is nowhere to report that.
             let _ = destination.write_all(&record).and_then(|()| destination.flush());
-            self.state().finished = finished;
+            self.lock().finished = finished;
             self.changed.notify_all();
         }
     }
@@ -133,7 +137,7 @@ mod tests {
         let total = 2 * MAX_QUEUED_BYTES / 1000;
         (0..total).for_each(|number| queue.push(format!("{number:999}\n").into_bytes()));
         queue.flush(Duration::from_millis(1));
-        assert!(queue.0.0.state().bytes <= MAX_QUEUED_BYTES);
+        assert!(queue.0.0.lock().bytes <= MAX_QUEUED_BYTES);
         drop(queue);
 
         let (mut next, mut gaps) = (0, 0);

@@ -40,20 +40,21 @@ fn bind(address: SocketAddr) -> io::Result<Socket> {
 /// # Errors
 /// Fails if the address is in use or is not local.
 pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
-    let mut result = bind(address);
-    // `is_unbound` in another process may be holding the port for a moment.
-    for _ in 0..BIND_RETRIES {
-        let is_port_taken = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
-        if !is_port_taken {
-            break;
-        }
-        std::thread::sleep(BIND_RETRY_DELAY);
-        result = bind(address);
-    }
-    let socket = result?;
+    let socket = bind_with_retries(address)?;
     // Windows caps the queue at about 200, unless the length is negated (`SOMAXCONN_HINT`).
     socket.listen(if cfg!(windows) { -backlog } else { backlog })?;
     Ok(socket.into())
+}
+
+/// Retries an address that is in use, because [`is_unbound`] in another process may be holding the port for a moment.
+fn bind_with_retries(address: SocketAddr) -> io::Result<Socket> {
+    for _ in 0..BIND_RETRIES {
+        match bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => std::thread::sleep(BIND_RETRY_DELAY),
+            result => return result,
+        }
+    }
+    bind(address)
 }
 
 /// Whether `address` is a loopback address on which no socket of this machine listens. Briefly binds the port to find
@@ -106,12 +107,13 @@ pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 /// Fails like [`std::net::TcpStream::connect_timeout`].
 pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
     if CHECKS_OVERDUE_CONNECTIONS && address.ip().is_loopback() {
-        match std::net::TcpStream::connect_timeout(&address, LOOPBACK_CONNECT_TIMEOUT) {
-            Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error),
-            Err(_) if is_unbound(address) => return Err(ErrorKind::ConnectionRefused.into()),
-            // The connection is overdue, but the port is bound. Try again below, with the full timeout.
-            Err(_) => {}
-            Ok(stream) => return Ok(stream),
+        let quick_attempt = std::net::TcpStream::connect_timeout(&address, LOOPBACK_CONNECT_TIMEOUT);
+        let is_overdue = quick_attempt.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+        if !is_overdue {
+            return quick_attempt;
+        }
+        if is_unbound(address) {
+            return Err(ErrorKind::ConnectionRefused.into());
         }
     }
     std::net::TcpStream::connect_timeout(&address, timeout)

@@ -20,67 +20,75 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
         return Some(("Raft's timeout", "won Raft's election by timeout".to_owned()));
     };
     let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
-    let is_rival = |standing: &&CandidateStatus| *standing != winner && is_eligible(result, standing, winner);
-    let rivals: Vec<_> = result.standings.iter().filter(is_rival).collect();
+    let rivals: Vec<_> = result.standings.iter().filter(|candidate| is_rival(result, candidate, winner)).collect();
 
-    if !was_ranked(result) {
-        // The winner received a leadership transfer. Its load explains that only if it beats every rival without a tie,
-        // because equal loads never cause a transfer.
-        let is_best = rivals.iter().all(|rival| has_better_merit(winner, rival) && winner.load != rival.load);
-        if result.cause == ElectionCause::Preferred || !is_best {
-            return Some(("transfer", format!("was chosen by node {caller}")));
-        }
-        return Some(explain_by_load(result, winner, &rivals));
+    if was_nominated_by_rank(result) {
+        return Some(explain_nomination(result, winner, &rivals));
     }
 
-    // Check whether the winner won although a rival ranked higher.
-    if let Some(top_rival) = ranked_above(result, winner).find(is_rival) {
+    // The winner received a leadership transfer. Equal loads never cause a transfer, so the loads explain it only if
+    // the winner beats every rival without a tie.
+    let beats_rivals = rivals.iter().all(|rival| has_better_merit(winner, rival) && winner.load != rival.load);
+    if beats_rivals && result.cause != ElectionCause::Preferred {
+        return Some(explain_by_load(result, winner, &rivals));
+    }
+    Some(("transfer", format!("was chosen by node {caller}")))
+}
+
+/// Explains why an election round nominated the winner.
+fn explain_nomination(
+    result: &ElectionResult,
+    winner: &CandidateStatus,
+    rivals: &[&CandidateStatus],
+) -> (&'static str, String) {
+    // The winner may have been nominated although a rival ranked higher.
+    if let Some(top_rival) = ranked_above(result, winner).find(|candidate| is_rival(result, candidate, winner)) {
         if result.campaign == Some(CampaignKind::Initialise) {
-            return Some(("started with --bootstrap", "was started with --bootstrap".to_owned()));
+            return ("started with --bootstrap", "was started with --bootstrap".to_owned());
         }
         let node = top_rival.member.node;
-        return Some((
+        return (
             "next in rank",
             format!("was next in rank after node {node}, which could not reach or win a majority"),
-        ));
+        );
     }
 
     // The winner ranked first. A rival with a better merit can only have lost by its log or by the preference.
     let better_rivals: Vec<_> = rivals.iter().filter(|rival| has_better_merit(rival, winner)).collect();
     if let Some(rival) = better_rivals.iter().find(|rival| !is_lagging(result, rival)) {
-        return Some(("preferred node", format!("was the preferred node (load {} vs. {})", winner.load, rival.load)));
+        return ("preferred node", format!("was the preferred node (load {} vs. {})", winner.load, rival.load));
     }
     if let Some(rival) = better_rivals.first() {
         let node = rival.member.node;
-        return Some((
+        return (
             "more recent log",
             format!("had a more recent log than node {node}, and logs rank before load and ID"),
-        ));
+        );
     }
-    Some(explain_by_load(result, winner, &rivals))
+    explain_by_load(result, winner, rivals)
 }
 
 /// Says in a few words why `candidate` ranks below a node whose load is not lower, e.g. "shorter log". Returns `None`
 /// if the loads explain its rank, or if the ranking did not decide the election.
 pub fn explain_rank(result: &ElectionResult, candidate: &CandidateStatus) -> Option<&'static str> {
-    if !was_ranked(result) {
+    if !was_nominated_by_rank(result) {
         return None;
     }
     // Of the nodes that rank higher, take the one that looks worst: the highest load, and then the highest ID. If even
     // that node has a lower load than the candidate, there is nothing to explain.
-    let other = ranked_above(result, candidate).max_by_key(|other| (other.load, other.member.node))?;
-    if other.load < candidate.load {
+    let outranking = ranked_above(result, candidate).max_by_key(|status| (status.load, status.member.node))?;
+    if outranking.load < candidate.load {
         return None;
     }
-    if is_lagging(result, candidate) && !is_lagging(result, other) {
+    if is_lagging(result, candidate) && !is_lagging(result, outranking) {
         // Raft compares the terms of the last entries first, so a longer log can be the older one.
-        let is_shorter = candidate.last_log.length < other.last_log.length;
+        let is_shorter = candidate.last_log.length < outranking.last_log.length;
         return Some(if is_shorter { "shorter log" } else { "older log" });
     }
-    if candidate.state != NodeState::Active && other.state == NodeState::Active {
+    if candidate.state != NodeState::Active && outranking.state == NodeState::Active {
         return Some("not active");
     }
-    Some(if has_better_merit(other, candidate) { "higher ID" } else { "less preferred" })
+    Some(if has_better_merit(outranking, candidate) { "higher ID" } else { "less preferred" })
 }
 
 /// Explains a win for which the load and the ID suffice.
@@ -105,7 +113,7 @@ fn explain_by_load(
 
 /// Whether the winner was nominated by rank. After a leadership transfer or Raft's election timeout it was not: the
 /// winner collected the standings only after it had won.
-fn was_ranked(result: &ElectionResult) -> bool {
+fn was_nominated_by_rank(result: &ElectionResult) -> bool {
     let was_election_round = result.caller.is_some() && !result.cause.is_leadership_transfer();
     // A campaign proves a nomination even if the cause is a transfer, because a failed transfer leads to an election.
     result.campaign.is_some() || was_election_round
@@ -141,7 +149,10 @@ fn is_lagging(result: &ElectionResult, candidate: &CandidateStatus) -> bool {
 }
 
 /// Whether the candidate's state and role let it compete with the winner.
-fn is_eligible(result: &ElectionResult, candidate: &CandidateStatus, winner: &CandidateStatus) -> bool {
+fn is_rival(result: &ElectionResult, candidate: &CandidateStatus, winner: &CandidateStatus) -> bool {
+    if candidate == winner {
+        return false;
+    }
     let was_coordinator = result.vacancy.is_some_and(|vacancy| vacancy.node == candidate.member.node);
     // `finding` is a node's verdict on the previous coordinator. That coordinator reports one of these two verdicts on
     // itself while it is still the Raft leader, and a leader cannot campaign.

@@ -111,8 +111,8 @@ impl LedgerWriteCommand {
         }
     }
 
-    /// Returns whether the write opens an image or revokes a right to one. Such writes may exceed the ledger's size
-    /// limit by a margin, so that users can still view images and revoke access when the ledger is full.
+    /// Returns whether the write counts as a view for the ledger's size limit, which views may exceed by a margin.
+    /// Revocations count too, so that users can both open images and revoke access when the ledger is full.
     pub fn is_view(&self) -> bool {
         match &self.request {
             LedgerRequest::Image(command) => {

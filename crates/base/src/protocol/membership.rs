@@ -210,7 +210,8 @@ impl MembershipChangeRequest {
                 let Some(address) = &self.address else { return false };
                 // During a replacement, the old and the new incarnation may both be listed.
                 let [member] = incarnations.as_slice() else { return false };
-                member.role == MemberRole::Voter && member.address == address.to_string() && !members.is_changing
+                let is_voter_at_address = member.role == MemberRole::Voter && member.address == address.to_string();
+                is_voter_at_address && !members.is_changing
             }
         }
     }

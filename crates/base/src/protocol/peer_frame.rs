@@ -106,9 +106,10 @@ pub enum PeerTrafficClass {
     Raft(RaftConnectionKind),
     /// Handshake only. The leader uses it to identify the node at an address before adding that node as a member.
     Admission,
-    /// Blob replication requests.
+    /// Requests to replicate blobs, the files *kept* for users.
     Kept,
-    /// Blob chunks. Separate from replication requests, which wait for the chunks and must not block them.
+    /// The *pieces* (chunks) of blobs. Replication requests wait for these chunks, and would block them on a shared
+    /// connection.
     Pieces,
 }
 
@@ -240,16 +241,18 @@ pub enum HandshakeRejection {
         /// The dialing node.
         caller: MemberId,
     },
-    /// The node has stale data: its directory was rolled back, losing votes and entries that it had acknowledged. The
-    /// leader notifies the node, which then rejects its own incoming connections with this reason.
+    /// A node has stale data: its directory was rolled back, losing votes and entries that it had acknowledged.
+    ///
+    /// Either side may be the stale one. First the leader rejects a stale dialer, which tells that node of the problem.
+    /// From then on, the stale node also rejects the nodes that dial it.
     // The node's address is not known here, so the suggested command has the placeholder ADDRESS.
     #[error("{}", StaleData { has: *.has, had: *.had }.recovery_message(.caller.node, "ADDRESS"))]
     OldCopy {
-        /// The node with stale data.
+        /// The node with stale data. Unlike in the other variants, this may be the listener.
         caller: MemberId,
-        /// The last log position in the stale data.
+        /// Where the node's log ends now.
         has: LogPosition,
-        /// The last log position that the node had acknowledged to the leader.
+        /// Where the log ended before the rollback, as acknowledged to the leader.
         had: LogPosition,
     },
     /// A different incarnation of the node is listening at this address.

@@ -9,6 +9,8 @@
 //!
 //! An image's *wrap* is the part of its header that only nodes can decrypt. It holds the image's *terms*: the owner,
 //! the initial rights and the expiry.
+//!
+//! In field names, `pictures` are images, `until` is an expiry time, and `left` counts the remaining views.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +97,7 @@ pub enum ShareLinkAction {
         /// The link's new state. `pictures` lists only the images to add.
         link: NewShareLink,
         change: ShareLinkChange,
-        /// The per-user blob quota configured on the receiving node.
+        /// The per-user blob quota configured on the receiving node. `Make` calls the same value `most_bytes`.
         max_bytes: u64,
     },
 }

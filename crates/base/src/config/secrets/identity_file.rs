@@ -196,7 +196,7 @@ impl UserIdentityFile {
         passphrase: &Passphrase,
     ) -> Result<PassphraseEncryptedSecret, SecretsError> {
         let salt: [u8; SALT_BYTES] = random_bytes()?;
-        let encrypted = PassphraseEncryptedSecret {
+        let parameters = PassphraseEncryptedSecret {
             memory_kib: MEMORY_KIB,
             passes: PASSES,
             lanes: LANES,
@@ -205,19 +205,19 @@ impl UserIdentityFile {
             sealed: String::new(),
         };
         // These parameters are valid, so derivation fails only if memory runs out, which has no error of its own.
-        let (key, nonce) = encrypted.derive_key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
+        let (key, nonce) = parameters.derive_key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
         let mut sealed = secret.to_vec();
         key.seal_in_place_append_tag(nonce, Aad::from(self.associated_data()), &mut sealed)
             .expect("secret is below the 64 GiB AES-GCM limit");
-        Ok(PassphraseEncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..encrypted })
+        Ok(PassphraseEncryptedSecret { sealed: BASE64_STANDARD.encode(sealed), ..parameters })
     }
 
     fn decrypt(&self, encrypted: &PassphraseEncryptedSecret, passphrase: &str) -> Option<Vec<u8>> {
         let (key, nonce) = encrypted.derive_key(passphrase)?;
-        let mut sealed = BASE64_STANDARD.decode(&encrypted.sealed).ok()?;
-        let length = key.open_in_place(nonce, Aad::from(self.associated_data()), &mut sealed).ok()?.len();
-        sealed.truncate(length);
-        Some(sealed)
+        let mut buffer = BASE64_STANDARD.decode(&encrypted.sealed).ok()?;
+        let plaintext_len = key.open_in_place(nonce, Aad::from(self.associated_data()), &mut buffer).ok()?.len();
+        buffer.truncate(plaintext_len);
+        Some(buffer)
     }
 
     fn associated_data(&self) -> Vec<u8> {

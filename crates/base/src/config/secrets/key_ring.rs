@@ -113,6 +113,7 @@ fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
     // A cluster's first key has no entry until the first rotation.
     ring.get_or_insert(previous_key.id(), modified_ms(&path)?);
+    // Copy the previous key's secret into the ring, before `cluster.key` is overwritten.
     let mut ring = ring.with_current(previous_key);
 
     let new_key = ClusterKeyBytes(files::random_bytes()?);
@@ -161,39 +162,53 @@ pub fn export(directory: &Path) -> Result<(String, String), SecretsError> {
 /// # Errors
 /// Fails if the files are malformed or share no key with this ring, or on an I/O error.
 pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
-    let path = directory.join(CLUSTER_KEY_FILE);
-    let rejected = |reason: &str| import_error(directory, reason);
-    let other = KeyRingFile::parse(current, old).ok_or_else(|| rejected("that are damaged"))?;
-    let directory = SecretDirectory::open(directory)?;
+    let other = KeyRingFile::parse(current, old).ok_or_else(|| import_error(directory, "that are damaged"))?;
+    let secrets = SecretDirectory::open(directory)?;
 
-    // The directory may be read-only, so the first pass takes no lock. If it finds a change, a second pass repeats the
-    // merge under the lock and writes the result.
-    let mut lock = None;
-    loop {
-        let previous_key = read_cluster_key(&path)?;
-        let own = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?.with_current(previous_key.clone());
-        let mut merged = own.merge(&other).ok_or_else(|| rejected("of another cluster"))?;
-        let current_key = merged.newest_secret().unwrap_or(&previous_key).clone();
-        if merged == own && current_key == previous_key {
-            return Ok(current_key.id());
-        }
-        if lock.is_none() {
-            lock = Some(directory.lock()?);
-            continue;
-        }
-        if merged.keys.len() > MAX_KEYS {
-            return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
-        }
+    // The directory may be read-only, so take the lock only if there is something to write.
+    let preview = plan_import(directory, &other)?;
+    if preview.changes_nothing {
+        return Ok(preview.current_key.id());
+    }
 
-        // The current key's secret is stored only in `cluster.key`.
-        let current_entry = merged.get_or_insert(current_key.id(), UNKNOWN_CREATION_MS);
-        current_entry.secret = None;
-        merged.sorted().write(&directory)?;
-        if current_key != previous_key {
-            directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
-        }
+    // Plan again under the lock, because another process may have changed the files.
+    let _lock = secrets.lock()?;
+    let ImportPlan { mut merged, previous_key, current_key, changes_nothing } = plan_import(directory, &other)?;
+    if changes_nothing {
         return Ok(current_key.id());
     }
+    if merged.keys.len() > MAX_KEYS {
+        return Err(SecretsError::TooManyKeys { path: secrets.path(OLD_KEYS_FILE), limit: MAX_KEYS });
+    }
+
+    // The current key's secret is stored only in `cluster.key`.
+    let current_entry = merged.get_or_insert(current_key.id(), UNKNOWN_CREATION_MS);
+    current_entry.secret = None;
+    merged.sorted().write(&secrets)?;
+    if current_key != previous_key {
+        secrets.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
+    }
+    Ok(current_key.id())
+}
+
+/// The result of an import, before anything is written.
+struct ImportPlan {
+    merged: KeyRingFile,
+    /// The key in `cluster.key` before the import.
+    previous_key: ClusterKeyBytes,
+    /// The key in `cluster.key` after the import.
+    current_key: ClusterKeyBytes,
+    changes_nothing: bool,
+}
+
+/// Reads the ring in `directory`, and merges it with `other` in memory.
+fn plan_import(directory: &Path, other: &KeyRingFile) -> Result<ImportPlan, SecretsError> {
+    let previous_key = read_cluster_key(&directory.join(CLUSTER_KEY_FILE))?;
+    let own = KeyRingFile::read(&directory.join(OLD_KEYS_FILE))?.with_current(previous_key.clone());
+    let merged = own.merge(other).ok_or_else(|| import_error(directory, "of another cluster"))?;
+    let current_key = merged.newest_secret().unwrap_or(&previous_key).clone();
+    let changes_nothing = merged == own && current_key == previous_key;
+    Ok(ImportPlan { merged, previous_key, current_key, changes_nothing })
 }
 
 fn import_error(directory: &Path, reason: &str) -> SecretsError {
@@ -392,10 +407,11 @@ impl KeyRingFile {
     /// Completes the ring with its current key, so that every key has a secret or is retired.
     fn with_current(mut self, current: ClusterKeyBytes) -> KeyRingFile {
         let id = current.id();
-        let original_count = self.keys.len();
-        // Drop the ID of a key that an interrupted command never wrote to `cluster.key`.
-        self.keys.retain(|key| key.is_old_or_retired() || key.id == id);
-        let was_interrupted = self.keys.len() < original_count;
+        // Rotation and import record a new key's ID before they write its secret to `cluster.key`. An interruption
+        // between the two steps leaves an orphaned entry, whose secret is in neither file.
+        let is_orphan = |key: &KeyRingFileEntry| key.id != id && !key.is_old_or_retired();
+        let was_interrupted = self.keys.iter().any(is_orphan);
+        self.keys.retain(|key| !is_orphan(key));
         self.repair_timestamps();
 
         let entry = self.get_or_insert(id, UNKNOWN_CREATION_MS);
@@ -403,7 +419,7 @@ impl KeyRingFile {
         entry.secret = if entry.retired_ms.is_none() { Some(HexClusterKey { key: current }) } else { None };
 
         // `import` chooses the newest key, so the current key must be the newest to stay current. But if an interrupted
-        // command was replacing that key, it must not move ahead of its successors.
+        // command was replacing the current key, that key keeps its timestamp, so that its successors remain newer.
         if !was_interrupted {
             self.make_newest(id);
         }

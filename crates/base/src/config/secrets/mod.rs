@@ -185,20 +185,26 @@ pub fn load_or_create_with_addresses(
     }
     // If there is no certificate at all, no node trusts a CA yet, so generate one. This may overwrite a CA key that an
     // interrupted first start left without its certificate.
-    if !directory.names()?.iter().any(|name| name.ends_with(".pem")) {
+    let has_any_certificate = directory.names()?.iter().any(|name| name.ends_with(".pem"));
+    if !has_any_certificate {
         let ca = CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?;
         ca.store(&directory)?;
     }
-    if needs_certificate(&directory, node, addresses) {
-        // A certificate names only hosts.
-        let unused_port = 0;
-        let hosts: Vec<HostAndPort> =
-            addresses.iter().map(|address| SocketAddr::new(*address, unused_port).into()).collect();
-        let ca = CertificateAuthority::load(&directory)?;
-        let certificate = ca.issue(node, &hosts, CertificateValidity::for_node(now_s()))?;
-        certificate.store(&directory, node)?;
+    if should_issue_certificate(&directory, node, addresses) {
+        issue_certificate(&directory, node, addresses)?;
     }
     load(&directory, node)
+}
+
+/// Issues the node's certificate with the CA in `directory`, and stores it there.
+fn issue_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> Result<(), SecretsError> {
+    // A certificate names only hosts.
+    let unused_port = 0;
+    let hosts: Vec<HostAndPort> =
+        addresses.iter().map(|address| SocketAddr::new(*address, unused_port).into()).collect();
+    let ca = CertificateAuthority::load(directory)?;
+    let certificate = ca.issue(node, &hosts, CertificateValidity::for_node(now_s()))?;
+    certificate.store(directory, node)
 }
 
 /// Provisions secrets for a node that joins a local cluster with a separate directory. Issues a certificate from the
@@ -211,24 +217,26 @@ pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> 
     if !has_ca_key(cluster_dir) && !is_provisioned() {
         return Err(SecretsError::NoCluster { path: cluster_dir.to_owned() });
     }
+    // Nothing needs to be copied if the node shares the cluster's directory, or has joined before.
     if cluster_dir == node_dir || is_provisioned() {
         return load_or_create(node_dir, node);
     }
-    let cluster_dir = SecretDirectory::open(cluster_dir)?;
-    let node_dir = SecretDirectory::create(node_dir)?;
-    let cluster_path = cluster_dir.path("");
-    // Importing keys may take the directory's lock, so it must happen before the lock is taken here.
-    key_ring::copy_or_import(&cluster_path, &node_dir)?;
-    let _lock = node_dir.lock()?;
-    let ca = CertificateAuthority::load(&cluster_dir)?;
+
+    let source = SecretDirectory::open(cluster_dir)?;
+    let destination = SecretDirectory::create(node_dir)?;
+    let source_path = source.path("");
+    // Importing keys may take the destination's lock, so it must happen before the lock is taken here.
+    key_ring::copy_or_import(&source_path, &destination)?;
+    let _lock = destination.lock()?;
+    let ca = CertificateAuthority::load(&source)?;
     let extra_hosts = [];
     let certificate = ca.issue(node, &extra_hosts, CertificateValidity::for_node(now_s()))?;
-    certificate.store(&node_dir, node)?;
+    certificate.store(&destination, node)?;
     // Copy the CA certificate last: its presence marks the directory as complete.
     for name in [ADMIN_TOKEN_FILE, CA_CERT_FILE] {
-        bundles::copy_secret(&cluster_dir, &node_dir, name)?;
+        bundles::copy_secret(&source, &destination, name)?;
     }
-    load(&node_dir, node)
+    load(&destination, node)
 }
 
 /// Returns whether `directory` contains the CA key, which lets nodes issue their own certificates.
@@ -281,7 +289,7 @@ fn load(directory: &SecretDirectory, node: NodeId) -> Result<NodeSecrets, Secret
 
 /// Returns whether the node's certificate is missing, expires soon or does not cover `addresses`. Always false without
 /// the CA key, which is required for issuing.
-fn needs_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
+fn should_issue_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpAddr]) -> bool {
     const RENEWAL_WINDOW_S: u64 = 30 * node_certificate::SECS_PER_DAY;
     if !directory.has(CA_KEY_FILE) {
         return false;
