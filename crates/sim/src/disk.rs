@@ -118,6 +118,22 @@ impl SimDisk {
         self.write_count - self.pending.len() as u64
     }
 
+    fn persist_oldest_write(&mut self) {
+        let write = self.pending.pop_front().unwrap();
+        self.synced.apply(write);
+    }
+
+    /// Saves the entries that a purge is about to remove, provided that they are known to be committed.
+    fn save_purged_for_checker(&mut self, up_to: LogId) {
+        // If the log lacks `up_to`, a snapshot replaces the entire log, including entries that were never committed.
+        if !self.visible.contains(up_to) {
+            return;
+        }
+        for (_, entry) in self.visible.entries.range(..=up_to.index()) {
+            self.purged.push(entry.clone());
+        }
+    }
+
     /// Schedules a slow sync and returns the time until it completes, or `None` if the disk is not slow. As in the real
     /// log, all writes that arrive during one sync share the next.
     fn schedule_slow_sync(&mut self) -> Option<Duration> {
@@ -166,8 +182,7 @@ impl SharedSimDisk {
         let unsynced = disk.pending.len();
         let surviving = disk.rng.random_range(0..=unsynced);
         for _ in 0..surviving {
-            let write = disk.pending.pop_front().unwrap();
-            disk.synced.apply(write);
+            disk.persist_oldest_write();
         }
         disk.pending.clear();
         disk.slow_syncs.clear();
@@ -248,14 +263,8 @@ impl SimRaftLog {
         if disk.epoch != self.epoch {
             return None;
         }
-        // A purge up to an entry of this log removes only committed entries, so keep those for the checker. Any other
-        // purge means that a snapshot replaces the entire log, including entries that were never committed.
-        if let RaftLogWrite::Purge(up_to) = &write
-            && disk.visible.contains(*up_to)
-        {
-            let purged: Vec<Entry> =
-                disk.visible.entries.range(..=up_to.index()).map(|(_, entry)| entry.clone()).collect();
-            disk.purged.extend(purged);
+        if let RaftLogWrite::Purge(up_to) = &write {
+            disk.save_purged_for_checker(*up_to);
         }
         // A stall is measured from the first write that has to wait for it.
         if disk.stalled_since.is_some() && !disk.is_syncing() {
@@ -291,9 +300,11 @@ impl SimRaftLog {
             return false;
         }
         // A lossy disk reports success too, but leaves the writes pending.
-        while disk.fsync_mode == FsyncMode::Durable && disk.synced_sequence() < buffered.sequence {
-            let write = disk.pending.pop_front().unwrap();
-            disk.synced.apply(write);
+        if disk.fsync_mode == FsyncMode::Lossy {
+            return true;
+        }
+        while disk.synced_sequence() < buffered.sequence {
+            disk.persist_oldest_write();
         }
         true
     }

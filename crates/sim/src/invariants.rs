@@ -85,6 +85,11 @@ pub struct RaftNodeObservation {
 }
 
 impl RaftNodeObservation {
+    /// Whether the log has an entry with this index and term.
+    fn contains(&self, id: LogId) -> bool {
+        self.log.get(&id.index()).is_some_and(|entry| entry.log_id == id)
+    }
+
     /// Returns the number of entries that exist only in the node's snapshot.
     fn purged_length(&self) -> u64 {
         self.purged.map_or(0, |id| id.index() + 1)
@@ -179,7 +184,7 @@ impl InvariantChecker {
         for (member, node) in nodes {
             // The commit position says something about the log only if the log contains that entry.
             if let Some((last_committed, vote_term)) = node.committed
-                && node.log.get(&last_committed.index()).is_some_and(|entry| entry.log_id == last_committed)
+                && node.contains(last_committed)
             {
                 for (_, entry) in node.log.range(..=last_committed.index()) {
                     self.record_committed(*member, entry, vote_term)?;
@@ -255,14 +260,11 @@ impl InvariantChecker {
 fn check_log_matching(nodes: &[(MemberId, RaftNodeObservation)]) -> Result<(), InvariantViolation> {
     for (position, (first_id, first)) in nodes.iter().enumerate() {
         for (second_id, second) in &nodes[position + 1..] {
-            // Walk backwards. From the last entry with the same index and term, the logs must be identical.
-            let mut has_common_entry = false;
-            for (index, entry) in first.log.iter().rev() {
+            // The logs must be identical up to the last entry that has the same index and term in both.
+            let Some(last_common) = first.log.values().rfind(|entry| second.contains(entry.log_id)) else { continue };
+            for (index, entry) in first.log.range(..=last_common.log_id.index()).rev() {
                 let Some(actual) = second.log.get(index) else { continue };
-                if entry.log_id == actual.log_id {
-                    has_common_entry = true;
-                }
-                if has_common_entry && entry != actual {
+                if entry != actual {
                     let details =
                         format!("{first_id} and {second_id} differ before a common entry: {entry:?}, {actual:?}");
                     return Err(InvariantViolation::new(RaftInvariant::LogMatching, details));

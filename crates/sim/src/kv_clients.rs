@@ -153,7 +153,7 @@ impl SimClients {
         world.random(|rng| followers.choose(rng).map(|(index, _)| *index))
     }
 
-    /// Retries a call, usually against a node in the leader state, until it gets a response or times out.
+    /// Retries a call until the call gets a response or times out.
     async fn call_with_retries(&self, number: u64, request: &KvRequest) -> Option<KvResponse> {
         let world = &self.cluster.world;
         let start = now();
@@ -162,18 +162,24 @@ impl SimClients {
             attempts += 1;
             let fresh_id = (number << 32) | attempts;
             let id = if self.bug == InjectedClientBug::FreshIdOnRetry { fresh_id } else { number };
-            let random_node = world.random(|rng| rng.random_range(world.slots()));
-            let is_misdirected = world.random(|rng| rng.random_bool(MISDIRECTED_SHARE));
-            let index = match world.leader() {
-                Some((leader, _)) if !is_misdirected => leader,
-                _ => random_node,
-            };
+            let index = self.choose_target();
             if let Ok(Some(response)) = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, id, request)).await {
                 return Some(response);
             }
             SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(5_000..30_000)))).await;
         }
         None
+    }
+
+    /// Chooses the node for an attempt: usually the leader, otherwise a random node.
+    fn choose_target(&self) -> usize {
+        let world = &self.cluster.world;
+        let random_node = world.random(|rng| rng.random_range(world.slots()));
+        let is_misdirected = world.random(|rng| rng.random_bool(MISDIRECTED_SHARE));
+        match world.leader() {
+            Some((leader, _)) if !is_misdirected => leader,
+            _ => random_node,
+        }
     }
 
     /// Completes a write and then a linearizable read, as a client that reaches only `nodes`. Never gives up.
@@ -236,8 +242,8 @@ impl SimClients {
         is_alive && self.cluster.inspect(index, |core| core.has_failed()) == Some(false)
     }
 
-    /// Whether the node would forward a request to an outdated leader. The election runs on top of Raft, so it can
-    /// learn before Raft does that the leader (the coordinator) is gone or has been replaced.
+    /// Whether the node would forward a request to an outdated leader. The node's election core, which calls the leader
+    /// the coordinator, can notice a failed or replaced leader before the node's Raft instance does.
     fn follows_deposed_leader(&self, index: usize, group: &RaftGroup<SimRuntime>) -> bool {
         let view = group.view();
         let coordinator = self.cluster.inspect(index, |core| core.election.coordinator()).flatten();

@@ -50,28 +50,35 @@ struct IndeterminateWrite<'a> {
     is_placed: bool,
 }
 
+impl IndeterminateWrite<'_> {
+    /// Whether the write could have created `revision`, in a log entry no later than `max_commit`.
+    fn could_create(&self, revision: u64, max_commit: u64) -> bool {
+        self.after_commit < max_commit && self.revision.is_none_or(|known| known == revision)
+    }
+}
+
 /// A dead end in the search, given the writes chosen so far.
 struct LinearizationDeadEnd {
     /// The position reached in the completed calls.
     position: usize,
     error: LinearizabilityError,
     /// The keys that caused the conflict. Any choice that leaves their history unchanged reaches the same conflict.
-    keys: BTreeSet<Bytes>,
+    conflict_keys: BTreeSet<Bytes>,
 }
 
 impl LinearizationDeadEnd {
     /// The dead end of a candidate that fails right at its gap. It has no message, because `fill_gap` reports a
     /// candidate's message only if the replay got past the gap.
-    fn at_gap(position: usize, keys: BTreeSet<Bytes>) -> LinearizationDeadEnd {
-        LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), keys }
+    fn at_gap(position: usize, conflict_keys: BTreeSet<Bytes>) -> LinearizationDeadEnd {
+        LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), conflict_keys }
     }
 }
 
-/// A write that failed to fill a gap.
-struct RejectedWriteCandidate {
-    keys: BTreeSet<Bytes>,
-    /// The write's keys, plus those of the resulting conflict.
-    conflict_keys: BTreeSet<Bytes>,
+/// A conflict that depends on which candidate was chosen.
+struct DependentConflict {
+    candidate_keys: BTreeSet<Bytes>,
+    /// The candidate's keys, plus the conflict keys of its dead end.
+    blamed_keys: BTreeSet<Bytes>,
 }
 
 /// The conflicts of the candidates that failed to fill one gap.
@@ -81,7 +88,7 @@ struct GapConflicts {
     /// so any other write that leaves those keys alone reaches the same dead end.
     independent: Vec<BTreeSet<Bytes>>,
     /// The candidates that touched a conflict key of their dead end, or that are placed in an earlier gap.
-    rejected: Vec<RejectedWriteCandidate>,
+    dependent: Vec<DependentConflict>,
 }
 
 impl GapConflicts {
@@ -90,8 +97,8 @@ impl GapConflicts {
         if conflict_keys.is_disjoint(&keys) {
             self.independent.push(conflict_keys);
         } else {
-            let all_keys = conflict_keys.union(&keys).cloned().collect();
-            self.rejected.push(RejectedWriteCandidate { keys, conflict_keys: all_keys });
+            let blamed_keys = conflict_keys.union(&keys).cloned().collect();
+            self.dependent.push(DependentConflict { candidate_keys: keys, blamed_keys });
         }
     }
 
@@ -101,12 +108,12 @@ impl GapConflicts {
     }
 
     /// Returns the keys that explain why every candidate failed: those of the independent conflicts, and those of each
-    /// rejected candidate that the independent conflicts do not already rule out.
+    /// dependent conflict whose candidate the independent conflicts do not already rule out.
     fn responsible_keys(&self) -> BTreeSet<Bytes> {
         let mut keys = BTreeSet::new();
-        for candidate in &self.rejected {
-            if !self.rules_out(&candidate.keys) {
-                keys.extend(candidate.conflict_keys.iter().cloned());
+        for conflict in &self.dependent {
+            if !self.rules_out(&conflict.candidate_keys) {
+                keys.extend(conflict.blamed_keys.iter().cloned());
             }
         }
         keys.extend(self.independent.iter().flatten().cloned());
@@ -139,16 +146,7 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
     check_one_revision_per_commit(&completed)?;
 
     let mut indeterminate = find_indeterminate_writes(history, lower_bounds);
-    let mut summary = CallHistoryStats { unknown: indeterminate.len(), ..CallHistoryStats::default() };
-    for CompletedKvCall { call, response } in &completed {
-        if call.request.is_read() {
-            summary.reads += 1;
-        } else if response.payload.is_change() {
-            summary.changes += 1;
-        } else {
-            summary.rejections += 1;
-        }
-    }
+    let mut summary = CallHistoryStats { unknown: indeterminate.len(), ..count_completed_calls(&completed) };
 
     let writes: Vec<_> = indeterminate.iter().map(|write| write.operations).collect();
     let constraints = InferredWriteConstraints::from_history(
@@ -171,6 +169,20 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
             Err(LinearizabilityError(format!("undecided after {MAX_ATTEMPTS} attempts: {}", error.0)))
         }
     }
+}
+
+fn count_completed_calls(completed: &[CompletedKvCall<'_>]) -> CallHistoryStats {
+    let mut summary = CallHistoryStats::default();
+    for CompletedKvCall { call, response } in completed {
+        if call.request.is_read() {
+            summary.reads += 1;
+        } else if response.payload.is_change() {
+            summary.changes += 1;
+        } else {
+            summary.rejections += 1;
+        }
+    }
+    summary
 }
 
 /// Returns the writes without a response. `lower_bounds` has the lower bound on each call's commit index.
@@ -245,18 +257,18 @@ impl HistoryReplaySearch<'_> {
             if model.revision < revision_before {
                 return self.fill_gap(position, &model);
             }
-            let is_past_revision = model.revision > revision_before;
+            let is_model_ahead = model.revision > revision_before;
             let actual = model.execute(&call.request);
-            if is_past_revision || actual != response.payload {
+            if is_model_ahead || actual != response.payload {
                 // The model's revision does not depend on which writes were placed, so no key can explain a wrong one.
-                let keys = if is_past_revision {
+                let conflict_keys = if is_model_ahead {
                     BTreeSet::new()
                 } else {
                     find_conflict_keys(&call.request, &actual, &response.payload)
                 };
                 let message =
                     format!("{call:?}: at this position the model returns {actual:?} at revision {}", model.revision);
-                return Err(LinearizationDeadEnd { position, error: LinearizabilityError(message), keys });
+                return Err(LinearizationDeadEnd { position, error: LinearizabilityError(message), conflict_keys });
             }
             position += 1;
         }
@@ -275,9 +287,9 @@ impl HistoryReplaySearch<'_> {
         let revision = model.revision + 1;
         let message = format!("{call:?}: no call in this history created the preceding revision {revision}");
         let mut dead_end =
-            LinearizationDeadEnd { position, error: LinearizabilityError(message), keys: BTreeSet::new() };
+            LinearizationDeadEnd { position, error: LinearizabilityError(message), conflict_keys: BTreeSet::new() };
         if let Some(keys) = self.find_nogood(revision, model) {
-            dead_end.keys.clone_from(keys);
+            dead_end.conflict_keys.clone_from(keys);
             return Err(dead_end);
         }
 
@@ -285,15 +297,18 @@ impl HistoryReplaySearch<'_> {
         let mut conflicts = GapConflicts::default();
         for index in 0..self.indeterminate.len() {
             let write = &self.indeterminate[index];
-            let fits_gap = write.after_commit < commit && write.revision.is_none_or(|known| known == revision);
-            if !fits_gap || tried.contains(&write.operations) || conflicts.rules_out(&write.keys) {
+            if !write.could_create(revision, commit) {
+                continue;
+            }
+            let is_known_to_fail = tried.contains(&write.operations) || conflicts.rules_out(&write.keys);
+            if is_known_to_fail {
                 continue;
             }
             let keys = write.keys.clone();
             if write.is_placed {
                 // This write could have filled the gap if it had not been placed earlier. Blame its keys, so that the
                 // search reconsiders that earlier choice.
-                conflicts.rejected.push(RejectedWriteCandidate { conflict_keys: keys.clone(), keys });
+                conflicts.dependent.push(DependentConflict { blamed_keys: keys.clone(), candidate_keys: keys });
                 continue;
             }
 
@@ -304,11 +319,13 @@ impl HistoryReplaySearch<'_> {
                 return Err(dead_end);
             }
             self.indeterminate[index].is_placed = true;
-            let result = self.try_candidate(position, model, index);
-            let Err(candidate_dead_end) = result else { return Ok(()) };
+            let candidate_dead_end = match self.try_candidate(position, model, index) {
+                Ok(()) => return Ok(()),
+                Err(candidate_dead_end) => candidate_dead_end,
+            };
             self.indeterminate[index].is_placed = false;
 
-            conflicts.record(keys, candidate_dead_end.keys);
+            conflicts.record(keys, candidate_dead_end.conflict_keys);
             // Report the error of the candidate that got furthest.
             if candidate_dead_end.position > dead_end.position {
                 dead_end.position = candidate_dead_end.position;
@@ -316,12 +333,12 @@ impl HistoryReplaySearch<'_> {
             }
         }
 
-        dead_end.keys = conflicts.responsible_keys();
-        self.record_nogood(revision, model, &dead_end.keys);
+        dead_end.conflict_keys = conflicts.responsible_keys();
+        self.record_nogood(revision, model, &dead_end.conflict_keys);
         Err(dead_end)
     }
 
-    /// Returns the keys of a known dead end at this revision, if they are in the same state again.
+    /// Returns the keys of a known dead end at this revision, if `model` has those keys in the same state again.
     fn find_nogood(&self, revision: u64, model: &ReferenceKvStore) -> Option<&BTreeSet<Bytes>> {
         for (keys, hashes) in self.nogoods.get(&revision)? {
             if hashes.contains(&self.hash_state(model, keys)) {

@@ -33,7 +33,27 @@ pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
 
 /// Splits a history into partitions with disjoint key sets.
 fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
-    let mut keys: Vec<&Bytes> = history.iter().flat_map(|call| keys_of(&call.request)).flatten().collect();
+    let partition_of = group_related_keys(history);
+    let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
+    for call in history {
+        // All keys of a call are in the same partition, so its first key identifies that partition.
+        let partition = match keys_of(&call.request) {
+            TouchedKeys::Only(keys) => keys.first().map(|key| partition_of[*key]),
+            TouchedKeys::All => partition_of.values().next().copied(),
+        };
+        partitions.entry(partition.unwrap_or(KEYLESS_PARTITION)).or_default().push(call);
+    }
+    partitions.into_values().collect()
+}
+
+/// Gives each key a partition number. Keys that appear in the same call get the same number.
+fn group_related_keys(history: &[RecordedKvCall]) -> BTreeMap<&Bytes, usize> {
+    let mut keys: Vec<&Bytes> = Vec::new();
+    for call in history {
+        if let TouchedKeys::Only(touched) = keys_of(&call.request) {
+            keys.extend(touched);
+        }
+    }
     keys.sort();
     keys.dedup();
 
@@ -42,33 +62,28 @@ fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
         keys.iter().enumerate().map(|(partition, key)| (*key, partition)).collect();
     for call in history {
         let linked: Vec<usize> = match keys_of(&call.request) {
-            Some(keys) => keys.iter().map(|key| partition_of[*key]).collect(),
-            None => partition_of.values().copied().collect(),
+            TouchedKeys::Only(keys) => keys.iter().map(|key| partition_of[*key]).collect(),
+            TouchedKeys::All => partition_of.values().copied().collect(),
         };
         let Some(&merged) = linked.first() else { continue };
         for partition in partition_of.values_mut().filter(|partition| linked.contains(partition)) {
             *partition = merged;
         }
     }
-
-    let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
-    for call in history {
-        // All keys of a call are now in the same partition, so its first key identifies that partition.
-        let partition = match keys_of(&call.request) {
-            Some(keys) => keys.first().map(|key| partition_of[*key]),
-            None => partition_of.values().next().copied(),
-        };
-        partitions.entry(partition.unwrap_or(KEYLESS_PARTITION)).or_default().push(call);
-    }
-    partitions.into_values().collect()
+    partition_of
 }
 
-/// Returns the keys that a call touches, or `None` if it touches all keys.
-fn keys_of(request: &KvRequest) -> Option<Vec<&Bytes>> {
+/// The keys that a call reads or writes.
+enum TouchedKeys<'a> {
+    Only(Vec<&'a Bytes>),
+    All,
+}
+
+fn keys_of(request: &KvRequest) -> TouchedKeys<'_> {
     match request {
-        KvRequest::Write(operations) => Some(operations.iter().map(KvOperation::key).collect()),
-        KvRequest::Get(key) => Some(vec![key]),
-        KvRequest::List => None,
+        KvRequest::Write(operations) => TouchedKeys::Only(operations.iter().map(KvOperation::key).collect()),
+        KvRequest::Get(key) => TouchedKeys::Only(vec![key]),
+        KvRequest::List => TouchedKeys::All,
     }
 }
 

@@ -16,7 +16,7 @@ use super::{KvRequest, KvResponse, KvResponsePayload, RecordedKvCall, VersionedV
 /// The known history of one key, in ascending revision order.
 #[derive(Default)]
 struct KeyHistory {
-    /// The key's state at each revision where it was read.
+    /// The key's state at each revision where it was read. `None` means that the key was absent.
     reads: BTreeMap<u64, Option<VersionedValue>>,
     /// Revisions at which completed writes put the key (one per put) or deleted it.
     puts: Vec<u64>,
@@ -50,28 +50,33 @@ impl InferredWriteConstraints {
             let gaps_end = if response.payload.is_change() { revision } else { revision + 1 };
             constraints.gaps.extend(last_revision + 1..gaps_end);
             last_revision = last_revision.max(revision);
-            match (&call.request, &response.payload) {
-                (KvRequest::Write(operations), payload) if payload.is_change() => {
-                    for key in put_keys(operations) {
-                        constraints.key_history_mut(key).puts.push(revision);
-                    }
-                    for key in deleted_keys(operations) {
-                        constraints.key_history_mut(key).deletes.push(revision);
-                    }
-                }
-                (request, KvResponsePayload::Found(entries)) => {
-                    // The requested key was absent, unless the loop below finds it among the entries.
-                    if let KvRequest::Get(key) = request {
-                        constraints.key_history_mut(key).reads.insert(revision, None);
-                    }
-                    for (key, observed) in entries {
-                        constraints.key_history_mut(key).reads.insert(revision, Some(observed.clone()));
-                    }
-                }
-                _ => {}
-            }
+            constraints.record_in_key_histories(call, response);
         }
         constraints
+    }
+
+    fn record_in_key_histories(&mut self, call: &RecordedKvCall, response: &KvResponse) {
+        let revision = response.revision;
+        match (&call.request, &response.payload) {
+            (KvRequest::Write(operations), payload) if payload.is_change() => {
+                for key in put_keys(operations) {
+                    self.key_history_mut(key).puts.push(revision);
+                }
+                for key in deleted_keys(operations) {
+                    self.key_history_mut(key).deletes.push(revision);
+                }
+            }
+            (request, KvResponsePayload::Found(entries)) => {
+                // The requested key was absent, unless the loop below finds it among the entries.
+                if let KvRequest::Get(key) = request {
+                    self.key_history_mut(key).reads.insert(revision, None);
+                }
+                for (key, observed) in entries {
+                    self.key_history_mut(key).reads.insert(revision, Some(observed.clone()));
+                }
+            }
+            _ => {}
+        }
     }
 
     fn key_history_mut(&mut self, key: &Bytes) -> &mut KeyHistory {
@@ -104,10 +109,10 @@ impl InferredWriteConstraints {
         let model_revision = model.revision;
         for (key, history) in &self.keys {
             let Some((read_revision, next_read)) = history.reads.range(model_revision..).next() else { continue };
-            let created_at = next_read.as_ref().map(|next| next.create_revision);
             let is_satisfiable = match (model.get(key), next_read) {
-                // The key is absent now. If the next read finds the key, it must have been created later.
-                (None, _) => created_at.is_none_or(|created_at| created_at > model_revision),
+                (None, None) => true,
+                // The key is absent now, so the next read must have found a key that was created later.
+                (None, Some(next)) => next.create_revision > model_revision,
                 // The key does not change before the next read.
                 (Some(current), Some(next)) if next.mod_revision <= model_revision => current == next,
                 // The key is overwritten, but not deleted, before the next read.
@@ -116,14 +121,18 @@ impl InferredWriteConstraints {
                 }
                 // The key must be deleted, and possibly recreated, before the next read.
                 (Some(_), _) => {
-                    let delete_deadline = created_at.unwrap_or(*read_revision);
+                    let delete_deadline = match next_read {
+                        Some(recreated) => recreated.create_revision,
+                        None => *read_revision,
+                    };
                     let has_completed_delete = count_between(&history.deletes, model_revision, delete_deadline) > 0;
                     if has_completed_delete {
-                        continue;
+                        true
+                    } else {
+                        // Only an indeterminate write can have deleted the key, and that write needs a gap.
+                        let has_gap = count_between(&self.gaps, model_revision, delete_deadline) > 0;
+                        has_gap && remaining.clone().flat_map(deleted_keys).any(|deleted| deleted == key)
                     }
-                    // Only an indeterminate write can have deleted the key, and that write needs a gap.
-                    let has_gap = count_between(&self.gaps, model_revision, delete_deadline) > 0;
-                    has_gap && remaining.clone().flat_map(deleted_keys).any(|deleted| deleted == key)
                 }
             };
             if !is_satisfiable {

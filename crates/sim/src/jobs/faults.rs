@@ -27,8 +27,13 @@ const WORKERS_PER_NODE: u32 = 8;
 /// The number of jobs per node over which the shares are measured.
 const SAMPLED_JOBS_PER_NODE: u32 = 12;
 
-/// The end time of a fault that is still active.
-const NOT_ENDED: MonotonicTime = MonotonicTime(u64::MAX);
+/// The state of a node's latest fault.
+#[derive(Clone, Copy)]
+enum FaultState {
+    NeverFaulty,
+    Active,
+    EndedAt(MonotonicTime),
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobFault {
@@ -46,8 +51,8 @@ pub struct FaultyJobs {
     /// A job's time on a healthy node.
     pub job_time: Duration,
     healthy_link: NodeLink,
-    /// When each node's last fault ended, or [`NOT_ENDED`]. `None` if the node has had no fault.
-    faulty_until: Vec<Option<MonotonicTime>>,
+    /// Indexed by node.
+    fault_states: Vec<FaultState>,
     /// When a fault was last injected or healed.
     changed_at: MonotonicTime,
 }
@@ -68,7 +73,13 @@ impl FaultyJobs {
         world.network.links.fill(healthy_link);
         let upload_and_download = 2.0 * bytes / healthy_link.rate;
         let job_time = Duration::from_secs_f64(work_seconds + round_trip + upload_and_download);
-        FaultyJobs { world, job_time, healthy_link, faulty_until: vec![None; nodes], changed_at: now }
+        FaultyJobs {
+            world,
+            job_time,
+            healthy_link,
+            fault_states: vec![FaultState::NeverFaulty; nodes],
+            changed_at: now,
+        }
     }
 
     /// Changes the fault of a random node, and returns a description of the change.
@@ -98,25 +109,26 @@ impl FaultyJobs {
         self.world.network.links[node] = link;
         self.world.nodes[node].is_stalled = fault == JobFault::StalledWorkers;
         self.changed_at = now;
-        self.faulty_until[node] = match fault {
-            // An active fault ends now. A fault that has already ended keeps its end time.
-            JobFault::None => self.faulty_until[node].map(|end| end.min(now)),
+        self.fault_states[node] = match fault {
+            JobFault::None => match self.fault_states[node] {
+                FaultState::Active => FaultState::EndedAt(now),
+                unchanged => unchanged,
+            },
             // Only the existing connections break, so this fault ends immediately.
-            JobFault::HalfOpen => Some(now),
-            _ => Some(NOT_ENDED),
+            JobFault::HalfOpen => FaultState::EndedAt(now),
+            _ => FaultState::Active,
         };
     }
 
-    /// Records that a node's process is not serving jobs.
+    /// Records that a node's process is not serving jobs. The outage counts as a fault that has lasted until now.
     pub fn record_outage(&mut self, node: usize) {
-        let now = self.world.now;
-        if self.faulty_until[node].is_none_or(|end| end < now) {
-            self.faulty_until[node] = Some(now);
+        if !matches!(self.fault_states[node], FaultState::Active) {
+            self.fault_states[node] = FaultState::EndedAt(self.world.now);
         }
     }
 
-    /// Checks that jobs have completed promptly since the last change of faults, which must have left a usable node.
-    /// `load` is the other load on that node, which extends the time limit.
+    /// Checks that jobs have completed promptly since the last change of faults. At least one node must be usable.
+    /// `load` is that node's load from sources other than the jobs. A higher load extends the time limit.
     pub fn check_completion(&self, load: f64) -> Result<(), String> {
         for job in &self.world.jobs {
             // The invariant only holds while the client has retry budget.
@@ -139,8 +151,13 @@ impl FaultyJobs {
     fn time_limit(&self, job: &JobRecord, load: f64) -> Duration {
         let mut faulty_nodes = BTreeSet::new();
         for &(node, _) in &job.uploads {
-            // The client needs some time to notice that a fault has ended.
-            if self.faulty_until[node].is_some_and(|end| job.started_at < end + TIME_PER_FAULTY_NODE) {
+            let was_faulty = match self.fault_states[node] {
+                FaultState::NeverFaulty => false,
+                FaultState::Active => true,
+                // The client needs some time to notice that a fault has ended.
+                FaultState::EndedAt(end) => job.started_at < end + TIME_PER_FAULTY_NODE,
+            };
+            if was_faulty {
                 faulty_nodes.insert(node);
             }
         }

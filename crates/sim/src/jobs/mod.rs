@@ -162,7 +162,7 @@ pub struct JobWorld {
     calls: BTreeMap<CallId, OpenCall>,
     exchanges: BTreeMap<ExchangeId, Exchange>,
     /// When each idle client sends its next job.
-    arrivals: BTreeSet<(MonotonicTime, usize)>,
+    next_job_times: BTreeSet<(MonotonicTime, usize)>,
     timeouts: BTreeSet<(MonotonicTime, ExchangeId)>,
     rng: SmallRng,
     /// Draws only the jobs, so that runs with the same seed get the same ones.
@@ -194,7 +194,7 @@ impl JobWorld {
             cores,
             calls: BTreeMap::new(),
             exchanges: BTreeMap::new(),
-            arrivals: (0..workload.clients).map(|client| (now, client)).collect(),
+            next_job_times: (0..workload.clients).map(|client| (now, client)).collect(),
             timeouts: BTreeSet::new(),
             // Inverting the seed gives the two generators different sequences.
             rng: SmallRng::seed_from_u64(!seed),
@@ -214,10 +214,10 @@ impl JobWorld {
                 self.deliver(id, direction, delivery, hosts);
             }
             self.expire_timeouts();
-            while let Some(&(time, client)) = self.arrivals.first()
+            while let Some(&(time, client)) = self.next_job_times.first()
                 && time <= now
             {
-                self.arrivals.pop_first();
+                self.next_job_times.pop_first();
                 self.start_job(client, hosts);
             }
             for process in 0..self.cores.len() {
@@ -234,7 +234,7 @@ impl JobWorld {
         let network_change = self.network.plan(self.now);
         let events = [
             network_change,
-            self.arrivals.first().map(|(time, _)| *time),
+            self.next_job_times.first().map(|(time, _)| *time),
             self.timeouts.first().map(|(time, _)| *time),
             self.cores.iter().filter_map(ClientCore::wake_at).min(),
             self.nodes.iter().filter_map(JobNode::next_event).min(),
@@ -253,7 +253,7 @@ impl JobWorld {
             }
             self.timeouts.pop_first();
             // This does nothing if the exchange is closed.
-            self.fail(id, NodeRequestError::Timeout(Duration::ZERO));
+            self.fail_exchange(id, NodeRequestError::Timeout(Duration::ZERO));
         }
     }
 
@@ -280,20 +280,25 @@ impl JobWorld {
     pub fn set_host(&mut self, node: usize, reach: Reach, has_ended: bool) {
         self.network.hosts[node] = reach;
         if has_ended {
-            self.nodes[node] = JobNode::new(self.nodes[node].workers, self.nodes[node].job_time);
-            self.break_connections(node);
-            let mut reset = Vec::new();
-            for (id, exchange) in self.exchanges.iter_mut().filter(|(_, exchange)| exchange.node == node) {
-                exchange.ticket = None;
-                exchange.received = None;
-                // A refusing host resets the connection. Otherwise, the client is left waiting.
-                if self.network.reach(node) == Reach::Refusing {
-                    reset.push(*id);
-                }
+            self.discard_process_state(node);
+        }
+    }
+
+    /// Discards the jobs and connections of a node whose process has exited.
+    fn discard_process_state(&mut self, node: usize) {
+        self.nodes[node] = JobNode::new(self.nodes[node].workers, self.nodes[node].job_time);
+        self.break_connections(node);
+        let mut reset = Vec::new();
+        for (id, exchange) in self.exchanges.iter_mut().filter(|(_, exchange)| exchange.node == node) {
+            exchange.ticket = None;
+            exchange.received = None;
+            // A refusing host resets the connection. Otherwise, the client is left waiting.
+            if self.network.reach(node) == Reach::Refusing {
+                reset.push(*id);
             }
-            for id in reset {
-                self.fail(id, NodeRequestError::Broken("reset".into()));
-            }
+        }
+        for id in reset {
+            self.fail_exchange(id, NodeRequestError::Broken("reset".into()));
         }
     }
 
@@ -310,7 +315,13 @@ impl JobWorld {
         let cost = base_cost * cost_noise;
         let process = client % self.cores.len();
         self.jobs.push(JobRecord { process, started_at: self.now, bytes, cost, ..JobRecord::default() });
-        let node = match self.workload.balancer {
+        let preferred = self.preselect_node(job, hosts).map(|node| node.to_string().into());
+        self.start_call(process, OpenCall { job, client: Some(client) }, preferred);
+    }
+
+    /// Returns the node that the balancer chooses for a job, or `None` to leave the choice to the client core.
+    fn preselect_node(&self, job: usize, hosts: &mut dyn Hosts) -> Option<usize> {
+        match self.workload.balancer {
             Balancer::Ours => None,
             Balancer::CoordinatorOnly => {
                 let coordinator = 0;
@@ -324,8 +335,7 @@ impl JobWorld {
                 let candidates = (job..job + self.nodes.len()).map(|turn| turn % self.nodes.len());
                 candidates.min_by_key(|node| self.count_open_jobs(*node))
             }
-        };
-        self.start_call(process, OpenCall { job, client: Some(client) }, node.map(|node| node.to_string().into()));
+        }
     }
 
     fn count_open_jobs(&self, node: usize) -> usize {
@@ -352,11 +362,13 @@ impl JobWorld {
         let mut finished = Vec::new();
         for effect in self.cores[process].step(self.now, input) {
             match effect {
-                ClientEffect::Announce(announcement) => self.open(process, Request::Announcement(announcement)),
-                ClientEffect::Probe(probe) => self.open(process, Request::Probe(probe)),
-                ClientEffect::Send(call, attempt) => self.open(process, Request::Job(call, attempt)),
+                ClientEffect::Announce(announcement) => {
+                    self.open_exchange(process, Request::Announcement(announcement));
+                }
+                ClientEffect::Probe(probe) => self.open_exchange(process, Request::Probe(probe)),
+                ClientEffect::Send(call, attempt) => self.open_exchange(process, Request::Job(call, attempt)),
                 ClientEffect::Cancel(_, id) => {
-                    self.close(id);
+                    self.close_exchange(id);
                 }
                 ClientEffect::Finish(call, outcome) => finished.push((call, outcome)),
                 ClientEffect::ReportWait(..) => {}
@@ -370,12 +382,12 @@ impl JobWorld {
             self.out_of_trials_at = Some(self.now);
         }
         for (call, outcome) in finished {
-            self.finish(process, call, *outcome);
+            self.finish_call(process, call, *outcome);
         }
     }
 
     /// Opens an exchange, and starts to send its request.
-    fn open(&mut self, process: usize, request: Request) {
+    fn open_exchange(&mut self, process: usize, request: Request) {
         let mut body_bytes = 0;
         let (id, url) = match &request {
             Request::Announcement(Announcement { id, url, timeout, .. }) => {
@@ -391,7 +403,8 @@ impl JobWorld {
             Request::Job(call, Attempt { id, url, .. }) => {
                 let OpenCall { job, client } = self.calls[call];
                 self.uploads[process] += 1;
-                if client.is_some() {
+                let is_trial = client.is_none();
+                if !is_trial {
                     self.jobs[job].uploads.push((url.parse().unwrap(), self.now));
                 }
                 body_bytes = self.jobs[job].bytes;
@@ -414,7 +427,7 @@ impl JobWorld {
     }
 
     /// Closes an exchange from the client's side. The node cancels the job only if it sees the connection close.
-    fn close(&mut self, id: ExchangeId) -> Option<Exchange> {
+    fn close_exchange(&mut self, id: ExchangeId) -> Option<Exchange> {
         let exchange = self.exchanges.remove(&id)?;
         self.network.close(id);
         let node_sees_close = !exchange.is_half_open && self.network.reach(exchange.node) == Reach::Open;
@@ -424,8 +437,8 @@ impl JobWorld {
         Some(exchange)
     }
 
-    fn fail(&mut self, id: ExchangeId, error: NodeRequestError) {
-        let Some(Exchange { process, request, .. }) = self.close(id) else { return };
+    fn fail_exchange(&mut self, id: ExchangeId, error: NodeRequestError) {
+        let Some(Exchange { process, request, .. }) = self.close_exchange(id) else { return };
         let input = match request {
             Request::Announcement(_) => ClientInput::Announced(id, Err(error)),
             Request::Probe(probe) => ClientInput::Probed(probe.url, Err(error)),
@@ -438,8 +451,9 @@ impl JobWorld {
     fn deliver(&mut self, id: ExchangeId, direction: usize, delivery: Delivery, hosts: &mut dyn Hosts) {
         let Some(&Exchange { process, head, .. }) = self.exchanges.get(&id) else { return };
         match delivery {
-            Delivery::Refused => self.fail(id, NodeRequestError::Connection("refused".into())),
-            _ if direction == UP => self.serve(id, delivery, hosts),
+            Delivery::Refused => self.fail_exchange(id, NodeRequestError::Connection("refused".into())),
+            Delivery::Head | Delivery::Body(_) | Delivery::End if direction == UP => self.serve(id, delivery, hosts),
+            // The remaining arms handle the parts of a response.
             Delivery::Head => {
                 if let Some(head) = head {
                     self.step(process, ClientInput::Progress(id, Progress::Response(head)));
@@ -447,7 +461,7 @@ impl JobWorld {
             }
             Delivery::Body(bytes) => self.step(process, ClientInput::Progress(id, Progress::Received(bytes))),
             Delivery::End => {
-                let exchange = self.close(id).unwrap();
+                let exchange = self.close_exchange(id).unwrap();
                 if let Some(response) = exchange.response {
                     self.step(process, response);
                 }
@@ -456,9 +470,9 @@ impl JobWorld {
     }
 
     /// Ends a call. Unless it was a trial, records the outcome and schedules the client's next job.
-    fn finish(&mut self, process: usize, call: CallId, outcome: CallOutcome) {
+    fn finish_call(&mut self, process: usize, call: CallId, outcome: CallOutcome) {
         while let Some((&id, _)) = self.exchanges.iter().find(|(_, open)| open.is_upload_of(call)) {
-            self.close(id);
+            self.close_exchange(id);
         }
         let Some(OpenCall { job, client: Some(client) }) = self.calls.remove(&call) else { return };
         let record = &mut self.jobs[job];
@@ -469,10 +483,11 @@ impl JobWorld {
             outcome.attempts.last().is_some_and(|last| last.placed_by == JobPlacementSource::Coordinator);
 
         let mut pause = Duration::from_secs_f64(self.workload.pause * self.rng.random_range(0.0..2.0));
-        if record.node.is_none() {
+        let has_failed = record.node.is_none();
+        if has_failed {
             pause = pause.max(MIN_PAUSE_AFTER_FAILURE);
         }
-        self.arrivals.insert((self.now + pause, client));
+        self.next_job_times.insert((self.now + pause, client));
         if outcome.trial.is_some() {
             self.start_call(process, OpenCall { job, client: None }, outcome.trial);
         }

@@ -65,8 +65,8 @@ struct Message {
     arrived: f64,
     /// `false` until the latency has passed, and while the message waits for a retransmission.
     is_moving: bool,
-    /// When the message next starts, retransmits or changes its weight.
-    check_at: MonotonicTime,
+    /// The time of the next *check*, which decides whether the message moves, and with what weight.
+    next_check_at: MonotonicTime,
     /// The pause after the next dropped packet.
     backoff: Duration,
     /// The message's share of a link, relative to other messages. It varies around 1.
@@ -123,7 +123,7 @@ impl Network {
         // Seeding with the ID gives a request and its response the same jitter.
         let jitter = self.jitter * SmallRng::seed_from_u64(id).random::<f64>();
         let round_trip = link.round_trip + jitter;
-        let check_at = at + Duration::from_secs_f64(round_trip / 2.0 + queue_wait);
+        let next_check_at = at + Duration::from_secs_f64(round_trip / 2.0 + queue_wait);
         self.messages.push(Message {
             id,
             node,
@@ -131,7 +131,7 @@ impl Network {
             bytes,
             arrived: 0.0,
             is_moving: false,
-            check_at,
+            next_check_at,
             backoff: RETRANSMISSION,
             weight: 1.0,
             rate: 0.0,
@@ -158,7 +158,7 @@ impl Network {
         self.messages.retain(|message| message.id != id);
     }
 
-    /// Gives each transfer its max-min fair rate, and returns when that next changes.
+    /// Gives each transfer its max-min fair rate, and returns the next time at which a rate may change.
     pub(super) fn plan(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
         let rates = [self.rates_per_weight(UP), self.rates_per_weight(DOWN)];
         for message in &mut self.messages {
@@ -177,16 +177,17 @@ impl Network {
             }
         }
 
-        // The nodes whose own links allow the least come first, so that the others share what they leave unused.
-        let limit = |node: usize| (self.links[node].rate / weights[node]).min(self.links[node].connection_rate());
+        // Divide the clients' link among the nodes, slowest node first. If a node's own link is too slow for its share,
+        // the unused rate goes to the faster nodes.
+        let rate_limit = |node: usize| (self.links[node].rate / weights[node]).min(self.links[node].connection_rate());
         let mut busy_nodes: Vec<usize> = (0..self.links.len()).filter(|node| weights[*node] > 0.0).collect();
-        busy_nodes.sort_by(|a, b| limit(*a).total_cmp(&limit(*b)));
+        busy_nodes.sort_by(|a, b| rate_limit(*a).total_cmp(&rate_limit(*b)));
 
         let mut rates = vec![0.0; self.links.len()];
         let mut remaining_rate = self.client_link[direction];
         let mut remaining_weight: f64 = weights.iter().sum();
         for node in busy_nodes {
-            rates[node] = limit(node).min(remaining_rate / remaining_weight);
+            rates[node] = rate_limit(node).min(remaining_rate / remaining_weight);
             remaining_rate -= rates[node] * weights[node];
             remaining_weight -= weights[node];
         }
@@ -205,14 +206,14 @@ impl Network {
         // A message is removed once it is refused or complete.
         self.messages.retain_mut(|message| {
             message.arrived += message.rate * elapsed;
-            if now >= message.check_at {
+            if now >= message.next_check_at {
                 let link = &self.links[message.node];
                 let reach = link.reach.max(self.hosts[message.node]);
                 if reach == Reach::Refusing {
                     deliveries.push((message.id, message.direction, Delivery::Refused));
                     return false;
                 }
-                message.transmit(now, reach, link.loss, rng);
+                message.run_check(now, reach, link.loss, rng);
             }
             if !message.is_moving {
                 return true;
@@ -239,17 +240,17 @@ impl Message {
         // lower bound on the bytes keeps that true for an empty message, where 0 / 0 would yield NaN.
         let seconds_left = self.remaining_bytes().max(1e-3) / self.rate;
         let micros_rounded_up = (seconds_left * 1e6 + 1.0) as u64;
-        self.check_at.min(MonotonicTime(now.0.saturating_add(micros_rounded_up)))
+        self.next_check_at.min(MonotonicTime(now.0.saturating_add(micros_rounded_up)))
     }
 
     /// Decides whether the message's packets get through until the next check, and schedules that check.
-    fn transmit(&mut self, now: MonotonicTime, reach: Reach, loss: f64, rng: &mut SmallRng) {
+    fn run_check(&mut self, now: MonotonicTime, reach: Reach, loss: f64, rng: &mut SmallRng) {
         self.is_moving = reach == Reach::Open && !rng.random_bool(loss);
         if self.is_moving {
-            self.check_at = now + RETRANSMISSION;
+            self.next_check_at = now + RETRANSMISSION;
             self.backoff = RETRANSMISSION;
         } else {
-            self.check_at = now + self.backoff;
+            self.next_check_at = now + self.backoff;
             self.backoff *= 2;
         }
 

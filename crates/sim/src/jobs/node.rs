@@ -100,18 +100,7 @@ impl JobNode {
 
     /// Finishes and starts the jobs that are due. Returns those that have finished or were rejected.
     pub(super) fn work(&mut self, now: MonotonicTime) -> Vec<(ExchangeId, JobResult)> {
-        let mut ended = Vec::new();
-        while !self.is_stalled
-            && let Some((&ticket, &running)) = self.running.iter().find(|(_, running)| running.ends_at <= now)
-        {
-            self.running.remove(&ticket);
-            let job = self.jobs.remove(&ticket).unwrap();
-            let response_to_cache = Some(((), CACHED_RESPONSE_BYTES));
-            self.queue.end(now, ticket, response_to_cache);
-            let queue_time = running.started_at.since(job.queued_at.unwrap());
-            let work_time = now.since(running.started_at);
-            ended.push((job.exchange, Ok((queue_time, work_time))));
-        }
+        let mut ended = self.finish_due_jobs(now);
 
         for (ticket, turn) in self.queue.take_turns() {
             match turn {
@@ -125,6 +114,23 @@ impl JobNode {
         }
 
         self.start_ready_jobs(now);
+        ended
+    }
+
+    fn finish_due_jobs(&mut self, now: MonotonicTime) -> Vec<(ExchangeId, JobResult)> {
+        let mut ended = Vec::new();
+        if self.is_stalled {
+            return ended;
+        }
+        while let Some((&ticket, &running)) = self.running.iter().find(|(_, running)| running.ends_at <= now) {
+            self.running.remove(&ticket);
+            let job = self.jobs.remove(&ticket).unwrap();
+            let response_to_cache = Some(((), CACHED_RESPONSE_BYTES));
+            self.queue.end(now, ticket, response_to_cache);
+            let queue_time = running.started_at.since(job.queued_at.unwrap());
+            let work_time = now.since(running.started_at);
+            ended.push((job.exchange, Ok((queue_time, work_time))));
+        }
         ended
     }
 

@@ -45,12 +45,12 @@ impl JobWorld {
             }
             (Request::Job(..), Delivery::Head) if !hosts.is_active(node) => {
                 let no_detail = "";
-                self.end_job(id, Err(ProblemDetails::new(ProblemCode::NotActive, no_detail)), hosts);
+                self.reject_job(id, ProblemDetails::new(ProblemCode::NotActive, no_detail));
             }
             (Request::Job(call, attempt), Delivery::Head) => {
                 let job = self.calls[call].job;
                 let deadline = attempt.time_limit.map(|limit| now + limit);
-                self.admit(id, job, JobTerms { client: process as u64, process: process as u64, deadline }, hosts);
+                self.admit(id, job, JobTerms { client: process as u64, process: process as u64, deadline });
             }
             (Request::Job(call, _), Delivery::Body(bytes)) => self.receive_body(id, self.calls[call].job, bytes),
             (Request::Job(..), Delivery::End) => self.finish_upload(id, hosts),
@@ -67,7 +67,7 @@ impl JobWorld {
     }
 
     /// Asks the node's queue to admit a job whose upload is starting.
-    fn admit(&mut self, id: ExchangeId, job: usize, terms: JobTerms, hosts: &dyn Hosts) {
+    fn admit(&mut self, id: ExchangeId, job: usize, terms: JobTerms) {
         let now = self.now;
         let request = self.encryption_request(job);
         let bytes = request.size_bytes;
@@ -89,7 +89,7 @@ impl JobWorld {
             AdmissionOutcome::InProgress => {
                 self.network.send(now + DUPLICATE_POLL_INTERVAL, id, exchange.node, UP, bytes);
             }
-            AdmissionOutcome::Rejected(problem) => self.end_job(id, Err(problem), hosts),
+            AdmissionOutcome::Rejected(problem) => self.reject_job(id, problem),
         }
     }
 
@@ -106,10 +106,15 @@ impl JobWorld {
 
     /// Queues a job whose upload is complete.
     fn finish_upload(&mut self, id: ExchangeId, hosts: &dyn Hosts) {
-        let Exchange { node, ticket, received: Some(_), .. } = self.exchanges[&id] else { return };
+        let Exchange { node, ticket, received, .. } = self.exchanges[&id];
+        let is_node_reading = received.is_some();
+        if !is_node_reading {
+            return;
+        }
         let Some(ticket) = ticket else {
             // A repeated request has no ticket, and gets the cached response.
-            self.end_job(id, Ok(None), hosts);
+            let queue_and_work = None;
+            self.send_result(id, queue_and_work, hosts);
             return;
         };
         let job = self.nodes[node].jobs.get_mut(&ticket).unwrap();
@@ -121,37 +126,35 @@ impl JobWorld {
     pub(super) fn run_workers(&mut self, hosts: &dyn Hosts) {
         for node in 0..self.nodes.len() {
             for (id, result) in self.nodes[node].work(self.now) {
-                self.end_job(id, result.map(Some), hosts);
+                match result {
+                    Ok(queue_and_work) => self.send_result(id, Some(queue_and_work), hosts),
+                    Err(problem) => self.reject_job(id, problem),
+                }
             }
         }
     }
 
-    /// Responds to an upload. A success holds the times in the queue and on the worker, or `None` if it was cached.
-    fn end_job(
-        &mut self,
-        id: ExchangeId,
-        result: Result<Option<(Duration, Duration)>, ProblemDetails>,
-        hosts: &dyn Hosts,
-    ) {
+    /// Sends a job's result, unless the client has closed the exchange. `queue_and_work` holds the job's times in the
+    /// queue and on the worker. A cached result has no such times.
+    fn send_result(&mut self, id: ExchangeId, queue_and_work: Option<(Duration, Duration)>, hosts: &dyn Hosts) {
         let Some(&Exchange { process, node, request: Request::Job(call, _), .. }) = self.exchanges.get(&id) else {
             return;
         };
-        match result {
-            Ok(queue_and_work) => {
-                let job = self.calls[&call].job;
-                let head = ResponseHead {
-                    bytes: (self.jobs[job].bytes as f64 * self.workload.response_ratio) as u64,
-                    node: Some(NodeId(node as u16 + 1)),
-                    report: Some(self.nodes[node].queue.report_to(self.now, process as u64, hosts.is_active(node))),
-                    queue_and_work,
-                };
-                self.respond(id, Some(head), ClientInput::Ended(call, id, Ok(())));
-            }
-            Err(problem) => {
-                let error = NodeRequestError::Refused(Box::new(problem));
-                self.respond_briefly(id, ClientInput::Ended(call, id, Err(error)));
-            }
-        }
+        let job = self.calls[&call].job;
+        let head = ResponseHead {
+            bytes: (self.jobs[job].bytes as f64 * self.workload.response_ratio) as u64,
+            node: Some(NodeId(node as u16 + 1)),
+            report: Some(self.nodes[node].queue.report_to(self.now, process as u64, hosts.is_active(node))),
+            queue_and_work,
+        };
+        self.respond(id, Some(head), ClientInput::Ended(call, id, Ok(())));
+    }
+
+    /// Sends a job's rejection, unless the client has closed the exchange.
+    fn reject_job(&mut self, id: ExchangeId, problem: ProblemDetails) {
+        let Some(&Exchange { request: Request::Job(call, _), .. }) = self.exchanges.get(&id) else { return };
+        let error = NodeRequestError::Refused(Box::new(problem));
+        self.respond_briefly(id, ClientInput::Ended(call, id, Err(error)));
     }
 
     /// Sends a response whose size is negligible.

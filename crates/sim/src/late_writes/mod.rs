@@ -62,8 +62,13 @@ pub(crate) struct LateWrites {
     nodes: Arc<SimNodes>,
     client: SimProcess,
     limits_retries: bool,
-    /// The ID of each finished write, and whether it was acknowledged.
-    finished: Arc<Mutex<Vec<(u64, bool)>>>,
+    finished: Arc<Mutex<Vec<FinishedWrite>>>,
+}
+
+#[derive(Clone, Copy)]
+struct FinishedWrite {
+    id: u64,
+    is_acknowledged: bool,
 }
 
 impl LateWrites {
@@ -107,9 +112,11 @@ impl LateWrites {
 
     /// Checks the property against a ledger that has applied everything.
     pub fn check(&self, ledger: &Ledger) -> Result<(), String> {
-        for (id, is_acknowledged) in self.finished.lock().unwrap().iter().copied() {
+        for FinishedWrite { id, is_acknowledged } in self.finished.lock().unwrap().iter().copied() {
             let count = ledger.get(&key(id)).map_or(0, |entry| entry.version);
-            if count > 1 || (is_acknowledged && count == 0) {
+            let is_duplicated = count > 1;
+            let is_lost = is_acknowledged && count == 0;
+            if is_duplicated || is_lost {
                 return Err(format!("write {id} was applied {count} times"));
             }
         }
@@ -121,12 +128,12 @@ impl LateWrites {
         let write = Write { id, operations: vec![KvOperation::Add { key: key(id), by: 1, floor: None }] };
         let mut window = RetryWindow::default();
         let mut response = self.call(&write, targets, &mut window).await;
-        let is_retry_advised = !self.limits_retries || window.is_open(self.client.now_with_sleep());
+        let is_retry_advised = if self.limits_retries { window.is_open(self.client.now_with_sleep()) } else { true };
         if response.is_none() && is_retry_advised {
             // The repeated command knows nothing of the earlier attempts, so it gets a new window.
             response = self.call(&write, targets, &mut RetryWindow::default()).await;
         }
-        self.finished.lock().unwrap().push((id, response.is_some()));
+        self.finished.lock().unwrap().push(FinishedWrite { id, is_acknowledged: response.is_some() });
     }
 
     /// Sends the write to one more target every [`HEDGE_DELAY`], until a response arrives, the call times out, or the
@@ -147,7 +154,7 @@ impl LateWrites {
             }
             None
         };
-        self.client.timeout(CALL_TIMEOUT, hedging).await?
+        self.client.timeout(CALL_TIMEOUT, hedging).await.flatten()
     }
 }
 

@@ -139,13 +139,14 @@ impl SimNodes {
                 if let Some(response) = self.write_or_forward(node, write.clone()).await {
                     return Some(response);
                 }
+                // The backoff starts at the first failed attempt.
                 let now = process.monotonic_now();
                 let backoff = backoff.get_or_insert_with(|| HoldBackoff::new(now));
                 let delay = backoff.next_delay(now)?;
                 process.sleep(delay).await;
             }
         };
-        process.timeout(REQUEST_TIMEOUT, attempts).await?
+        process.timeout(REQUEST_TIMEOUT, attempts).await.flatten()
     }
 
     async fn write_or_forward(self: &Arc<Self>, node: usize, write: Write) -> Option<KvResponse> {

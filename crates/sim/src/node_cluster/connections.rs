@@ -41,19 +41,28 @@ impl SimCluster {
             };
             receiver.check_handshake(&hello, sender.node)
         };
-        let Some(rejection) = rejection else { return true };
-
-        let sender_still_exists = self.world.member(from) == sender;
-        let rejection_reaches_sender = sender_still_exists && !self.world.is_cut(to, from);
-        if rejection_reaches_sender {
-            match rejection {
-                // A node exits when it learns that it was removed.
-                HandshakeRejection::Removed { .. } => self.kill(from),
-                HandshakeRejection::NotAMember { .. } => self.send_input(from, ElectionInput::NotAMember),
-                _ => {}
+        match rejection {
+            None => true,
+            Some(rejection) => {
+                self.return_rejection(sender, to, &rejection);
+                false
             }
         }
-        false
+    }
+
+    /// Lets the sender react to a rejection by slot `to`, if the rejection reaches the sender.
+    fn return_rejection(&self, sender: MemberId, to: usize, rejection: &HandshakeRejection) {
+        let from = index_of(sender.node);
+        let is_sender_replaced = self.world.member(from) != sender;
+        if is_sender_replaced || self.world.is_cut(to, from) {
+            return;
+        }
+        match rejection {
+            // A node exits when it learns that it was removed.
+            HandshakeRejection::Removed { .. } => self.kill(from),
+            HandshakeRejection::NotAMember { .. } => self.send_input(from, ElectionInput::NotAMember),
+            _ => {}
+        }
     }
 
     /// Builds the sender's handshake. Returns `None` if the sender is not running or has no route to slot `to`.

@@ -19,8 +19,8 @@ use crate::jobs::hosts::Hosts;
 use crate::jobs::network::Reach;
 use crate::raft_cluster::index_of;
 
-/// How long the load that is added to a job queue lasts, unless the next sample replaces it.
-const OTHER_LOAD_LIFETIME: Duration = Duration::from_secs(3600);
+/// How long a job queue's external load lasts, unless a new value replaces it.
+const EXTERNAL_LOAD_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Answers job announcements with the real cores, and records any placement on a suspected or inactive node.
 struct ClusterHosts<'a> {
@@ -70,33 +70,58 @@ impl Hosts for ClusterHosts<'_> {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProcessChange {
+    Unchanged,
+    /// A process has started in a slot that had none.
+    Started,
+    /// The process has exited. A new one may have started since.
+    Exited,
+}
+
 impl SimCluster {
-    /// Passes the state of each node's process to the job simulation, and then runs the jobs up to the present.
+    /// Runs the job simulation up to the present. That simulation has its own clock and its own model of the nodes, so
+    /// it first needs the current state of each node's process.
     pub(crate) fn run_jobs(&self) -> Result<(), InvariantViolation> {
         let Some(jobs) = &mut *self.jobs.lock().unwrap() else { return Ok(()) };
         let mut hosts = ClusterHosts { cluster: self, violation: None };
         for index in 0..jobs.world.nodes.len() {
-            let is_running = self.is_running(index);
-            let epoch = is_running.then(|| self.world.epoch(index));
-            let previous_epoch = std::mem::replace(&mut self.nodes.lock().unwrap()[index].job_epoch, epoch);
-            let has_process_changed = previous_epoch != epoch;
-            let has_exited = previous_epoch.is_some() && has_process_changed;
-            let reach = if self.world.ignores_clients(index) {
-                Reach::Dropping
-            } else if is_running {
-                Reach::Open
-            } else {
-                Reach::Refusing
-            };
-            jobs.world.set_host(index, reach, has_exited);
-            if reach != Reach::Open || has_process_changed || !hosts.is_active(index) {
+            let change = self.take_process_change(index);
+            let reach = self.reach_for_clients(index);
+            jobs.world.set_host(index, reach, change == ProcessChange::Exited);
+            let has_kept_serving = reach == Reach::Open && change == ProcessChange::Unchanged && hosts.is_active(index);
+            if !has_kept_serving {
                 jobs.record_outage(index);
             }
         }
-        jobs.world.run_for(now().since(jobs.world.now).as_secs_f64(), &mut hosts);
+        let lag = now().since(jobs.world.now);
+        jobs.world.run_for(lag.as_secs_f64(), &mut hosts);
         match hosts.violation {
             Some(violation) => Err(violation),
             None => Ok(()),
+        }
+    }
+
+    /// Returns what has happened to the node's process since the previous call.
+    fn take_process_change(&self, index: usize) -> ProcessChange {
+        let running_epoch = if self.is_running(index) { Some(self.world.epoch(index)) } else { None };
+        let node = &mut self.nodes.lock().unwrap()[index];
+        if node.job_epoch == running_epoch {
+            return ProcessChange::Unchanged;
+        }
+        let was_running = node.job_epoch.is_some();
+        node.job_epoch = running_epoch;
+        if was_running { ProcessChange::Exited } else { ProcessChange::Started }
+    }
+
+    /// Returns how the node treats a client's connections.
+    fn reach_for_clients(&self, index: usize) -> Reach {
+        if self.world.ignores_clients(index) {
+            Reach::Dropping
+        } else if self.is_running(index) {
+            Reach::Open
+        } else {
+            Reach::Refusing
         }
     }
 
@@ -121,13 +146,17 @@ impl SimCluster {
         self.nodes.lock().unwrap()[index].burst = load;
     }
 
-    /// Sets the load that the node has apart from its jobs. Returns the number of workers and the total load, or `None`
-    /// if the node has no job queue.
-    pub(super) fn sample_job_queue(&self, index: usize, other_load: NodeLoad) -> Option<(u32, LoadSample)> {
-        let mut jobs = self.jobs.lock().unwrap();
-        let world = &mut jobs.as_mut()?.world;
-        let node = world.nodes.get_mut(index)?;
-        node.queue.external_load.set_added(world.now, other_load, OTHER_LOAD_LIFETIME);
-        Some((node.workers, node.queue.sample_load(world.now)))
+    /// Tells the node's job queue, if any, how much load comes from sources other than jobs.
+    pub(super) fn set_external_load(&self, index: usize, load: NodeLoad) {
+        let Some(jobs) = &mut *self.jobs.lock().unwrap() else { return };
+        let Some(node) = jobs.world.nodes.get_mut(index) else { return };
+        node.queue.external_load.set_added(jobs.world.now, load, EXTERNAL_LOAD_LIFETIME);
+    }
+
+    /// Returns the node's number of workers and its total load, or `None` if the node has no job queue.
+    pub(super) fn sample_job_queue(&self, index: usize) -> Option<(u32, LoadSample)> {
+        let Some(jobs) = &mut *self.jobs.lock().unwrap() else { return None };
+        let node = jobs.world.nodes.get_mut(index)?;
+        Some((node.workers, node.queue.sample_load(jobs.world.now)))
     }
 }

@@ -35,7 +35,8 @@ impl SimCluster {
     pub(crate) fn should_run(&self, index: usize) -> bool {
         let member = self.world.member(index);
         // A spare slot keeps its initial incarnation until a node is added there.
-        let is_unused_spare = index >= self.world.size && member == crate::raft_cluster::member(index);
+        let initial_member = crate::raft_cluster::member(index);
+        let is_unused_spare = index >= self.world.size && member == initial_member;
         if is_unused_spare {
             return false;
         }

@@ -276,11 +276,12 @@ impl SimCluster {
         let nodes = self.nodes.lock().unwrap();
         let known = nodes[index].core.as_ref()?.election.coordinator();
         let announced = nodes[index].announced?;
-        let is_current = known.is_none_or(|known| known.term < announced.term || known == announced);
-        is_current.then_some(announced)
+        let is_superseded = known.is_some_and(|known| known != announced && known.term >= announced.term);
+        if is_superseded { None } else { Some(announced) }
     }
 
-    /// Returns the coordinator reported by a majority of the initial number of nodes, if it is running.
+    /// Returns the coordinator reported by a majority, provided that the coordinator is running. The size of a
+    /// majority is based on the initial cluster size.
     pub fn coordinator(&self) -> Option<ElectedCoordinator> {
         let coordinator_of = |index| self.inspect(index, |core| core.election.coordinator()).flatten();
         let reported: Vec<ElectedCoordinator> = self.world.slots().filter_map(coordinator_of).collect();
@@ -391,7 +392,8 @@ impl SimCluster {
         let jitter =
             if load_jitter > 0.0 { self.world.random(|rng| rng.random_range(-load_jitter..load_jitter)) } else { 0.0 };
         let load = NodeLoad::from((base_load + jitter).max(0.0));
-        let (workers, mut sample) = match self.sample_job_queue(index, load) {
+        self.set_external_load(index, load);
+        let (workers, mut sample) = match self.sample_job_queue(index) {
             Some(sampled) => sampled,
             // A node without a job queue reports one worker.
             None => (1, LoadSample { load, pressure: load, ..LoadSample::default() }),

@@ -66,11 +66,11 @@ impl SimWorld {
         }
         // Observations are expensive, so skip the check if no node has changed since the last one.
         let progress: Vec<NodeProgress> = self.slots().map(|index| self.progress(index)).collect();
-        if self.state().checked == progress {
+        if self.state().progress_at_last_check == progress {
             return Ok(());
         }
-        self.state().checked = progress;
-        let nodes: Vec<_> = self.slots().map(|index| (self.member(index), self.observe(index))).collect();
+        self.state().progress_at_last_check = progress;
+        let nodes: Vec<_> = self.slots().map(|index| (self.member(index), self.take_observation(index))).collect();
         self.invariants.lock().unwrap().check(&nodes)
     }
 
@@ -103,7 +103,7 @@ impl SimWorld {
     }
 
     /// Captures the node's disk and Raft state. Each purged entry is reported only once.
-    fn observe(&self, index: usize) -> RaftNodeObservation {
+    fn take_observation(&self, index: usize) -> RaftNodeObservation {
         let running_group = self.running_group(index);
         let epoch = self.epoch(index);
         let disk = self.disk(index);
@@ -142,7 +142,7 @@ impl SimWorld {
     /// entries from 1, but log indexes start at 0.
     fn check_durability(&self) -> Result<(), InvariantViolation> {
         let invariants = self.invariants.lock().unwrap();
-        for (number, acked_position) in self.acknowledged.lock().unwrap().iter() {
+        for (number, acked_position) in self.acknowledged_commands.lock().unwrap().iter() {
             let committed = invariants.committed(acked_position.length - 1);
             let is_intact = committed.is_some_and(|entry| {
                 entry.payload == openraft::EntryPayload::Normal(test_command(*number))
@@ -172,9 +172,9 @@ impl SimWorld {
             return Err(no_progress("a membership change is incomplete"));
         }
         // Skip members whose disks were lost and not replaced, which Raft cannot repair.
-        let all_members = membership.places.keys();
-        let members = all_members.filter(|member| self.member(index_of(member.node)) == **member);
-        let states: Vec<_> = members.map(|member| self.state_of(*member)).collect();
+        let has_its_disk = |member: &MemberId| self.member(index_of(member.node)) == *member;
+        let members = membership.places.keys().copied().filter(has_its_disk);
+        let states: Vec<_> = members.map(|member| self.state_of(member)).collect();
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
             return Err(no_progress("the replicas differ"));
         }

@@ -67,8 +67,9 @@ struct SimSlot {
     is_failed: bool,
     /// A computer without power does not even refuse connections.
     is_powered_off: bool,
-    /// `Some` while the process is paused, with a sender for each waiting task. Dropping them wakes the tasks in order.
-    waiting: Option<Vec<oneshot::Sender<()>>>,
+    /// `None` unless the process is paused. Holds a sender for each task that waits for the pause to end. Dropping the
+    /// senders wakes the tasks in order.
+    paused_tasks: Option<Vec<oneshot::Sender<()>>>,
     /// Tells Raft how long the current disk sync has been running.
     sync_timer: Arc<StallTimer>,
     write_queue: Arc<OnceLock<ProposalQueue>>,
@@ -85,7 +86,7 @@ impl SimSlot {
             epoch: 0,
             is_failed: false,
             is_powered_off: false,
-            waiting: None,
+            paused_tasks: None,
             sync_timer: Arc::default(),
             write_queue: Arc::default(),
             commit_lock: Arc::default(),
@@ -104,8 +105,8 @@ struct SimWorldState {
     disks_created: u64,
     /// Total messages sent, of any kind.
     messages_sent: u64,
-    /// The progress of each node at the last check.
-    checked: Vec<NodeProgress>,
+    /// Indexed by slot.
+    progress_at_last_check: Vec<NodeProgress>,
     /// Time that has passed for the ledger, but was not simulated.
     skipped_time: Duration,
     /// The ID and commit index of each recorded ledger write.
@@ -130,7 +131,7 @@ pub struct SimWorld {
     network: Option<Arc<dyn NetworkModel>>,
     invariants: Arc<Mutex<InvariantChecker>>,
     /// The log position of each acknowledged [`test_command`], by its number.
-    acknowledged: Arc<Mutex<BTreeMap<u64, LogPosition>>>,
+    acknowledged_commands: Arc<Mutex<BTreeMap<u64, LogPosition>>>,
 }
 
 impl SimWorld {
@@ -149,7 +150,7 @@ impl SimWorld {
             violation: None,
             disks_created: MAX_NODES as u64,
             messages_sent: 0,
-            checked: Vec::new(),
+            progress_at_last_check: Vec::new(),
             skipped_time: Duration::ZERO,
             acknowledged_writes: Vec::new(),
         };
@@ -159,7 +160,7 @@ impl SimWorld {
             fsync_mode,
             network: None,
             invariants: Arc::default(),
-            acknowledged: Arc::default(),
+            acknowledged_commands: Arc::default(),
         }
     }
 
@@ -256,7 +257,7 @@ impl SimWorld {
             let slot = &mut state.slots[index];
             slot.epoch += 1;
             slot.is_failed = false;
-            slot.waiting = None;
+            slot.paused_tasks = None;
             slot.write_queue = Arc::default();
             slot.group.take()
         };
@@ -284,14 +285,14 @@ impl SimWorld {
     pub(crate) fn set_paused(&self, index: usize, is_paused: bool) {
         let slot = &mut self.state().slots[index];
         if is_paused && slot.group.is_some() {
-            slot.waiting.get_or_insert_default();
+            slot.paused_tasks.get_or_insert_default();
         } else {
-            slot.waiting = None;
+            slot.paused_tasks = None;
         }
     }
 
     pub(crate) fn is_paused(&self, index: usize) -> bool {
-        self.state().slots[index].waiting.is_some()
+        self.state().slots[index].paused_tasks.is_some()
     }
 
     /// Waits while the process is paused. Returns `false` if the process of this epoch has ended.
@@ -303,9 +304,9 @@ impl SimWorld {
                 if !is_alive {
                     return false;
                 }
-                let Some(waiting) = &mut slot.waiting else { return true };
+                let Some(paused_tasks) = &mut slot.paused_tasks else { return true };
                 let (sender, resumed) = oneshot::channel();
-                waiting.push(sender);
+                paused_tasks.push(sender);
                 resumed
             };
             // The sender is dropped when the pause ends.
@@ -372,7 +373,7 @@ impl SimWorld {
         {
             let world = self.clone();
             SimRuntime::spawn(async move {
-                // A campaign makes up to two calls to the local Raft instance.
+                // A campaign normally makes up to two calls to the local Raft instance.
                 world.await_bounded(2 * LOCAL_RAFT_TIMEOUT, group.campaign(campaign, vacancy)).await
             });
         }
@@ -394,14 +395,14 @@ impl SimWorld {
         SimRuntime::spawn(self.clone().commit_test_command(index, number));
     }
 
-    /// Commits a command on a node after the previous one, and records it if it is acknowledged.
+    /// Waits for the node's previous test command, and then commits a new one. Records any acknowledgment.
     async fn commit_test_command(self, index: usize, number: u64) {
         let Some((group, _)) = self.running_group(index) else { return };
         let lock = self.state().slots[index].commit_lock.clone();
         let _guard = lock.lock_owned().await;
         let entry_bytes = 0;
         if let Ok(applied) = group.propose_timed(test_command(number), entry_bytes).await {
-            self.acknowledged.lock().unwrap().insert(number, applied.position);
+            self.acknowledged_commands.lock().unwrap().insert(number, applied.position);
         }
     }
 
@@ -410,7 +411,7 @@ impl SimWorld {
     }
 
     pub fn acknowledged(&self) -> BTreeMap<u64, LogPosition> {
-        self.acknowledged.lock().unwrap().clone()
+        self.acknowledged_commands.lock().unwrap().clone()
     }
 }
 

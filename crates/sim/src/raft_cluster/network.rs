@@ -94,6 +94,13 @@ pub(super) struct SimTransport {
     pub epoch: u64,
 }
 
+enum RpcOutcome {
+    Response(Vec<u8>),
+    Refused,
+    /// The request or the response was lost, or one of the two processes exited.
+    Lost,
+}
+
 impl RaftTransport for SimTransport {
     fn call(
         &self,
@@ -110,24 +117,23 @@ impl RaftTransport for SimTransport {
         world.state().links[from][to].requests += 1;
         let request: Arc<[u8]> = request.into();
 
-        // The exchange yields `None` if the request or the response is lost. The call then times out.
         let exchange = async move {
             if world.running_group(to).is_none() && world.is_host_reachable(from, to) {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
-                return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
+                return RpcOutcome::Refused;
             }
             let is_sender_alive = world.wait_until_scheduled(from, epoch).await;
             if !is_sender_alive {
-                return None;
+                return RpcOutcome::Lost;
             }
             let is_delivered = world.transmit(from, to, SimMessageBody::Request(request.clone())).await;
             if !is_delivered || world.epoch(from) != epoch {
-                return None;
+                return RpcOutcome::Lost;
             }
 
             let Some(target) = world.ledger(to).filter(|target| accepts_connection(target.raft(), sender, receiver))
             else {
-                return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
+                return RpcOutcome::Refused;
             };
             let target_epoch = world.epoch(to);
             let handle_write = |write| handle_forwarded_write(&target, write);
@@ -135,18 +141,22 @@ impl RaftTransport for SimTransport {
             let body = SimMessageBody::Response(request, response.as_slice().into());
             let is_target_alive = world.wait_until_scheduled(to, target_epoch).await;
             if !is_target_alive {
-                return None;
+                return RpcOutcome::Lost;
             }
             let is_response_delivered = world.transmit(to, from, body).await;
-            is_response_delivered.then_some(Ok(response))
+            if is_response_delivered { RpcOutcome::Response(response) } else { RpcOutcome::Lost }
         };
 
         Box::pin(async move {
             // The request stays in flight after the sender has stopped waiting for the response.
             let exchange = SimRuntime::spawn(exchange);
             let response = async {
-                let Ok(Some(response)) = exchange.await else { return std::future::pending().await };
-                response
+                match exchange.await {
+                    Ok(RpcOutcome::Response(response)) => Ok(response),
+                    Ok(RpcOutcome::Refused) => Err(TransportError::Unreachable("connection refused".to_owned())),
+                    // No response will arrive, so wait for the timeout.
+                    Ok(RpcOutcome::Lost) | Err(_) => std::future::pending().await,
+                }
             };
             SimRuntime::timeout(timeout, response).await.unwrap_or(Err(TransportError::Timeout))
         })

@@ -82,8 +82,8 @@ pub(super) struct Scenario {
 
 impl Scenario {
     pub fn random(rng: &mut SmallRng) -> Scenario {
-        let share = pick(rng, &[0.15, 0.3, 0.6]);
-        let mut faults: Vec<FaultKind> = FAULT_KINDS.into_iter().filter(|_| rng.random_bool(share)).collect();
+        let probability = pick(rng, &[0.15, 0.3, 0.6]);
+        let mut faults: Vec<FaultKind> = FAULT_KINDS.into_iter().filter(|_| rng.random_bool(probability)).collect();
         // Every scenario has at least one kind of fault.
         faults.push(pick(rng, &FAULT_KINDS));
         // Partial partitions have by far the most variants, so they get an extra chance.
@@ -140,12 +140,15 @@ impl Scenario {
     pub fn scramble(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
         let mut commands = Vec::new();
         for kind in [FaultKind::OneWayCut, FaultKind::TwoWayCut, FaultKind::Delay, FaultKind::SlowDisk] {
-            let share = if self.faults.contains(&kind) { pick(rng, &[0.0, 0.15, 0.3, 0.5]) } else { 0.0 };
+            let probability = if self.faults.contains(&kind) { pick(rng, &[0.0, 0.15, 0.3, 0.5]) } else { 0.0 };
             for index in world.slots() {
-                let peers: Vec<usize> = world.slots().filter(|peer| *peer != index && rng.random_bool(share)).collect();
+                // A disk fault ignores `peers`, but skipping the draws would change what each seed does.
+                let peers: Vec<usize> =
+                    world.slots().filter(|peer| *peer != index && rng.random_bool(probability)).collect();
                 let node = names(&[index]);
                 let others = names(&peers);
-                let is_affected = if kind == FaultKind::SlowDisk { rng.random_bool(share) } else { !peers.is_empty() };
+                let is_affected =
+                    if kind == FaultKind::SlowDisk { rng.random_bool(probability) } else { !peers.is_empty() };
                 if !is_affected {
                     continue;
                 }
@@ -168,7 +171,7 @@ impl Scenario {
         // Draw the arguments for all kinds of fault first. Each command uses only some of them.
         let index = choose_target(rng, &nodes, leader)?;
         let node = names(&[index]);
-        let other = names(&[*nodes.choose(rng)?]);
+        let second_node = names(&[*nodes.choose(rng)?]);
         let peers = names(&choose_peers(rng, &nodes, index));
         let arrow = pick(rng, &["->", "<-", "<->"]);
         let down: Vec<usize> = nodes.iter().copied().filter(|index| world.running_group(*index).is_none()).collect();
@@ -179,12 +182,16 @@ impl Scenario {
         }
 
         use FaultKind::*;
-        Some(match pick(rng, &self.faults) {
-            // These faults take nodes down, so they end by starting some nodes again.
-            Crash | PowerLoss | Stop | Wipe if !down.is_empty() && rng.random_bool(0.6) => {
-                let count = rng.random_range(1..=down.len());
-                format!("start {}", names(&down.sample(rng, count).copied().collect::<Vec<_>>()))
-            }
+        let kind = pick(rng, &self.faults);
+        // A fault that takes nodes down ends by starting some of those nodes again.
+        let takes_nodes_down = matches!(kind, Crash | PowerLoss | Stop | Wipe);
+        if takes_nodes_down && !down.is_empty() && rng.random_bool(0.6) {
+            let count = rng.random_range(1..=down.len());
+            let restarted: Vec<usize> = down.sample(rng, count).copied().collect();
+            return Some(format!("start {}", names(&restarted)));
+        }
+
+        Some(match kind {
             Crash => format!("kill {node}"),
             PowerLoss if rng.random_bool(0.2) => format!("power-off {}", names(&nodes)),
             PowerLoss => format!("power-off {node}"),
@@ -205,15 +212,15 @@ impl Scenario {
             Membership if ends_fault => format!("remove {node}"),
             Membership => format!("add {}", names(&[rng.random_range(world.slots())])),
             // Only one disk is lost at a time, and only if the other voters still form a majority.
-            Wipe => match lost_node(cluster) {
+            Wipe => match voter_with_lost_disk(cluster) {
                 Some(lost) => format!("add {}", names(&[lost])),
                 None if world.voter_sets().iter().all(|voters| voters.len() >= 3) => format!("wipe {node}"),
                 None => return None,
             },
             Campaign => match rng.random_range(0..3) {
                 0 => format!("campaign {node}"),
-                1 => format!("campaign {node} against-leader-of {other}"),
-                _ => format!("transfer {} -> {other}", names(&[leader?])),
+                1 => format!("campaign {node} against-leader-of {second_node}"),
+                _ => format!("transfer {} -> {second_node}", names(&[leader?])),
             },
         })
     }
@@ -236,7 +243,7 @@ fn choose_peers(rng: &mut SmallRng, nodes: &[usize], target: usize) -> Vec<usize
 }
 
 /// Returns a slot whose voter has lost its disk, and has not been replaced.
-fn lost_node(cluster: &SimCluster) -> Option<usize> {
+fn voter_with_lost_disk(cluster: &SimCluster) -> Option<usize> {
     let voters: BTreeSet<_> = cluster.world.voter_sets().into_iter().flatten().collect();
     let lost = voters.into_iter().find(|voter| cluster.world.member(index_of(voter.node)) != *voter)?;
     Some(index_of(lost.node))

@@ -42,21 +42,20 @@ impl Run {
     pub(super) async fn check_one_majority(&mut self) -> Checked<bool> {
         while let Some(majority) = self.choose_majority() {
             self.add_to_transcript(&format!("# Only {} are healed.", names(&majority)));
-            self.heal(&majority).await?;
+            self.heal_nodes(&majority).await?;
             // Jobs need only one usable node.
             let job_node = majority[0];
             self.heal_jobs(&[job_node]);
-            match self.check_progress_and_stability(&majority).await {
-                // A membership change has completed, and the healed nodes are no longer a majority. The failure is
-                // therefore expected, so try again with another majority.
-                Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
-                    if !self.is_majority(&majority) => {}
-                Err(violation) => return Err(violation),
-                Ok(()) => {
-                    self.check_job_completion(job_node)?;
-                    return Ok(true);
+            if let Err(violation) = self.check_progress_and_stability(&majority).await {
+                let needs_majority = matches!(violation.invariant, RaftInvariant::Progress | RaftInvariant::Stability);
+                if needs_majority && !self.is_majority(&majority) {
+                    // A membership change has left the healed nodes without a majority, so choose again.
+                    continue;
                 }
+                return Err(violation);
             }
+            self.check_job_completion(job_node)?;
+            return Ok(true);
         }
         Ok(false)
     }
@@ -90,7 +89,7 @@ impl Run {
     }
 
     /// Heals the processes, disks and mutual links of these nodes, and waits for their pending syncs.
-    async fn heal(&mut self, nodes: &[usize]) -> Checked {
+    async fn heal_nodes(&mut self, nodes: &[usize]) -> Checked {
         self.execute(&format!("heal {}", names(nodes))).await;
         for index in nodes.iter().copied() {
             let node = names(&[index]);
@@ -186,9 +185,9 @@ impl Run {
     pub(super) async fn check_convergence(&mut self) -> Checked {
         self.add_to_transcript("# Everything is healed.");
         let nodes: Vec<usize> = self.world.slots().filter(|index| self.nodes.cluster.should_run(*index)).collect();
-        // The command heals the links of all slots, and the method also the processes and disks of `nodes`.
+        // Without arguments, the command heals the links of all slots, including those outside `nodes`.
         self.execute("heal").await;
-        self.heal(&nodes).await?;
+        self.heal_nodes(&nodes).await?;
         *self.is_writing.lock().unwrap() = false;
         self.wait_until(CONVERGENCE_TIMEOUT, |run| run.clients.is_finished()).await?;
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;

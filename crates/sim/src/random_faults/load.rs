@@ -107,19 +107,7 @@ impl Run {
         // them. Writing now postpones that entry.
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
         nodes.shuffle(&mut self.rng);
-        self.add_to_transcript(&format!(
-            "# Averaged loads rise, and instantaneous ones fall, in the order {}.",
-            names(&nodes)
-        ));
-        for index in self.world.slots() {
-            let rank = nodes.iter().position(|node| *node == index).unwrap_or(0) as f64;
-            // The averages differ too little to cause a leadership transfer.
-            let averaged_load = rank / 10.0;
-            // A burst adds only to the instantaneous load. The steps are too large for recent placements to outweigh.
-            let burst = 700.0 - 100.0 * rank;
-            self.nodes.cluster.set_load(index, averaged_load, NO_JITTER);
-            self.nodes.cluster.set_burst(index, burst);
-        }
+        self.set_opposing_loads(&nodes);
         self.wait(LOAD_DELAY).await?;
 
         let is_steady = self.check_healed_cluster().is_ok() && self.are_exactly_the_voters(&nodes);
@@ -128,8 +116,8 @@ impl Run {
         }
         let Some((leader, _)) = self.world.leader() else { return Ok(()) };
         let placed = self.nodes.cluster.place_job(leader)?;
-        let node_with_lowest_burst = nodes.last().copied();
-        if placed != node_with_lowest_burst {
+        let node_with_lowest_instant_load = nodes.last().copied();
+        if placed != node_with_lowest_instant_load {
             return Err(InvariantViolation::new(
                 RaftInvariant::Placement,
                 format!("a job went to {}", names(placed.as_slice())),
@@ -140,10 +128,32 @@ impl Run {
         if nodes.len() < 3 || self.scenario.uses_raft_strategy {
             return Ok(());
         }
+        let survivor_with_lowest_average = nodes.into_iter().find(|node| *node != leader);
+        self.kill_leader_and_check_nominee(leader, survivor_with_lowest_average).await
+    }
+
+    /// Gives the first of `nodes` the lowest averaged load, and the last one the lowest instantaneous load.
+    fn set_opposing_loads(&mut self, nodes: &[usize]) {
+        self.add_to_transcript(&format!(
+            "# Averaged loads rise, and instantaneous ones fall, in the order {}.",
+            names(nodes)
+        ));
+        for index in self.world.slots() {
+            let rank = nodes.iter().position(|node| *node == index).unwrap_or(0) as f64;
+            // The averages differ too little to cause a leadership transfer.
+            let averaged_load = rank / 10.0;
+            // A burst adds only to the instantaneous load. The steps are too large for recent placements to outweigh.
+            let burst = 700.0 - 100.0 * rank;
+            self.nodes.cluster.set_load(index, averaged_load, NO_JITTER);
+            self.nodes.cluster.set_burst(index, burst);
+        }
+    }
+
+    /// Kills the leader, and checks that `expected` is the first node to campaign.
+    async fn kill_leader_and_check_nominee(&mut self, leader: usize, expected: Option<usize>) -> Checked {
         self.campaigns.lock().unwrap().clear();
         self.execute(&format!("kill {}", names(&[leader]))).await;
-        let survivor_with_lowest_average = nodes.into_iter().find(|node| *node != leader);
-        let is_first = |run: &Run| run.campaigns.lock().unwrap().first().copied() == survivor_with_lowest_average;
+        let is_first = |run: &Run| run.campaigns.lock().unwrap().first().copied() == expected;
         self.stats.has_checked_nomination = true;
         self.expect_within(4 * LOAD_DELAY, RaftInvariant::Nomination, "the top node was not nominated first", is_first)
             .await

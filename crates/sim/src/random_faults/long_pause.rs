@@ -45,6 +45,7 @@ impl LongPause {
     /// Draws a pause and the rules against late writes: either a single rule that must suffice, or all three.
     pub(super) fn random(rng: &mut SmallRng) -> LongPause {
         let sleeper = pick(rng, &[Sleeper::Coordinator, Sleeper::Follower, Sleeper::Client]);
+        // Only the paused side defends itself: either the nodes or the client.
         let sleeper_rule = LateWriteRules {
             ledger_remembers: false,
             nodes_check_pauses: sleeper != Sleeper::Client,
@@ -81,8 +82,8 @@ impl Run {
         self.wait(START_WINDOW / 2).await?;
 
         let paused_at = now();
-        // This pauses only the sleeper's handling of the writes. For a node, the command pauses the rest of its
-        // process.
+        // A node is paused in two steps: `writes.pause` suspends its handling of these writes, and the script command
+        // suspends the rest of its process. The client needs only the first step.
         writes.pause(paused_node);
         if let Some(node) = paused_node {
             self.execute(&format!("pause {}", names(&[node]))).await;
@@ -133,7 +134,7 @@ impl Run {
     /// Raises the cluster version so that the ledger remembers old writes. Repeats the `upgrade` command,
     /// because a leadership transfer may lose it.
     async fn finish_upgrade(&mut self) -> Checked {
-        for _ in 0..PROGRESS_TIMEOUT.as_secs() {
+        for _second in 0..PROGRESS_TIMEOUT.as_secs() {
             if let Some((leader, _)) = self.world.leader() {
                 self.execute(&format!("upgrade {}", names(&[leader]))).await;
             }

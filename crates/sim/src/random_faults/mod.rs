@@ -147,7 +147,7 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
         stats: RunStats::default(),
     };
     let result = SimRuntime::with_seed(seed).block_on(async {
-        let result = run.run(checks_liveness, long_pause).await;
+        let result = run.run_phases(checks_liveness, long_pause).await;
         run.execute("status").await;
         result
     });
@@ -177,6 +177,7 @@ type Transfers = Arc<Mutex<Vec<(usize, usize)>>>;
 /// Each node that has accepted a nomination.
 type Campaigns = Arc<Mutex<Vec<usize>>>;
 
+/// The state of one run. The sibling files add their checks as further methods.
 struct Run {
     scenario: Scenario,
     rng: SmallRng,
@@ -195,7 +196,7 @@ struct Run {
 }
 
 impl Run {
-    async fn run(&mut self, checks_liveness: bool, long_pause: Option<LongPause>) -> Checked {
+    async fn run_phases(&mut self, checks_liveness: bool, long_pause: Option<LongPause>) -> Checked {
         self.bootstrap().await?;
         let initial_voters = self.world.voter_sets();
         self.start_workload().await?;
@@ -212,7 +213,9 @@ impl Run {
         }
 
         let calls = self.clients.history();
-        check_linearizability(&calls, can_converge)
+        // `check_convergence` includes a read of all keys.
+        let has_final_read = can_converge;
+        check_linearizability(&calls, has_final_read)
             .map_err(|error| InvariantViolation::new(RaftInvariant::Linearizability, error.0))?;
         let mut hasher = DefaultHasher::new();
         (format!("{calls:?}"), self.world.acknowledged_writes()).hash(&mut hasher);
@@ -313,7 +316,7 @@ impl Run {
         self.transcript.extend(output);
     }
 
-    /// Adds a line to the transcript, after what has happened since the previous one.
+    /// Appends the pending trace, and then `line`, to the transcript.
     fn add_to_transcript(&mut self, line: &str) {
         self.flush_trace();
         self.transcript.push(line.to_owned());

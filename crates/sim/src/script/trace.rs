@@ -126,13 +126,17 @@ impl Trace {
 impl NetworkModel for Trace {
     /// Traces the message. Returns its latency, or `None` to drop it.
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
-        let SimMessage { from, to, body, is_cut, latency, .. } = message;
+        let SimMessage { from, to, body, is_cut, latency: random_latency, .. } = message;
         let mut state = self.state();
         // The numbers are arbitrary. They vary the latency by link and direction, to avoid simultaneous events.
         let fixed_latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
-        let latency =
-            latency.map(|random_latency| if state.keeps_random_latency { random_latency } else { fixed_latency });
-        let Some((kind, details)) = describe_message(body) else { return latency };
+        let latency = match *random_latency {
+            // The network has lost the message at random.
+            None => None,
+            Some(latency) if state.keeps_random_latency => Some(latency),
+            Some(_) => Some(fixed_latency),
+        };
+        let Some(TracedMessage { kind, details }) = describe_message(body) else { return latency };
 
         let is_lost = *is_cut || latency.is_none();
         let fault =
@@ -170,39 +174,58 @@ fn describe_ranking(standings: &[CandidateStatus]) -> String {
 }
 
 pub fn describe_election(result: &ElectionResult) -> String {
-    let votes: Vec<_> = result.votes.iter().map(|node| format!(" n{node}")).collect();
-    let votes = if votes.is_empty() { " none".to_owned() } else { votes.concat() };
+    let voters: Vec<_> = result.votes.iter().map(|node| format!("n{node}")).collect();
+    let votes = if voters.is_empty() { "none".to_owned() } else { voters.join(" ") };
     let successor = result.handed_over_to.map(|node| format!(", then transferred to n{node}")).unwrap_or_default();
     let winner = describe_leadership(result.coordinator);
     let ranking = describe_ranking(&result.standings);
-    format!("{winner}: {}; {ranking}, votes{votes}{successor}", result.cause)
+    format!("{winner}: {}; {ranking}, votes {votes}{successor}", result.cause)
 }
 
-/// Returns a message's kind and details. The details are `None` for kinds that are too frequent to show, which a script
-/// can still drop or delay. The whole result is `None` for messages that scripts cannot name.
-fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<String>)> {
+/// A message that a script can drop or delay by naming its kind.
+struct TracedMessage {
+    kind: &'static str,
+    /// The text that follows the kind in the trace, including its separator. `None` if the message is hidden.
+    details: Option<String>,
+}
+
+impl TracedMessage {
+    fn shown(kind: &'static str, details: String) -> Self {
+        TracedMessage { kind, details: Some(details) }
+    }
+
+    /// A message that is too frequent to show.
+    fn hidden(kind: &'static str) -> Self {
+        TracedMessage { kind, details: None }
+    }
+}
+
+/// Describes a message, or returns `None` if scripts have no name for its kind.
+fn describe_message(body: &SimMessageBody) -> Option<TracedMessage> {
     Some(match body {
-        SimMessageBody::Heartbeat(_) => ("Heartbeat", None),
-        SimMessageBody::StateSync => ("StateSync", None),
+        SimMessageBody::Heartbeat(_) => TracedMessage::hidden("Heartbeat"),
+        SimMessageBody::StateSync => TracedMessage::hidden("StateSync"),
         SimMessageBody::Forwarded => return None,
         SimMessageBody::Election(message) => {
             let (kind, details) = describe_election_message(message);
-            (kind, Some(details))
+            TracedMessage::shown(kind, details)
         }
         SimMessageBody::Request(bytes) => match decode_request(bytes)? {
-            RaftRpcRequest::Append(append) if append.entries.is_empty() => ("RaftHeartbeat", None),
-            RaftRpcRequest::Append(_) => ("AppendEntries", None),
-            RaftRpcRequest::Vote(vote) => ("RequestVote", Some(describe_vote_request(&vote))),
-            RaftRpcRequest::PreVote(vote) => ("RequestPreVote", Some(describe_vote_request(&vote))),
-            RaftRpcRequest::Transfer(transfer) => ("TransferLeader", Some(format!(": to n{}", transfer.to.node))),
+            RaftRpcRequest::Append(append) if append.entries.is_empty() => TracedMessage::hidden("RaftHeartbeat"),
+            RaftRpcRequest::Append(_) => TracedMessage::hidden("AppendEntries"),
+            RaftRpcRequest::Vote(vote) => TracedMessage::shown("RequestVote", describe_vote_request(&vote)),
+            RaftRpcRequest::PreVote(vote) => TracedMessage::shown("RequestPreVote", describe_vote_request(&vote)),
+            RaftRpcRequest::Transfer(transfer) => {
+                TracedMessage::shown("TransferLeader", format!(": to n{}", transfer.to.node))
+            }
             _ => return None,
         },
         SimMessageBody::Response(bytes, response) => match (decode_request(bytes)?, codec::decode(response).ok()?) {
             (RaftRpcRequest::Vote(request), RaftRpcResponse::Vote(vote)) => {
-                ("Vote", Some(describe_vote(&request, &vote)))
+                TracedMessage::shown("Vote", describe_vote(&request, &vote))
             }
             (RaftRpcRequest::PreVote(request), RaftRpcResponse::Vote(vote)) => {
-                ("PreVote", Some(describe_vote(&request, &vote)))
+                TracedMessage::shown("PreVote", describe_vote(&request, &vote))
             }
             _ => return None,
         },
