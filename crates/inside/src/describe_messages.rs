@@ -62,7 +62,7 @@ impl MessageKind {
         }
     }
 
-    /// Describes a message of this kind. Always returns `Some`, because the callers return `None` for hidden messages.
+    /// Builds the result of [`describe_message`] for a displayed message of this kind.
     fn describe(self, text: impl Into<String>, explanation: impl Into<String>) -> Option<MessageDescription> {
         Some(MessageDescription { kind: self, text: text.into(), explanation: explanation.into() })
     }
@@ -189,15 +189,13 @@ fn describe_raft_response(
             );
             MessageKind::VoteGranted.describe(format!("Vote granted: term {term}"), explanation)
         }
-        (
-            RaftRpcRequest::Vote(vote_request) | RaftRpcRequest::PreVote(vote_request),
-            RaftRpcResponse::Vote(rejection),
-        ) => {
+        (RaftRpcRequest::PreVote(vote_request), RaftRpcResponse::Vote(rejection)) => {
             let explanation = explain_rejected_vote(vote_request, rejection, voter, candidate);
-            match request {
-                RaftRpcRequest::PreVote(_) => MessageKind::PreVoteResponse.describe("Pre-vote rejected", explanation),
-                _ => MessageKind::VoteRejected.describe("Vote rejected", explanation),
-            }
+            MessageKind::PreVoteResponse.describe("Pre-vote rejected", explanation)
+        }
+        (RaftRpcRequest::Vote(vote_request), RaftRpcResponse::Vote(rejection)) => {
+            let explanation = explain_rejected_vote(vote_request, rejection, voter, candidate);
+            MessageKind::VoteRejected.describe("Vote rejected", explanation)
         }
         (RaftRpcRequest::Append(append), RaftRpcResponse::Append(append_response)) => match append_response {
             AppendResponse::HigherVote(vote) => MessageKind::AppendEntriesResponse.describe(
@@ -231,7 +229,7 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
                 vacancy.node
             ),
         ),
-        ElectionMessage::LoadQuery { cause, .. } => MessageKind::LoadQuery.describe(
+        ElectionMessage::LoadQuery { vacancy: None, cause, .. } => MessageKind::LoadQuery.describe(
             "LoadQuery",
             format!("The sender starts an election ({cause}). Each receiver reports its own load."),
         ),

@@ -170,29 +170,18 @@ fn run_cluster(recorder: &Arc<SimulationRecorder>) {
     // Cannot fail: the cell was just created.
     let _ = recorder.cluster.set(Arc::downgrade(&cluster));
     SimRuntime::with_seed(script.seed).block_on(run_script(recorder, &cluster));
-    // The nodes and the world refer to each other.
+    // Break the reference cycle between the nodes and the world.
     cluster.world.release();
 }
 
 async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
-    for index in 0..usize::from(NODES) {
-        // Give node 1 the lowest load so that it is the initial leader.
-        cluster.set_load(index, index as f64, 0.0);
-        cluster.start(index).await;
-    }
-    while cluster.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
-        SimRuntime::sleep(Duration::from_millis(5)).await;
-    }
-    SimRuntime::sleep(Duration::from_millis(150)).await;
-    for (index, load) in recorder.script.loads.iter().enumerate() {
-        cluster.set_load(index, *load, 0.0);
-    }
-    SimRuntime::sleep(Duration::from_millis(10)).await;
+    start_nodes(&recorder.script, cluster).await;
 
     let start_micros = now().0;
     recorder.trace().start_micros = Some(start_micros);
+    let leader_index = 0;
     recorder.record_local_event(
-        0,
+        leader_index,
         "is the leader in term 1".to_owned(),
         "The cluster is idle. Only heartbeats are exchanged, and they are not shown.".to_owned(),
     );
@@ -218,6 +207,25 @@ async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
     }
 }
 
+/// Starts the nodes, waits until node 1 is the leader, and then sets the script's loads.
+async fn start_nodes(script: &SimulationScript, cluster: &SimCluster) {
+    let no_jitter = 0.0;
+    for index in 0..usize::from(NODES) {
+        // Give node 1 the lowest load so that it is the initial leader.
+        cluster.set_load(index, index as f64, no_jitter);
+        cluster.start(index).await;
+    }
+    while cluster.coordinator().is_none_or(|leader| leader.node != NodeId(1)) {
+        SimRuntime::sleep(Duration::from_millis(5)).await;
+    }
+    SimRuntime::sleep(Duration::from_millis(150)).await;
+    for (index, load) in script.loads.iter().enumerate() {
+        cluster.set_load(index, *load, no_jitter);
+    }
+    SimRuntime::sleep(Duration::from_millis(10)).await;
+}
+
+/// Applies and records a timed action. `number` makes the log entry of a write unique.
 async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, number: u64) {
     let index = |node: u16| usize::from(node) - 1;
     let (node, text) = match action {
@@ -232,7 +240,8 @@ async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, actio
             (node, format!("You restart node {node}."))
         }
         SimulationAction::Load { node, load, .. } => {
-            cluster.set_load(index(node), load, 0.0);
+            let no_jitter = 0.0;
+            cluster.set_load(index(node), load, no_jitter);
             (node, format!("You set node {node}'s load to {load:.2}."))
         }
         SimulationAction::Write { node, .. } => {
@@ -247,6 +256,7 @@ async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, actio
         }
         SimulationAction::Heal { .. } => {
             cluster.world.heal_network();
+            // Every step belongs to a node, so this cluster-wide step is attributed to node 1.
             (1, "You restore all network links.".to_owned())
         }
         SimulationAction::Lose { .. } | SimulationAction::Delay { .. } => return,
@@ -462,7 +472,7 @@ impl SimulationRecorder {
 impl NetworkModel for SimulationRecorder {
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
-        // Give each link a distinct latency so that no two events are simultaneous.
+        // The numbers are arbitrary. They vary the latency by link and direction, to avoid simultaneous events.
         let latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
         let is_receiver_up = self.cluster().is_some_and(|cluster| is_running(&cluster, message.to));
         let description = describe_messages::describe_message(&message.body, from, to, self.script.same_loads);
@@ -476,9 +486,10 @@ impl NetworkModel for SimulationRecorder {
         let Some(number) = self.assign_number(message) else { return Some(latency) };
 
         let subject = TraceSubject::Message(message_kind);
-        let is_lost = self.script.actions.contains(&SimulationAction::Lose { message: number });
-        if is_lost || message.is_cut {
-            let explanation = if is_lost { "You dropped this message." } else { "The network link is down." };
+        let is_dropped_by_script = self.script.actions.contains(&SimulationAction::Lose { message: number });
+        if is_dropped_by_script || message.is_cut {
+            let explanation =
+                if is_dropped_by_script { "You dropped this message." } else { "The network link is down." };
             self.record_step(TraceStepKind::Lost, from, Some((to, number)), subject, text, explanation.to_owned());
             return None;
         }
