@@ -344,16 +344,29 @@ pub fn parse_with(
     }
     move_lease_return_forward(&root, &mut arguments);
     root = with_short_help(root, &arguments, SHORT_HELP);
-    if arguments.len() == 1 {
+    let has_only_program_name = arguments.len() == 1;
+    if has_only_program_name {
         // Clap shows help only if there are no arguments, and counts environment variables as arguments.
         root = root.mut_args(|flag| flag.env(None));
     }
 
     // With `--json`, the arguments are parsed a second time, with JSON as the default of `-o`. That needs a copy of the
     // command, which is costly, so it is made only if the flag may be set.
-    let root_copy = may_have_json_flag(&root, &arguments).then(|| root.clone());
+    let root_for_reparse = may_have_json_flag(&root, &arguments).then(|| root.clone());
     let mut matches = root.try_get_matches_from_mut(&arguments)?;
-    // Generators such as `completions` are known to clap, but are not variants of `ClientSubcommand`.
+    reject_generator(&matches)?;
+    if let Some(root_for_reparse) = root_for_reparse
+        && matches.get_flag("json")
+    {
+        matches = with_json_default(root_for_reparse).try_get_matches_from(&arguments)?;
+    }
+
+    let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
+    fill_derived_fields(cli, &matches)
+}
+
+/// Fails for `completions` and `manpages`. Clap knows these generators, but they are not in [`ClientSubcommand`].
+fn reject_generator(matches: &ArgMatches) -> Result<(), clap::Error> {
     if let Some(name) = matches.subcommand_name()
         && !ClientSubcommand::has_subcommand(name)
     {
@@ -363,14 +376,7 @@ pub fn parse_with(
         );
         return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
     }
-    if let Some(root_copy) = root_copy
-        && matches.get_flag("json")
-    {
-        matches = with_json_default(root_copy).try_get_matches_from(&arguments)?;
-    }
-
-    let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
-    fill_derived_fields(cli, &matches)
+    Ok(())
 }
 
 /// Sets the fields of `cli` that depend on the subcommand's flags.
@@ -475,7 +481,8 @@ fn move_lease_return_forward(root: &clap::Command, arguments: &mut [OsString]) {
         && let Some((lease_index, "lease")) = find_positional(root, arguments, FIRST_ARGUMENT)
         && let Some((return_index, "return")) = find_positional(root, arguments, lease_index + 1)
     {
-        arguments[lease_index + 1..=return_index].rotate_right(1);
+        let flags_then_return = &mut arguments[lease_index + 1..=return_index];
+        flags_then_return.rotate_right(1);
     }
 }
 

@@ -79,7 +79,7 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     let mut interrupt = listen_for_signal(SignalKind::Interrupt)?;
     let mut terminate = listen_for_signal(SignalKind::Terminate)?;
     // `client serve` handles signals itself so that it can deregister from the cluster.
-    let handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
+    let command_handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
     // A command that blocks this thread keeps the `select!` below from running, so another task listens for signals
     // too.
     spawn(force_exit_after_signal(
@@ -87,15 +87,7 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
         listen_for_signal(SignalKind::Terminate)?,
     ));
 
-    // Ctrl-C is the normal way to stop these commands, so it counts as success.
-    let runs_until_interrupted = match &cli.command {
-        ClientSubcommand::Status(status) => status.watch,
-        ClientSubcommand::Events(events) => events.follow,
-        ClientSubcommand::Watch(_) | ClientSubcommand::Dashboard(_) => true,
-        // `client invite NAME` waits for the user to join.
-        ClientSubcommand::Invite(invite) => invite.name.is_some(),
-        _ => false,
-    };
+    let interrupt_is_success = is_normally_ended_by_ctrl_c(&cli.command);
     let command = async {
         match cli.command {
             ClientSubcommand::Shell(arguments) => shell::run_piped(&arguments, &cli.target, reporter).await,
@@ -104,13 +96,24 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     };
     tokio::select! {
         result = command => result,
-        () = interrupt.recv(), if !handles_signals => {
-            if runs_until_interrupted {
+        () = interrupt.recv(), if !command_handles_signals => {
+            if interrupt_is_success {
                 Ok(())
             } else {
                 Err(CommandError::silent(CliExitCode::Interrupted))
             }
         }
-        () = terminate.recv(), if !handles_signals => Err(CommandError::silent(CliExitCode::Terminated)),
+        () = terminate.recv(), if !command_handles_signals => Err(CommandError::silent(CliExitCode::Terminated)),
+    }
+}
+
+fn is_normally_ended_by_ctrl_c(command: &ClientSubcommand) -> bool {
+    match command {
+        ClientSubcommand::Status(status) => status.watch,
+        ClientSubcommand::Events(events) => events.follow,
+        ClientSubcommand::Watch(_) | ClientSubcommand::Dashboard(_) => true,
+        // `client invite NAME` waits for the user to join.
+        ClientSubcommand::Invite(invite) => invite.name.is_some(),
+        _ => false,
     }
 }

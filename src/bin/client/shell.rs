@@ -44,7 +44,8 @@ pub async fn run_piped(
     for number in 1_u64.. {
         let line = read_piped_line()
             .map_err(|error| CommandError::from_io("cannot read standard input", &error, "pipe commands into it"))?;
-        if line.is_empty() {
+        let is_end_of_input = line.is_empty();
+        if is_end_of_input {
             break;
         }
         if line.len() > MAX_LINE_BYTES {
@@ -139,16 +140,7 @@ impl Shell {
 
         let cli = match args::parse_with(self.cli_definition.clone(), words) {
             Ok(cli) => cli,
-            Err(error) => {
-                let is_help = !error.use_stderr();
-                if is_help && self.format == OutputFormat::Json {
-                    // Only JSON goes to stdout.
-                    write_diagnostic(&error);
-                } else {
-                    args::print_parse_error(&error, prefix);
-                }
-                return if is_help { ShellLineOutcome::Done } else { ShellLineOutcome::Failed(CliExitCode::Usage) };
-            }
+            Err(error) => return self.print_help_or_usage_error(&error, prefix),
         };
         let format = cli.format;
         let result = Box::pin(cli.command.run(&cli.target, Reporter { is_json: cli.json })).await;
@@ -156,6 +148,21 @@ impl Shell {
             Ok(()) => ShellLineOutcome::Done,
             Err(error) => report_failure(error, prefix, format),
         }
+    }
+
+    /// Prints a message from clap, which returns a request for help as an error too.
+    fn print_help_or_usage_error(&self, error: &clap::Error, prefix: &str) -> ShellLineOutcome {
+        let is_usage_error = error.use_stderr();
+        if is_usage_error {
+            args::print_parse_error(error, prefix);
+            return ShellLineOutcome::Failed(CliExitCode::Usage);
+        }
+        match self.format {
+            // Stdout is reserved for JSON, so the help goes to stderr.
+            OutputFormat::Json => write_diagnostic(error),
+            OutputFormat::Table => args::print_parse_error(error, prefix),
+        }
+        ShellLineOutcome::Done
     }
 }
 

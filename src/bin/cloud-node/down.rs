@@ -63,7 +63,7 @@ pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError>
 }
 
 /// Returns an error message if restarting one of `nodes` would break quorum because another node is down.
-/// `None` selects all nodes.
+/// If `nodes` is `None`, all nodes are checked.
 fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
     let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
     let (cluster, runtime) = cluster_with_runtime(selected)?;
@@ -71,11 +71,15 @@ fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<
         for node in nodes.unwrap_or(&all_nodes) {
             // If the cluster is unreachable, a restart cannot make things worse.
             let Ok(remaining_voters) = cluster.remaining_voters(*node).await else { continue };
-            // `is_degraded` means that another voter is down. Without that condition, a healthy cluster of one or two
-            // nodes could not be restarted, because it never has a quorum without `node`.
-            let others_lack_quorum = remaining_voters.is_degraded() && !remaining_voters.has_quorum();
+            // A healthy cluster may always restart a node, even if it is too small to keep a quorum meanwhile.
+            let is_another_voter_down = remaining_voters.is_degraded();
+            let is_quorum_at_risk = is_another_voter_down && !remaining_voters.has_quorum();
+            if !is_quorum_at_risk {
+                continue;
+            }
             // The restart does harm only if `node` is still serving requests.
-            if others_lack_quorum && cluster.ready_for_store(*node).await.is_ok() {
+            let is_serving = cluster.ready_for_store(*node).await.is_ok();
+            if is_serving {
                 return Ok(Some(format!(
                     "another node is down, so restarting node {node} would break quorum; hint: start the other node \
                      with `cloud-node up` first, or pass --yes to restart anyway"

@@ -26,8 +26,7 @@ pub struct ArgsWithEnv {
 /// Makes the node argument required unless `NODE_ID` is set.
 pub fn command(mut command: Command) -> Command {
     let has_no_args = std::env::args_os().len() == 1;
-    // `EnvOverrides::new` returns `None` unless `NODE_ID` is set.
-    let has_node_id = EnvOverrides::new(env_var).is_some();
+    let has_node_id = variables_if_node_id_is_set().is_some();
     let has_peers = env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty());
     if has_no_args && has_peers && !has_node_id {
         let text =
@@ -35,6 +34,10 @@ pub fn command(mut command: Command) -> Command {
         exit_with_parser_message(&command.error(ErrorKind::MissingRequiredArgument, text));
     }
     command.mut_arg("node", |node| node.required(!has_node_id))
+}
+
+fn variables_if_node_id_is_set() -> Option<EnvOverrides> {
+    EnvOverrides::new(env_var)
 }
 
 fn env_var(name: &str) -> Option<String> {
@@ -48,7 +51,7 @@ impl ArgsWithEnv {
         matches: &ArgMatches,
         init_logging: fn(Option<LevelFilter>),
     ) -> Result<ArgsWithEnv, ConfigError> {
-        let mut args = ArgsWithEnv {
+        let mut merged = ArgsWithEnv {
             node: arguments.node,
             arguments: arguments.clone(),
             variables: None,
@@ -58,14 +61,14 @@ impl ArgsWithEnv {
         // The warnings have to wait until logging is initialized.
         let mut warnings = Vec::new();
         let mut log_level = None;
-        if let Some(mut variables) = EnvOverrides::new(env_var) {
-            if let Some(node) = args.node {
+        if let Some(mut variables) = variables_if_node_id_is_set() {
+            if let Some(node) = merged.node {
                 warnings.push(format!("ignoring {variables}: the command line specifies node {node}"));
             } else {
-                args.remove_overridden(&mut variables, &mut warnings);
-                args.node = Some(variables.node()?);
+                merged.remove_overridden(&mut variables, &mut warnings);
+                merged.node = Some(variables.node()?);
                 log_level = variables.log_level()?;
-                args.variables = Some(variables);
+                merged.variables = Some(variables);
             }
         }
 
@@ -73,7 +76,7 @@ impl ArgsWithEnv {
         for warning in &warnings {
             log::warn!("{warning}");
         }
-        Ok(args)
+        Ok(merged)
     }
 
     /// Removes the variables that `RUST_LOG` and `--listen` override, and adds warnings about them.

@@ -98,13 +98,15 @@ impl NewNodeArguments {
         };
         let has_data = !previous.is_empty();
         let can_move = has_data && (self.start_over || !previous.may_be_needed());
-        Ok(ExistingData::locked(previous.members(), can_move, move || {
+        let members = previous.members();
+        let move_aside = move || {
             let path = previous.move_aside().map_err(usage_error)?.display().to_string();
             diagnostic!(
                 "note: moved the previous cluster to {path}\nhint: to use it again later, set CLOUD_DATA to that directory"
             );
             Ok(())
-        }))
+        };
+        Ok(ExistingData::locked(members, can_move, move_aside))
     }
 }
 
@@ -137,14 +139,14 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
             let text = "this is a user's invitation code; hint: run `cloud-node code` on a server for a join code";
             return Err(JoinError::Usage(text.to_owned()));
         };
-        let hosts: Vec<IpAddr> = code
+        let remote_hosts: Vec<IpAddr> = code
             .nodes
             .iter()
             .filter_map(|node| Some(node.to_socket_addr()?.ip()))
             .filter(|host| !is_local(*host))
             .collect();
 
-        let is_resumed = JoinedNode::exists(&config);
+        let has_joined_before = JoinedNode::exists(&config);
         let location = arguments.node.location()?;
         let existing_data = arguments.node.lock_data(&config)?;
         let node = joining::prepare_node(&config, &code, location, arguments.replace, existing_data).await?;
@@ -155,7 +157,8 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
                 node.id()
             );
         }
-        Ok((node.id(), if is_resumed { hosts } else { Vec::new() }))
+        let via = if has_joined_before { remote_hosts } else { Vec::new() };
+        Ok((node.id(), via))
     })
 }
 

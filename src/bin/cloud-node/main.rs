@@ -228,7 +228,7 @@ fn parse_and_run() -> ExitCode {
         Some(subcommand) => run_subcommand(subcommand, &matches),
         None => {
             let is_create = false;
-            node_exit_code(run_node::run(&cli.node, &matches, is_create))
+            report_node_result(run_node::run(&cli.node, &matches, is_create))
         }
     }
 }
@@ -242,10 +242,10 @@ fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode
     }
 
     match subcommand {
-        NodeSubcommand::Up(arguments) => runner_exit_code(up::up(arguments)),
-        NodeSubcommand::Down(arguments) => runner_exit_code(down::down(arguments)),
-        NodeSubcommand::Restart(arguments) => runner_exit_code(down::restart(arguments)),
-        NodeSubcommand::Ready(arguments) => runner_exit_code(ready::ready(arguments)),
+        NodeSubcommand::Up(arguments) => report_runner_result(up::up(arguments)),
+        NodeSubcommand::Down(arguments) => report_runner_result(down::down(arguments)),
+        NodeSubcommand::Restart(arguments) => report_runner_result(down::restart(arguments)),
+        NodeSubcommand::Ready(arguments) => report_runner_result(ready::ready(arguments)),
         NodeSubcommand::Create(arguments) => match join::create(arguments) {
             Ok(id) => run_prepared(PreparedNode { id, via: Vec::new(), is_create: true }, &arguments.paths),
             Err(error) => report_join_error(&error),
@@ -266,7 +266,7 @@ fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode
         NodeSubcommand::Restore(arguments) => print_outcome(restore::restore(arguments)),
         NodeSubcommand::Rescue(arguments) => print_outcome(restore::rescue(arguments)),
         NodeSubcommand::MigrateImages(arguments) => print_outcome(migrate_images::migrate(arguments)),
-        NodeSubcommand::Key { action, paths } => node_exit_code(run_key_command(action, paths)),
+        NodeSubcommand::Key { action, paths } => report_node_result(run_key_command(action, paths)),
         NodeSubcommand::Log(arguments) => print_outcome(log_dump::render_log(arguments)),
         NodeSubcommand::Config(arguments) => print_outcome(show_config::render_config(arguments, matches)),
         NodeSubcommand::Openapi => print_outcome(Ok(image_cloud_node::http::openapi_json() + "\n")),
@@ -322,7 +322,7 @@ fn run_prepared(node: PreparedNode, paths: &ClusterPathArguments) -> ExitCode {
 
     let matches = NodeCli::command().get_matches_from(words);
     let cli = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
-    node_exit_code(run_node::run(&cli.node, &matches, node.is_create))
+    report_node_result(run_node::run(&cli.node, &matches, node.is_create))
 }
 
 /// Prints a command's output or its error, and returns the exit code.
@@ -332,12 +332,12 @@ fn print_outcome(result: Result<String, NodeError>) -> ExitCode {
             print_result(&text);
             ExitCode::SUCCESS
         }
-        Err(error) => node_exit_code(Err(error)),
+        Err(error) => report_node_result(Err(error)),
     }
 }
 
 /// Prints the error, if any, and returns the exit code.
-fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
+fn report_node_result(result: Result<(), NodeError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     print_error(&error);
     let code = if error.is_usage() {
@@ -352,8 +352,8 @@ fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Like [`node_exit_code`], for the commands that control running nodes and choose their own exit code.
-fn runner_exit_code(result: Result<u8, NodeRunnerError>) -> ExitCode {
+/// Like [`report_node_result`], for the commands that control running nodes and choose their own exit code.
+fn report_runner_result(result: Result<u8, NodeRunnerError>) -> ExitCode {
     match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => {

@@ -127,7 +127,7 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
     runtime.block_on(async {
         let states = wait_until_ready(&cluster, &nodes, arguments).await;
         print_states(&states, &query_processes(&selected).await);
-        if !states.values().any(NodeReadiness::is_blocking) {
+        if are_all_ready(&states) {
             return Ok(0);
         }
 
@@ -165,20 +165,17 @@ async fn wait_until_ready(
         let mut removed: Vec<NodeId> = Vec::new();
         if arguments.node == NodeSelector::All {
             let overview = ClusterOverview::from_reports(&cluster.status().await);
-            for row in &overview.nodes {
-                let Some(node) = row.node else { continue };
-                if overview.is_former_member(row) {
-                    removed.push(node);
-                } else if !arguments.skip_images {
-                    // A member that was added later stores images too, even if it is not configured.
-                    nodes.insert(node);
-                }
+            let Membership { current, former } = Membership::from_overview(&overview);
+            removed = former;
+            if !arguments.skip_images {
+                // A member that was added later stores images too, even if it is not configured.
+                nodes.extend(current);
             }
         }
 
         // `check_node` reuses the previous state of a ready node. Prevent that if images are lost, because their counts
         // are compared between nodes and must all be recent.
-        if states.values().filter_map(NodeReadiness::blob_status).any(|status| status.lost > 0) {
+        if has_lost_images(&states) {
             states.clear();
         }
         let checks = nodes.iter().map(async |node| {
@@ -189,10 +186,12 @@ async fn wait_until_ready(
         states = results.into_iter().collect();
         mark_recovering_nodes(&mut states);
         for node in removed {
-            states.entry(node).and_modify(|state| *state = NodeReadiness::Removed);
+            if let Some(state) = states.get_mut(&node) {
+                *state = NodeReadiness::Removed;
+            }
         }
 
-        if now() >= deadline || !states.values().any(NodeReadiness::is_blocking) {
+        if now() >= deadline || are_all_ready(&states) {
             return states;
         }
         if now().since(reported_at) >= PROGRESS_INTERVAL {
@@ -201,6 +200,37 @@ async fn wait_until_ready(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The known nodes, split by whether they still belong to the cluster.
+#[derive(Default)]
+struct Membership {
+    current: Vec<NodeId>,
+    former: Vec<NodeId>,
+}
+
+impl Membership {
+    fn from_overview(overview: &ClusterOverview) -> Membership {
+        let mut membership = Membership::default();
+        for row in &overview.nodes {
+            let Some(node) = row.node else { continue };
+            if overview.is_former_member(row) {
+                membership.former.push(node);
+            } else {
+                membership.current.push(node);
+            }
+        }
+        membership
+    }
+}
+
+fn are_all_ready(states: &ReadinessByNode) -> bool {
+    !states.values().any(NodeReadiness::is_blocking)
+}
+
+/// Whether any node reports a lost image.
+fn has_lost_images(states: &ReadinessByNode) -> bool {
+    states.values().filter_map(NodeReadiness::blob_status).any(|status| status.lost > 0)
 }
 
 fn print_copy_progress(states: &ReadinessByNode) {
@@ -252,7 +282,8 @@ fn mark_recovering_nodes(states: &mut ReadinessByNode) {
 
     for state in states.values_mut() {
         let Some(status) = state.blob_status() else { continue };
-        if status.lost > max_really_lost || nodes_disagree {
+        let can_recover_some = status.lost > max_really_lost;
+        if can_recover_some || nodes_disagree {
             *state = NodeReadiness::Copying(status.clone());
         }
     }

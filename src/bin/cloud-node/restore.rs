@@ -209,9 +209,9 @@ impl<'a> ClusterRecoveryContext<'a> {
             }
         }
 
-        // Move the candidates of `node` to the front. The sort is stable, so it keeps the order of preference.
-        candidates.sort_by_key(|(id, _)| *id != node);
-        assign_addresses(candidates)
+        // The recovered node chooses first.
+        let (own, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(id, _)| *id == node);
+        assign_addresses([own, others].concat())
     }
 
     /// Returns the follow-up commands: start the recovered `node`, then add the others.
@@ -234,8 +234,8 @@ impl<'a> ClusterRecoveryContext<'a> {
             }
         }
 
-        let uses_up = self.can_start_with_up(node, addresses);
-        if uses_up {
+        let suggests_up_command = self.can_start_with_up(node, addresses);
+        if suggests_up_command {
             text += &self.up_command(addresses);
         } else {
             let no_extra_flags = "";
@@ -247,7 +247,7 @@ impl<'a> ClusterRecoveryContext<'a> {
                  reset NODE --yes` to clear it):\n";
         }
         for id in others {
-            let is_started_by_up = uses_up && self.can_start_with_up(id, addresses);
+            let is_started_by_up = suggests_up_command && self.can_start_with_up(id, addresses);
             if !is_started_by_up {
                 text += &self.start_command(id, " --join", addresses);
             }
@@ -278,6 +278,7 @@ impl<'a> ClusterRecoveryContext<'a> {
     fn start_command(&self, id: NodeId, extra_flags: &str, addresses: &AddressesByNode) -> String {
         let listen_flags = self.listen_flags(id, addresses);
         let location_flags = self.location_flags();
+        // `cloud-node init` writes the bundles side by side, as node-1, node-2 and so on.
         let bundle = self.bundle.map(|bundle| bundle.with_file_name(format!("node-{id}")));
         let secrets_flag = path_flag("secrets", bundle.as_deref());
         format!("  cloud-node {id}{extra_flags}{listen_flags}{location_flags}{secrets_flag}\n")
@@ -326,7 +327,8 @@ fn path_flag(name: &str, path: Option<&Path>) -> String {
 fn assign_addresses(candidates: Vec<(NodeId, MemberAddresses)>) -> AddressesByNode {
     let mut assigned = AddressesByNode::new();
     for (node, addresses) in candidates {
-        if !assigned.values().any(|taken| taken.overlaps(&addresses)) {
+        let is_taken = assigned.values().any(|taken| taken.overlaps(&addresses));
+        if !is_taken {
             assigned.entry(node).or_insert(addresses);
         }
     }

@@ -34,10 +34,10 @@ const SETTING_OVERRIDES: [(&str, &str); 8] = [
 
 /// Runs the node specified on the command line or by `NODE_ID`. `is_create` is set for `cloud-node create`.
 pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> Result<(), NodeError> {
-    let args = ArgsWithEnv::new(arguments, matches, init_logging)?;
-    let id = args.node.expect("clap requires a node unless NODE_ID is set");
-    let options = build_options(id, &args)?;
-    if let Some(variables) = &args.variables {
+    let inputs = ArgsWithEnv::new(arguments, matches, init_logging)?;
+    let id = inputs.node.expect("clap requires a node unless NODE_ID is set");
+    let options = build_options(id, &inputs)?;
+    if let Some(variables) = &inputs.variables {
         log::info!("node {id}: configured by {variables}");
     }
     // Complete an unfinished setup. `create` does this even for a finished one, to print the next steps again.
@@ -48,27 +48,33 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
         join::finish_in_background(selected, &joined, is_create);
     }
 
-    // Roaming lets a node keep running when the IP address of its computer changes.
+    let roaming = roaming_options(arguments, &options);
+    image_cloud_node::daemon::run_roaming(options, &roaming)
+}
+
+/// Configures roaming, which lets a node keep running when the IP address of its computer changes.
+fn roaming_options(arguments: &NodeArguments, options: &NodeOptions) -> RoamingOptions {
     let mut roaming = RoamingOptions::default();
     // `client` defaults to the cluster that the user last started. A supervised node leaves that record to its parent
     // process, so that an automatic restart after a crash does not change the default.
-    if !options.exit_with_parent {
+    let is_supervised = options.exit_with_parent;
+    if !is_supervised {
         roaming.on_start = Some(record_start);
     }
     // Without explicit listen addresses, the node may move when its computer's IP address changes.
     roaming.follows_computer = arguments.listen.is_none() && arguments.peer_listen.is_none();
     roaming.via.clone_from(&arguments.via);
-    image_cloud_node::daemon::run_roaming(options, &roaming)
+    roaming
 }
 
 /// Merges the configuration file, environment variables and arguments into the options for node `id`.
-pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, NodeError> {
-    let arguments = &args.arguments;
+pub fn build_options(id: NodeId, inputs: &ArgsWithEnv) -> Result<NodeOptions, NodeError> {
+    let arguments = &inputs.arguments;
     let mut config = load_config(arguments)?;
     // Read this path before `--data` changes it: it is where the existing cluster on this machine has its secrets.
     let local_cluster_secrets = config.secrets_directory();
-    if let Some(variables) = &args.variables {
-        variables.apply(&mut config, listen_port_and_origin(args))?;
+    if let Some(variables) = &inputs.variables {
+        variables.apply(&mut config, listen_port_and_origin(inputs))?;
     }
     if arguments.secrets.is_some() && !config.has_explicit_nodes() {
         log::warn!(
@@ -76,7 +82,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
              from where you ran `cloud-node init` and put it next to the bundle, or specify it with --config"
         );
     }
-    apply_arguments(&mut config, args);
+    apply_arguments(&mut config, inputs);
     LinkAddress::apply_saved(&mut config)?;
     let joined = apply_joined_node(&mut config, id)?;
 
@@ -86,7 +92,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
 
     add_unlisted_node(&mut config, id, arguments);
     let configured = config.node(id).map_err(NodeError::NotConfigured)?.clone();
-    apply_listen_addresses(&mut config, id, args);
+    apply_listen_addresses(&mut config, id, inputs);
     config.validate()?;
     let effective = config.node(id)?;
     let advertised = MemberAddresses::new(
@@ -107,9 +113,9 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
 }
 
 /// Returns the port of the listen address, and the flag or variable that set it.
-fn listen_port_and_origin(args: &ArgsWithEnv) -> Option<(u16, String)> {
-    let listen = args.arguments.listen.as_ref()?;
-    let origin = args.origin("listen")?;
+fn listen_port_and_origin(inputs: &ArgsWithEnv) -> Option<(u16, String)> {
+    let listen = inputs.arguments.listen.as_ref()?;
+    let origin = inputs.origin("listen")?;
     Some((listen.port(), origin))
 }
 
@@ -142,17 +148,17 @@ fn add_unlisted_node(config: &mut ClusterConfig, id: NodeId, arguments: &NodeArg
 }
 
 /// Overrides the addresses of node `id` with `--listen` and `--peer-listen`.
-fn apply_listen_addresses(config: &mut ClusterConfig, id: NodeId, args: &ArgsWithEnv) {
+fn apply_listen_addresses(config: &mut ClusterConfig, id: NodeId, inputs: &ArgsWithEnv) {
     for node in config.nodes.iter_mut().filter(|node| node.id == id) {
-        if let Some(http) = &args.arguments.listen {
+        if let Some(http) = &inputs.arguments.listen {
             node.http = http.clone();
         }
-        if let Some(peer) = &args.arguments.peer_listen {
+        if let Some(peer) = &inputs.arguments.peer_listen {
             node.peer = Some(peer.clone());
         }
     }
     let origins: Vec<String> =
-        ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument)).collect();
+        ["listen", "peer_listen"].into_iter().filter_map(|argument| inputs.origin(argument)).collect();
     if !origins.is_empty() {
         config.origins.record(&format!("nodes.{id}"), origins.join(", "));
     }
@@ -174,9 +180,9 @@ fn bootstrap_mode(arguments: &NodeArguments, joined: Option<&JoinedNode>) -> Boo
 }
 
 /// Returns the cluster-wide configuration, ignoring node-specific arguments.
-pub fn cluster_config(args: &ArgsWithEnv) -> Result<ClusterConfig, ConfigError> {
-    let mut config = load_config(&args.arguments)?;
-    apply_arguments(&mut config, args);
+pub fn cluster_config(inputs: &ArgsWithEnv) -> Result<ClusterConfig, ConfigError> {
+    let mut config = load_config(&inputs.arguments)?;
+    apply_arguments(&mut config, inputs);
     LinkAddress::apply_saved(&mut config)?;
     JoinedNode::apply(&mut config)?;
     config.validate()?;
@@ -192,8 +198,8 @@ fn load_config(arguments: &NodeArguments) -> Result<ClusterConfig, ConfigError> 
 }
 
 /// Applies the arguments that override cluster-wide settings.
-fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
-    let arguments = args.arguments.clone();
+fn apply_arguments(config: &mut ClusterConfig, inputs: &ArgsWithEnv) {
+    let arguments = inputs.arguments.clone();
     config.data = arguments.data.unwrap_or_else(|| config.data.clone());
     config.secrets = arguments.secrets.or_else(|| config.secrets.clone());
     if arguments.insecure_http {
@@ -208,7 +214,7 @@ fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
     }
 
     for (argument, key) in SETTING_OVERRIDES {
-        if let Some(origin) = args.origin(argument) {
+        if let Some(origin) = inputs.origin(argument) {
             config.origins.record(key, origin);
         }
     }

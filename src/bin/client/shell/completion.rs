@@ -70,15 +70,17 @@ fn find_candidates(preceding: &str, prefix: &str, syntax: ShellSyntax) -> Option
     let word_index = words.len();
     words.push(prefix.clone());
     let words = words.into_iter().map(Into::into).collect();
-    let completions = complete(&mut cli_definition(), words, word_index, Some(Path::new("."))).ok()?;
+    let candidates = complete(&mut cli_definition(), words, word_index, Some(Path::new("."))).ok()?;
 
     let to_text = |candidate: &CompletionCandidate| candidate.get_value().to_str().map(str::to_owned);
     // File names are untrusted: control characters could inject terminal escape sequences.
     let is_printable = |text: &String| !text.contains(char::is_control);
-    let mut completions: Vec<String> = completions.iter().filter_map(to_text).filter(is_printable).collect();
-    if prefix.is_empty() && completions.iter().any(|text| !text.starts_with('-')) {
-        // Suggest flags only after a dash, and omit ".", which is rarely wanted.
-        completions.retain(|text| !text.starts_with('-') && text != ".");
+    let mut completions: Vec<String> = candidates.iter().filter_map(to_text).filter(is_printable).collect();
+    let is_flag = |text: &String| text.starts_with('-');
+    let has_only_flags = completions.iter().all(is_flag);
+    if prefix.is_empty() && !has_only_flags {
+        // Hide the flags until the user types a dash. Also hide ".", which is rarely wanted.
+        completions.retain(|text| !is_flag(text) && text != ".");
     }
     Some(completions)
 }

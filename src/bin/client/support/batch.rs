@@ -115,6 +115,7 @@ impl Batch {
         );
 
         let running = Box::pin(self.with_interrupt_summary(all_items));
+        // The batch never stops early, so `Continue` is the only possible result.
         let ControlFlow::Continue(()) = match transfer_client {
             None => running.await,
             Some(cluster) if items.len() > 1 => with_transfers(&self.bar, cluster, running).await,
@@ -175,7 +176,7 @@ impl Batch {
 
     /// Reports a failed item. If the batch has only one item, the error is left for [`Self::finish`] to return.
     pub fn fail(&self, label: String, error: CommandError) {
-        if self.total > 1 {
+        if !self.is_single() {
             self.print_error(&error);
         }
         self.tally.lock().failures.push(FailedItem { label, error });
@@ -188,6 +189,11 @@ impl Batch {
         for (failure, error) in newest_first.zip(errors.into_iter().rev()) {
             failure.error = error;
         }
+    }
+
+    /// Whether the batch has at most one item. That item can still fail more than once: see [`Self::without_total`].
+    fn is_single(&self) -> bool {
+        self.total <= 1
     }
 
     fn print_error(&self, error: &CommandError) {
@@ -203,36 +209,42 @@ impl Batch {
     pub fn finish(&self) -> Result<(), CommandError> {
         let mut tally = std::mem::take(&mut *self.tally.lock());
         let deferred = tally.deferred.take();
-        let summary = self.summarize(tally);
-        // Only one error can be returned. A deferred error takes precedence, and a failed summary is then printed here.
-        let Some(deferred) = deferred else { return summary };
-        if let Err(error) = &summary {
+        let items_result = self.announce_success_or_fail(tally);
+        let Some(deferred) = deferred else { return items_result };
+
+        // Only the deferred error is returned, so an error about the items must be printed here.
+        if let Err(error) = &items_result {
             self.print_error(error);
         }
         Err(deferred)
     }
 
     /// Prints the summary if all items succeeded. Otherwise, returns the summary as an error.
-    fn summarize(&self, mut tally: Tally) -> Result<(), CommandError> {
-        if self.total <= 1 && tally.failures.len() == 1 {
+    fn announce_success_or_fail(&self, mut tally: Tally) -> Result<(), CommandError> {
+        if self.is_single() && tally.failures.len() == 1 {
             return Err(tally.failures.remove(0).error);
         }
-        let Some(first) = tally.failures.first() else {
-            if tally.succeeded > 1 {
-                notify(self.describe(&tally));
-            }
-            return Ok(());
-        };
+        if !tally.failures.is_empty() {
+            return Err(self.failure_summary(tally));
+        }
+        if tally.succeeded > 1 {
+            notify(self.describe(&tally));
+        }
+        Ok(())
+    }
 
-        let have_same_exit = tally.failures.iter().all(|failure| failure.error.exit == first.error.exit);
-        let exit = if tally.succeeded == 0 && have_same_exit { first.error.exit } else { CliExitCode::Failure };
+    /// Combines the failures into one error. `tally` must have at least one failure.
+    fn failure_summary(&self, tally: Tally) -> CommandError {
+        let first_exit = tally.failures[0].error.exit;
+        let have_same_exit = tally.failures.iter().all(|failure| failure.error.exit == first_exit);
+        let exit = if tally.succeeded == 0 && have_same_exit { first_exit } else { CliExitCode::Failure };
         let mut summary = CommandError::new(exit, self.describe(&tally));
         // The summary includes the individual errors in two cases: a program that parses JSON reads only the last line,
         // and in a batch of one item, `fail` has not printed them.
-        if self.is_json || self.total <= 1 {
+        if self.is_json || self.is_single() {
             summary.causes = tally.failures.into_iter().filter_map(|failure| failure.error.message).collect();
         }
-        Err(summary)
+        summary
     }
 
     fn describe(&self, tally: &Tally) -> String {

@@ -220,7 +220,7 @@ impl ImageBatch {
         for skipped in &self.inputs.skipped {
             let input = skipped.path.display().to_string();
             if let Some(reporter) = reporter {
-                let mut report = Report::new("skipped", json!({ "input": input, "reason": code(skipped.reason) }));
+                let mut report = Report::new("skipped", json!({ "input": input, "reason": skip_code(skipped.reason) }));
                 if let Some(image) = skipped.image {
                     report = report.field("image", image);
                 }
@@ -229,7 +229,7 @@ impl ImageBatch {
             by_reason.entry(skipped.reason).or_default().push(input);
         }
         for (reason, inputs) in by_reason {
-            warn(format!("skipped {}: {}", list_names(&inputs), explanation(reason)));
+            warn(format!("skipped {}: {}", list_names(&inputs), skip_explanation(reason)));
         }
     }
 }
@@ -239,7 +239,7 @@ pub fn notify_resuming() {
 }
 
 /// Returns the `reason` field of the JSON output.
-const fn code(reason: SkipReason) -> &'static str {
+const fn skip_code(reason: SkipReason) -> &'static str {
     match reason {
         SkipReason::Subfolder => "directory",
         SkipReason::LinkedFolder | SkipReason::Unsupported | SkipReason::Unreadable => "unsupported",
@@ -249,7 +249,7 @@ const fn code(reason: SkipReason) -> &'static str {
     }
 }
 
-const fn explanation(reason: SkipReason) -> &'static str {
+const fn skip_explanation(reason: SkipReason) -> &'static str {
     match reason {
         SkipReason::Subfolder => "subdirectory; hint: pass --recursive to include subdirectories",
         SkipReason::LinkedFolder => "link to a directory; hint: specify it by name",

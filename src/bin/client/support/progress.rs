@@ -53,12 +53,12 @@ pub async fn with_slow_notice<T>(bar: &ProgressBar, cluster: &Cluster, work: imp
     run_beside(work, print_if_stalled(bar, cluster)).await
 }
 
-/// Runs both futures until `work` completes. `display` never completes.
-async fn run_beside<T>(work: impl Future<Output = T>, display: impl Future<Output = Infallible>) -> T {
+/// Runs both futures until `work` completes. `background` never completes.
+async fn run_beside<T>(work: impl Future<Output = T>, background: impl Future<Output = Infallible>) -> T {
     tokio::select! {
         biased;
         result = work => result,
-        never = display => match never {},
+        never = background => match never {},
     }
 }
 

@@ -95,18 +95,18 @@ pub(super) async fn run_in_background(
     arguments: &StartNodesArguments,
     selected: SelectedCluster,
 ) -> Result<u8, NodeRunnerError> {
-    let mut errors = open_log(&selected)?;
+    let mut error_output = open_log(&selected)?;
     let daemon = async {
         leave_terminal()?;
         let log_file = RotatingLogFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?;
         let log = CombinedNodeLog::new(log_file)?;
         let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
-        supervise(&runner, &selected, &errors).await
+        supervise(&runner, &selected, &error_output).await
     };
     match daemon.await {
         Ok(exit_code) => Ok(exit_code),
         Err(error) => {
-            writeln!(errors, "{}", format_error(error))?;
+            writeln!(error_output, "{}", format_error(error))?;
             Ok(EXIT_FAILED)
         }
     }
@@ -116,13 +116,13 @@ pub(super) async fn run_in_background(
 async fn supervise(
     runner: &Arc<NodeRunner>,
     selected: &SelectedCluster,
-    mut errors: impl Write,
+    mut error_output: impl Write,
 ) -> Result<u8, NodeRunnerError> {
     let Some(control) = ControlServer::open(&selected.directory())? else {
         let directory = selected.directory();
         let message =
             format!("another runner has just started in {}; hint: run the command again", directory.display());
-        writeln!(errors, "{}", format_error(message))?;
+        writeln!(error_output, "{}", format_error(message))?;
         return Ok(EXIT_FAILED);
     };
 
@@ -139,9 +139,11 @@ async fn supervise(
             let all_nodes = None;
             let stop_all = async { tokio::join!(runner.stop(all_nodes, &progress), &mut supervision) };
             tokio::select! {
-                _ = stop_all => true,
-                _ = signals.next() => true,
+                _ = stop_all => {}
+                _ = signals.next() => {}
             }
+            // The user asked for the stop, so it counts as a success either way.
+            true
         }
     };
 

@@ -89,8 +89,8 @@ pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArgument
     // Check for errors before `publish` gives the file its final name. An incomplete backup must not replace an earlier
     // one, which may hold the last copy of an image.
     let contents = contents?;
-    let remaining_bytes = [];
-    let file = output.publish(&remaining_bytes, &destination)?.name();
+    let no_more_bytes = [];
+    let file = output.publish(&no_more_bytes, &destination)?.name();
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&BackupSummary { file, bytes, contents })?);
     }

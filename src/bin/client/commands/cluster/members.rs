@@ -172,8 +172,8 @@ fn host(member: &MemberStatus) -> Option<&str> {
 
 fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
     match command {
-        MembersSubcommand::Add(member) => request_for(MembershipChangeKind::Add, member),
-        MembersSubcommand::Replace { member, .. } => request_for(MembershipChangeKind::Replace, member),
+        MembersSubcommand::Add(member) => new_member_request(MembershipChangeKind::Add, member),
+        MembersSubcommand::Replace { member, .. } => new_member_request(MembershipChangeKind::Replace, member),
         MembersSubcommand::Remove { node, .. } => MembershipChangeRequest {
             change: MembershipChangeKind::Remove,
             node: *node,
@@ -184,7 +184,7 @@ fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
     }
 }
 
-fn request_for(change: MembershipChangeKind, member: &NewMemberArguments) -> MembershipChangeRequest {
+fn new_member_request(change: MembershipChangeKind, member: &NewMemberArguments) -> MembershipChangeRequest {
     MembershipChangeRequest {
         change,
         node: member.node,

@@ -54,13 +54,15 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
     let cluster = target.open()?;
     let node = cluster.resolve_target(arguments.node).await?;
     let remaining_voters = cluster.remaining_voters(node).await?;
-    if !arguments.yes && !remaining_voters.has_quorum() {
-        confirm_loss_of_majority(node, &remaining_voters).await?;
+    let expects_quorum = remaining_voters.has_quorum();
+    if !expects_quorum && !arguments.yes {
+        confirm_loss_of_quorum(node, &remaining_voters).await?;
     }
     cluster.shut_down(node).await.map_err(|error| explain_connection_error(error, node))?;
 
     // Two concurrent shutdowns can each pass the check above, and break quorum together. In that case, undo this one.
-    let must_keep_quorum = !arguments.yes && remaining_voters.has_quorum();
+    // A user who passed `--yes` or confirmed the prompt has accepted a loss of quorum.
+    let must_keep_quorum = expects_quorum && !arguments.yes;
     if must_keep_quorum && cluster.has_lost_quorum_since(&remaining_voters).await {
         cluster.restart(node).await.map_err(CommandError::from_node_command)?;
         let text = format!(
@@ -70,8 +72,7 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
         return Err(CommandError::new(CliExitCode::Failure, text));
     }
     // Without a quorum there is no coordinator, even if a node briefly still reports itself as one.
-    let coordinator =
-        if remaining_voters.has_quorum() { cluster.wait_for_new_coordinator(node).await.ok() } else { None };
+    let coordinator = if expects_quorum { cluster.wait_for_new_coordinator(node).await.ok() } else { None };
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
     }
@@ -116,7 +117,7 @@ fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
 }
 
 /// Prompts for confirmation before a shutdown that would break quorum.
-async fn confirm_loss_of_majority(node: NodeId, remaining_voters: &RemainingVoters) -> Result<(), CommandError> {
+async fn confirm_loss_of_quorum(node: NodeId, remaining_voters: &RemainingVoters) -> Result<(), CommandError> {
     let nodes = pluralize(remaining_voters.taking_part.len() as u64, "node", "nodes");
     let consequence = format!(
         "shutting down node {node} leaves {nodes} active, but elections and writes require {}",

@@ -65,12 +65,22 @@ struct NodeStateHash {
     address: String,
     commit: Option<u64>,
     hash: Option<String>,
-    /// Why the node is unreachable or not receiving new entries.
+    /// Without a `commit`, this is why the query failed. With a `commit`, it says how long the node has lacked quorum.
     #[serde(rename = "problem")]
     error: Option<String>,
 }
 
 impl NodeStateHash {
+    /// Whether the node has responded, but is partitioned from the majority.
+    fn lacks_quorum(&self) -> bool {
+        self.commit.is_some() && self.error.is_some()
+    }
+
+    /// Whether the node has responded and is receiving new entries.
+    fn is_connected(&self) -> bool {
+        self.error.is_none()
+    }
+
     async fn fetch(cluster: &Cluster, report: &NodeStatusResult) -> NodeStateHash {
         let address = report.address.clone();
         match cluster.state_hash(report).await {
@@ -127,12 +137,10 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
 /// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
 /// [`REJOIN_TIMEOUT`].
 fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
-    // A node that has responded has an error only if it lacks quorum.
-    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.error.is_some();
-    if elapsed < REJOIN_TIMEOUT && rows.iter().any(lacks_quorum) {
+    if elapsed < REJOIN_TIMEOUT && rows.iter().any(NodeStateHash::lacks_quorum) {
         return false;
     }
-    let mut commits = rows.iter().filter(|row| row.error.is_none()).map(|row| row.commit);
+    let mut commits = rows.iter().filter(|row| row.is_connected()).map(|row| row.commit);
     let Some(first) = commits.next() else { return true };
     commits.all(|commit| commit == first)
 }

@@ -54,7 +54,7 @@ fn parse_percentage(text: &str) -> Result<f64, String> {
 }
 
 impl SlowNetworkArguments {
-    /// Returns the fault for each selected link. Its peer, node 0, is a placeholder that is replaced for each link.
+    /// Returns the fault for each selected link. The peer is filled in later, for each link.
     fn fault(&self) -> Result<NetworkLinkFault, CommandError> {
         let milliseconds = |time: Option<Duration>| time.map_or(0, |time| time.as_millis() as u64);
         let format_ms = |milliseconds| format::format_duration(Duration::from_millis(milliseconds));
@@ -70,11 +70,12 @@ impl SlowNetworkArguments {
             let text = format!("--jitter ({}) must not exceed --delay ({})", format_ms(jitter_ms), format_ms(delay_ms));
             return Err(CommandError::new(CliExitCode::Usage, text));
         }
+        let placeholder_peer = NodeId(0);
         Ok(NetworkLinkFault {
             delay_ms,
             jitter_ms,
             loss: self.loss.unwrap_or_default(),
-            ..NetworkLinkFault::none(NodeId(0))
+            ..NetworkLinkFault::none(placeholder_peer)
         })
     }
 }

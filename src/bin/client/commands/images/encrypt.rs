@@ -100,7 +100,8 @@ impl EncryptCommand {
         // The key store is optional here: it only holds the record from which an interrupted batch resumes.
         let store = if self.batch.inputs.is_single() { None } else { self.arguments.keys.store().ok() };
         let sealer = Sealer::Unowned { cluster, encoding: self.arguments.encoding.into(), store };
-        self.encrypt(sealer, cluster, |report, _saved| report).await
+        let add_no_fields = |report: Report, _: &SavedSeal| report;
+        self.encrypt(sealer, cluster, add_no_fields).await
     }
 
     async fn encrypt_for_owner(&self, session: &UserSession) -> Result<(), CommandError> {
@@ -130,9 +131,9 @@ impl EncryptCommand {
         extend_report: impl Fn(Report, &SavedSeal) -> Report,
     ) -> Result<(), CommandError> {
         let inputs = &self.batch.inputs;
-        let mut sealing = SealBatch::new(sealer, inputs, &self.outputs);
+        let mut resumable_batch = SealBatch::new(sealer, inputs, &self.outputs);
         // The record saves the progress of the batch, so that repeating an interrupted command resumes it.
-        match sealing.open_record().await {
+        match resumable_batch.open_record().await {
             Ok(is_resumed) => {
                 if is_resumed {
                     notify_resuming();
@@ -141,17 +142,17 @@ impl EncryptCommand {
             Err(error) => warn(format!("this command cannot resume if it is interrupted: {error}")),
         }
         let has_default_output = inputs.is_single() && self.arguments.output.output.is_none();
-        let name = has_default_output.then_some(DEFAULT_OUTPUT);
+        let fixed_output_name = has_default_output.then_some(DEFAULT_OUTPUT);
         let encrypt_one = async |image: &PlannedImage, turn| {
             // Images are encrypted concurrently. Each waits for its `turn`, so that they are saved in input order.
-            let saved = sealing.seal(image, name, turn).await?;
-            let report = self.report(&image.path, &saved);
+            let saved = resumable_batch.seal(image, fixed_output_name, turn).await?;
+            let report = self.build_report(&image.path, &saved);
             Ok(extend_report(report, &saved))
         };
         self.batch.print_reports(self.reporter, Some(cluster), encrypt_one).await
     }
 
-    fn report(&self, input: &Path, saved: &SavedSeal) -> Report {
+    fn build_report(&self, input: &Path, saved: &SavedSeal) -> Report {
         let written = WrittenImage {
             input,
             input_bytes: saved.input_bytes,

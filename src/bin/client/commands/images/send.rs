@@ -57,7 +57,7 @@ pub async fn run(
     let SendTestImagesArguments { client, requests, .. } = arguments;
     let cluster = target.open()?;
     cluster.wait_for_any_node().await?;
-    let signer = find_signer(&cluster, &arguments.user).await?;
+    let signer = sign_in_if_needed(&cluster, &arguments.user).await?;
     let directory = create_output_directory(&arguments)?;
 
     let limits = target.limits();
@@ -131,17 +131,19 @@ fn summary_report(
 
 /// Returns the signer for the requests, or `None` if they need no signature. They are signed if `--user` is given, or
 /// if the nodes have rejected this client as unauthorized.
-async fn find_signer(
+async fn sign_in_if_needed(
     cluster: &Cluster,
     user: &UserIdentityArguments,
 ) -> Result<Option<Arc<UserRequestSigner>>, CommandError> {
     let rejection = cluster.non_retryable_error().and_then(|error| error.problem_code());
-    if user.user.is_none() && rejection != Some(ProblemCode::Unauthorized) {
+    let has_user_flag = user.user.is_some();
+    let needs_signature = has_user_flag || rejection == Some(ProblemCode::Unauthorized);
+    if !needs_signature {
         return Ok(None);
     }
     match user.keys.open_with(cluster.clone(), user.user.as_deref()).await {
         Ok(session) => Ok(Some(Arc::new(session.signer().clone()))),
-        Err(error) if user.user.is_none() && error.exit == CliExitCode::NotFound => Err(CommandError::new(
+        Err(error) if !has_user_flag && error.exit == CliExitCode::NotFound => Err(CommandError::new(
             CliExitCode::Denied,
             "the cluster requires the admin token or a user's keys, and this computer has neither; hint: run `client \
              join` with a code, or pass --admin-token-file",

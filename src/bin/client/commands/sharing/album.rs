@@ -122,19 +122,32 @@ pub async fn run(
     edit.add = image_sources(&batch.inputs, output_directory)?;
     let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner);
     show_count(&batch.runner.bar, 0, edit.add.len());
-    let edit_album = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
-    let outcome =
-        with_transfers(&batch.runner.bar, &session.cluster, printer.runner.with_interrupt_summary(edit_album)).await?;
+    let editing = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
+    let editing = printer.runner.with_interrupt_summary(editing);
+    let outcome = with_transfers(&batch.runner.bar, &session.cluster, editing).await?;
 
+    finish_edit(printer, outcome, edit.add.len(), &name, repair, reporter)
+}
+
+/// Prints the outcome of an edit to the album `name`. An incomplete edit is an error only with `--repair`.
+fn finish_edit(
+    printer: SharePrinter<'_>,
+    outcome: ShareOutcome,
+    input_count: usize,
+    name: &str,
+    is_repair: bool,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
     let is_unchanged = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
     let is_incomplete = is_edit_incomplete(&outcome);
-    printer.finish(outcome, edit.add.len())?;
-    if repair && is_incomplete {
+    let is_up_to_date = is_unchanged && !is_incomplete;
+    printer.finish(outcome, input_count)?;
+    if is_repair && is_incomplete {
         let message =
             format!("album {name} is not fully repaired; hint: resolve the warnings, then repeat this command");
         return Err(CommandError::new(CliExitCode::Failure, message));
     }
-    if is_unchanged && !is_incomplete && !reporter.is_json {
+    if is_up_to_date && !reporter.is_json {
         notify(format!("album {name} is up to date"));
     }
     Ok(())

@@ -271,7 +271,7 @@ async fn respond_to_each(
     respond: impl AsyncFn(u64) -> Result<(InboxResponse, String), CommandError>,
 ) -> Result<(), CommandError> {
     // With several items, each error starts with the number of its item.
-    let respond_to_one = async |number: &u64, _turn| match respond(*number).await {
+    let respond_with_numbered_error = async |number: &u64, _turn| match respond(*number).await {
         Err(error) if numbers.len() > 1 => {
             Err(CommandError { message: error.message.map(|message| format!("{number}: {message}")), ..error })
         }
@@ -285,7 +285,7 @@ async fn respond_to_each(
         Ok(())
     };
     let transfer_client = None;
-    batch.run(numbers, u64::to_string, transfer_client, respond_to_one, show).await;
+    batch.run(numbers, u64::to_string, transfer_client, respond_with_numbered_error, show).await;
     batch.finish()
 }
 
@@ -311,19 +311,24 @@ pub async fn inbox(
         diagnostic!("No pending requests or offers.{}", if *all { "" } else { " Use --all to include closed ones." });
     }
 
-    let user_flag = common.user.user.as_ref().map_or_else(String::new, |name| format!(" --user {name}"));
     items.retain(|decrypted| awaits_response_from(&decrypted.letter, user_id));
-    if items.iter().any(|pending| is_request(&pending.letter)) {
+    print_response_hints(&items, common.user.user.as_deref());
+    Ok(())
+}
+
+/// Suggests the commands that respond to the `unanswered` items. `user` is the value of `--user`.
+fn print_response_hints(unanswered: &[DecryptedInboxItem], user: Option<&str>) {
+    let user_flag = user.map_or_else(String::new, |name| format!(" --user {name}"));
+    if unanswered.iter().any(|pending| is_request(&pending.letter)) {
         diagnostic!(
             "hint: to respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`"
         );
     }
-    if items.iter().any(|pending| is_offer(&pending.letter)) {
+    if unanswered.iter().any(|pending| is_offer(&pending.letter)) {
         diagnostic!(
             "hint: to respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`"
         );
     }
-    Ok(())
 }
 
 /// Whether `item` is listed without `--all`. Closed items are hidden, except for the user's own requests that were

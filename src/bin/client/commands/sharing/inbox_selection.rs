@@ -84,27 +84,30 @@ impl InboxItemsArgument {
         let mut items = session.inbox().await?;
         items.retain(|item| is_in_range(item.letter.number) && is_applicable(&item.letter));
         let links: Vec<&DecryptedShareLink> = links.iter().filter(|link| is_in_range(link.number)).collect();
-        let has_matches = !items.is_empty() || !links.is_empty();
-        if !has_matches && selected.is_empty() {
+        let has_range_matches = !items.is_empty() || !links.is_empty();
+        if !has_range_matches && selected.is_empty() {
             return Err(CommandError::new(
                 CliExitCode::NotFound,
                 "no matching inbox items for this command; hint: run `client inbox` to list your items",
             ));
         }
 
-        if !self.yes && has_matches {
-            let user_id = session.identity.user();
-            for item in &items {
-                notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
-            }
-            for DecryptedShareLink { number, name, pictures, .. } in &links {
-                notify(format!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?")));
-            }
+        if !self.yes && has_range_matches {
+            print_matches(&items, &links, session.identity.user());
             confirm(&format!("this {verb} all items listed above"), "Continue?").await?;
         }
         selected.extend(items.iter().map(|item| item.letter.number));
         selected.extend(links.iter().map(|link| link.number));
         Ok(selected.into_iter().collect())
+    }
+}
+
+fn print_matches(items: &[DecryptedInboxItem], links: &[&DecryptedShareLink], user_id: UserId) {
+    for item in items {
+        notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
+    }
+    for DecryptedShareLink { number, name, pictures, .. } in links {
+        notify(format!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?")));
     }
 }
 

@@ -161,7 +161,7 @@ pub struct BurnViewsArguments {
 }
 
 /// The verb of a batch's summary, e.g. "changed permissions for all 3 images".
-const CHANGED: &str = "changed permissions for";
+const SUMMARY_VERB: &str = "changed permissions for";
 
 pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let GrantViewsArguments { images, views, action: flags } = arguments;
@@ -214,7 +214,8 @@ async fn warn_about_links(
     for link in links {
         let name = link.name.as_deref().unwrap_or("?");
         let link_expires_first = expires_at.is_none_or(|expires_at| link.until < expires_at);
-        if link_expires_first && link.rights.keys().any(|image| images.contains(image)) {
+        let has_selected_image = link.rights.keys().any(|image| images.contains(image));
+        if link_expires_first && has_selected_image {
             warn(format!(
                 "the share link for {name} still expires on {}; hint: create a new link with --expires, or extend an \
                  album's link with `client album ALBUM --link NAME=VIEWS --expires TIME`",
@@ -222,7 +223,8 @@ async fn warn_about_links(
             ));
         }
         let unaffected: Vec<String> = link.rights.keys().filter_map(|image| other_copies.get(image)).cloned().collect();
-        if !link_expires_first && !unaffected.is_empty() {
+        let copy_outlives_expiry = !unaffected.is_empty() && !link_expires_first;
+        if copy_outlives_expiry {
             warn(format!(
                 "the share link for {name} has its own copy of {}, which is unaffected; hint: specify the original, or \
                  an ID from `client images`",
@@ -246,7 +248,7 @@ pub async fn returns(
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let BurnViewsArguments { images, yes, action: flags } = arguments;
     let scan = images.paths().scan_sealed(&flags.user.keys.store, target)?;
-    let batch = Planner::new(CHANGED, target).plan(scan)?;
+    let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
     let session = flags.user.open(target).await?;
     let count = batch.inputs.images.len();
     if count > 1 && !yes {
@@ -276,7 +278,7 @@ impl<'a> PermissionCommand<'a> {
         target: &ClusterConnectionArguments,
     ) -> Result<PermissionCommand<'a>, CommandError> {
         let (session, scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
-        let batch = Planner::new(CHANGED, target).plan_for_owner(scan, &session).await?;
+        let batch = Planner::new(SUMMARY_VERB, target).plan_for_owner(scan, &session).await?;
         Ok(PermissionCommand { session, batch, flags })
     }
 
@@ -289,17 +291,22 @@ impl<'a> PermissionCommand<'a> {
     ) -> Result<(PermissionCommand<'a>, UserId), CommandError> {
         let (session, mut scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
         scan.match_catalog(&session.identity);
-        let grantee = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
-        // The catalog is the local record of encrypted images. If an entry is damaged, the scan may have missed an
-        // image, and the user must repeat the command. That is harmless for a revocation, which therefore proceeds,
-        // but a repeated grant would add its views twice.
-        // The damage is also reported if the grantee lookup failed, in place of that error.
-        let tolerates_damage = change == PermissionChange::Revokes && grantee.is_ok();
-        if !tolerates_damage && let Some(error) = scan.take_catalog_error() {
-            return Err(error.into());
+        let lookup = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
+        let grantee = match lookup {
+            Ok(grantee) => grantee,
+            Err(lookup_error) => {
+                // A damaged catalog may be the cause, so that error takes precedence.
+                ensure_catalog_is_intact(&mut scan)?;
+                return Err(lookup_error.into());
+            }
+        };
+
+        // With a damaged catalog, the user must repeat the command. That is harmless for a revocation, but a repeated
+        // grant would add its views twice.
+        if change != PermissionChange::Revokes {
+            ensure_catalog_is_intact(&mut scan)?;
         }
-        let grantee = grantee?;
-        let batch = Planner::new(CHANGED, target).plan(scan)?;
+        let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
         Ok((PermissionCommand { session, batch, flags }, grantee))
     }
 
@@ -327,14 +334,13 @@ impl<'a> PermissionCommand<'a> {
     ) -> Result<ImageRightsActionResponse, CommandError> {
         let inputs = &self.batch.inputs;
         let request_id = self.flags.request_id.unwrap_or_else(new_request_id);
-        let header = inputs.header(image);
-        let result = if header.is_err()
-            && let Some(image_id) = image.id
-        {
+        let result = match inputs.header(image) {
+            Ok(header) => self.session.act(&header, action, request_id).await,
             // The image was encrypted on another machine, or its local record is damaged.
-            self.session.act_by_id(image_id, action, request_id, inputs.limits()).await
-        } else {
-            self.session.act(&header?, action, request_id).await
+            Err(header_error) => {
+                let Some(image_id) = image.id else { return Err(header_error.into()) };
+                self.session.act_by_id(image_id, action, request_id, inputs.limits()).await
+            }
         };
         result.map_err(|error| {
             // Only a final rejection by a node proves that the change was not applied.
@@ -345,6 +351,14 @@ impl<'a> PermissionCommand<'a> {
     }
 }
 
+/// Fails if the catalog, the local record of encrypted images, is damaged. The scan may then have missed an image.
+fn ensure_catalog_is_intact(scan: &mut Scan) -> Result<(), CommandError> {
+    match scan.take_catalog_error() {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
+}
+
 /// Opens the owner's session and finds the images. IDs without a usable local record are looked up in the cluster.
 async fn scan_as_owner(
     images: &ImagePaths,
@@ -352,7 +366,7 @@ async fn scan_as_owner(
     target: &ClusterConnectionArguments,
 ) -> Result<(UserSession, Scan), CommandError> {
     let scan = images.scan_sealed(&user.keys.store, target)?;
-    let mut scan = Planner::new(CHANGED, target).check(scan)?;
+    let mut scan = Planner::new(SUMMARY_VERB, target).check(scan)?;
     let session = user.open(target).await?;
     scan.match_cluster(&session).await?;
     Ok((session, scan))

@@ -29,10 +29,10 @@ pub struct SharePrinter<'a> {
     /// Holds the progress bar, and counts the results for the summary.
     pub runner: Batch,
     /// The number of [`ShareEvent::Image`] events so far.
-    image_count: AtomicUsize,
+    reported_images: AtomicUsize,
     /// The `(image, reason)` pairs reported so far. An unreadable image fails once for links and once for users,
     /// but is reported only once.
-    failures: Mutex<BTreeSet<(String, String)>>,
+    reported_failures: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl<'a> SharePrinter<'a> {
@@ -43,8 +43,8 @@ impl<'a> SharePrinter<'a> {
             album,
             cluster: &session.cluster,
             runner: runner.without_total(),
-            image_count: AtomicUsize::new(0),
-            failures: Mutex::default(),
+            reported_images: AtomicUsize::new(0),
+            reported_failures: Mutex::default(),
         }
     }
 
@@ -58,7 +58,7 @@ impl<'a> SharePrinter<'a> {
                 bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
             }
             ShareEvent::Image(image) => {
-                let earlier_images = self.image_count.fetch_add(1, Ordering::Relaxed);
+                let earlier_images = self.reported_images.fetch_add(1, Ordering::Relaxed);
                 self.runner.raise_successes(earlier_images + 1);
                 self.print_report(self.image_report(image));
             }
@@ -70,7 +70,7 @@ impl<'a> SharePrinter<'a> {
                 }
                 self.print_report(self.link_report(link));
             }
-            ShareEvent::ImageFailed { image, reason } => self.print_failure(image, reason),
+            ShareEvent::ImageFailed { image, reason } => self.report_failure_once(image, reason),
             ShareEvent::Removal(removal) => self.print_report(self.removal_report(removal)),
             _ => {}
         }
@@ -81,8 +81,8 @@ impl<'a> SharePrinter<'a> {
         self.runner.print(|| self.reporter.print(&report));
     }
 
-    fn print_failure(&self, image: &str, reason: &str) {
-        let is_new = self.failures.lock().insert((image.to_owned(), reason.to_owned()));
+    fn report_failure_once(&self, image: &str, reason: &str) {
+        let is_new = self.reported_failures.lock().insert((image.to_owned(), reason.to_owned()));
         if is_new {
             let error = CommandError::new(CliExitCode::Failure, reason);
             self.runner.fail(image.to_owned(), error.with_path(Path::new(image)));
@@ -107,15 +107,17 @@ impl<'a> SharePrinter<'a> {
                 general_errors.push(error);
             }
         }
-        // `print_failure` recorded the failed images with a generic exit code, because events have none. Replace those
-        // errors with the real ones.
+        // `report_failure_once` recorded the failed images with a generic exit code, because events have none. Replace
+        // those errors with the real ones.
         self.runner.refine_failures(image_errors);
 
         // The last general error fails the command, and the earlier ones are listed as its causes.
         if let Some(mut last) = general_errors.pop() {
             let shared = outcome.images.len();
             let is_partial_batch = input_count > 1 && shared < input_count;
-            if is_partial_batch && outcome.links.is_empty() && !self.reporter.is_json {
+            // `shared` does not count the images that went only to a share link.
+            let is_count_complete = outcome.links.is_empty();
+            if is_partial_batch && is_count_complete && !self.reporter.is_json {
                 warn(format!("stopped after {shared} of {input_count} images; hint: share the others again"));
             }
             last.causes = general_errors.into_iter().filter_map(|error| error.message).collect();

@@ -69,38 +69,44 @@ pub async fn run(
         return reporter.print(&report);
     }
 
-    let directory = arguments.output.as_deref().unwrap_or(Path::new(""));
-    if arguments.output.is_some() {
-        let is_directory = ensure_output_directory(directory)?;
-        if !is_directory {
-            return Err(single_output_error(directory, inputs.total(), "opened/"));
-        }
-    }
+    let directory = prepare_output_directory(arguments.output.as_deref(), inputs.total())?;
     let outputs = BatchOutputs::new(directory, arguments.force.into(), inputs.files());
     // Any readable header identifies the cluster. If there is none, the command fails with the first image's error.
     let readable = inputs.images.iter().find(|image| inputs.header(image).is_ok());
     let sample = readable.unwrap_or(first);
     let viewer = open_viewer(&inputs.header(sample)?, arguments, target).await?;
 
-    let viewing = ViewBatch::open(&viewer, inputs, &outputs)?;
-    if viewing.is_resumed() {
+    let resumable_batch = ViewBatch::open(&viewer, inputs, &outputs)?;
+    if resumable_batch.is_resumed() {
         notify_resuming();
     }
     let view_one = async |image: &PlannedImage, turn| {
         // Images are opened concurrently. Each waits for its `turn`, so that they are saved in input order.
-        let viewed = viewing.view(image, turn).await.map_err(|error| with_repeat_hint(error.into()))?;
-        Ok(report(&viewed.input, image, &viewed.value).warnings(viewed.warnings))
+        let viewed = resumable_batch.view(image, turn).await.map_err(|error| with_repeat_hint(error.into()))?;
+        Ok(build_report(&viewed.input, image, &viewed.value).warnings(viewed.warnings))
     };
     // Only headers are sent to the cluster, so there are no transfers to show.
     let transfer_client = None;
     let mut result = batch.print_reports(reporter, transfer_client, view_one).await;
-    if viewing.has_pending_images()
+    if resumable_batch.has_pending_images()
         && let Err(CommandError { message: Some(message), .. }) = &mut result
     {
         *message += "; hint: to resume, repeat this command unchanged; with other inputs or options, the saved images \
                      cost another view";
     }
     result
+}
+
+/// Returns the directory for a batch of images. Fails if `-o` names a file.
+fn prepare_output_directory(output: Option<&Path>, image_count: usize) -> Result<&Path, CommandError> {
+    let current_directory = Path::new("");
+    let Some(path) = output else { return Ok(current_directory) };
+    let is_directory = ensure_output_directory(path)?;
+    if !is_directory {
+        let example_directory = "opened/";
+        return Err(single_output_error(path, image_count, example_directory));
+    }
+    Ok(path)
 }
 
 /// Views a single image. Unlike in a batch, the output has a default name, and a denial saves the Access Denied image.
@@ -124,7 +130,7 @@ async fn view_single(
         Err(error) => return Err(error),
     };
     let viewed = viewer.view(prepared).await.map_err(|error| with_repeat_hint(error.into()))?;
-    Ok(report(&found.input, image, &viewed))
+    Ok(build_report(&found.input, image, &viewed))
 }
 
 /// Saves the cover for a user without keys, and returns the name of the new file. The cover is the Access Denied image
@@ -154,7 +160,7 @@ async fn open_viewer(
     Ok(Viewer::Online(Box::new(session)))
 }
 
-fn report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
+fn build_report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
     let output = viewed.output.name();
     let fields = json!({ "input": input, "output": output, "output_bytes": viewed.bytes, "image": image.id });
     let report = Report::new("viewed", fields);

@@ -68,7 +68,7 @@ async fn become_administrator(
     }
     let joined = join_as_administrator(code, &arguments.keys.store()?).await?;
     let trusted = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
-    let warning = other_default_warning(joined.cluster, &joined.nodes, &trusted, target).await;
+    let warning = warning_if_not_default(joined.cluster, &joined.nodes, &trusted, target).await;
     let message = "joined the cluster as an administrator; hint: run `client status`, `client 1 5` or `demo --attach`";
     let fields = json!({ "name": null, "user": null, "cluster": joined.cluster, "nodes": joined.nodes });
     reporter.print(&Report::new("joined", fields).message(message.to_owned()).warnings(warning))
@@ -103,8 +103,9 @@ async fn register(
     record_invitation(&store, cluster_identity.cluster_id)?;
 
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
-    let warning = other_default_warning(cluster_identity.cluster_id, &urls, &trusted, target).await;
-    let connection = if warning.is_none() { "; `client` will now connect to it automatically" } else { "" };
+    let warning = warning_if_not_default(cluster_identity.cluster_id, &urls, &trusted, target).await;
+    let is_default_cluster = warning.is_none();
+    let connection = if is_default_cluster { "; `client` will now connect to it automatically" } else { "" };
     let fields =
         json!({ "name": name, "user": identity.user(), "cluster": cluster_identity.cluster_id, "nodes": urls });
     let message = format!("{name} joined the cluster{connection}; hint: {}", backup_hint(name));
@@ -113,7 +114,7 @@ async fn register(
 
 /// Returns a warning if later commands will not use the cluster at `urls` by default. Another cluster, such as a local
 /// one, may take precedence.
-async fn other_default_warning(
+async fn warning_if_not_default(
     joined: ClusterId,
     urls: &[String],
     trusted: &ClientCredentials,
