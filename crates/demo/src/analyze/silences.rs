@@ -2,8 +2,8 @@
 //! the cause is unknown.
 //!
 //! A silence is a period in which a node did not respond to status polls. The node may still have served requests, so
-//! [`SilenceNarrower`] first narrows each silence to a [`QuietPeriod`], in which it did not do that either. If there is
-//! evidence that the node failed, the quiet period then yields a [`Downtime`].
+//! `SilenceNarrower` first narrows each silence to a `QuietPeriod`, in which it did not do that either. If there is
+//! evidence that the node failed, the quiet period then yields a `Downtime`.
 //!
 //! A silence has two start times: `from_ms` is the last poll that the node answered, and `missed_ms` is the first poll
 //! that it missed. Its `is_down` flag means that the node had accepted a command to simulate a failure.

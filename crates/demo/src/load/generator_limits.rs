@@ -1,7 +1,7 @@
 //! The load generator's own limits: requests in flight, open files, verification and pauses. The report names each
 //! limit that a run hit, so that nobody mistakes the generator's limit for the cluster's.
 //!
-//! A *pause* is a period in which this process did not run. [`GeneratorMonitor`] finds pauses with a periodic *probe*,
+//! A *pause* is a period in which this process did not run. `GeneratorMonitor` finds pauses with a periodic *probe*,
 //! which checks how late it woke up and whether it can still open a file.
 
 use std::io::{self, PipeReader, PipeWriter};

@@ -4,7 +4,7 @@
 //! The work queue is bounded in bytes. When it is full, backpressure delays the client's next request, and the delay is
 //! recorded.
 //!
-//! A sealed image is an encrypted one. The result for each response, its *verdict*, goes on a [`VerdictBoard`]. The
+//! A sealed image is an encrypted one. The result for each response, its *verdict*, goes on a `VerdictBoard`. The
 //! recorder thread takes it from there before it writes the request's record.
 
 use std::collections::BTreeMap;

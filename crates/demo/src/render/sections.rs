@@ -1,7 +1,7 @@
 //! The details of a report, as sections that the text and the HTML report both show.
 //!
-//! A [`Section`] is a title and a list of blocks. [`Table::with_rows`] returns no block if there are no rows, and
-//! [`Table::text_columns`] takes the indices of the left-aligned columns. Times in seconds count from the start of the
+//! A `Section` is a title and a list of blocks. `Table::with_rows` returns no block if there are no rows, and
+//! `Table::text_columns` takes the indices of the left-aligned columns. Times in seconds count from the start of the
 //! load, so a negative time is before the load. An *attached* cluster is one that the demo did not start itself.
 
 use std::collections::BTreeSet;

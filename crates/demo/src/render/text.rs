@@ -1,6 +1,6 @@
 //! The full report as plain text, at most 80 columns wide except for commands and paths.
 //!
-//! The public functions take a [`LoadTestReport`]. Their crate-internal counterparts take a [`RunReport`], which is
+//! The public functions take a [`LoadTestReport`]. Their crate-internal counterparts take a `RunReport`, which is
 //! that report (`base`) with further fields (`added`), such as the command line.
 
 use std::collections::BTreeMap;

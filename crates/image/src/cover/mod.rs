@@ -1,6 +1,6 @@
 //! The visible part of a sealed image: a banner above the data area.
 //!
-//! A sealed (encrypted) image is a PNG with one of a few fixed [`WIDTHS`]. The *cover* is the artwork to show, and a
+//! A sealed (encrypted) image is a PNG with one of a few fixed `WIDTHS`. The *cover* is the artwork to show, and a
 //! *banner* is that cover rendered at one of those widths.
 
 pub(crate) mod detect_banner;
