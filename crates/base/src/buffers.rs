@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 /// Smaller buffers are not pooled, because allocators reuse them well. At this size, glibc starts to map fresh pages.
 const MIN_POOLED_BYTES: usize = 128 << 10;
 
-/// The most that the pool adds to a process's peak memory. It is enough to keep a buffer for each of a few photos.
+/// The size up to which `take` lets new allocations grow the pool. It is enough to keep a buffer for each of a few
+/// photos. The pool can be larger after many buffers were in use at once, because `recycle` does not limit it.
 const MAX_SPARE_BYTES: usize = 32 << 20;
 
 /// The time between checks for unused buffers. A buffer is freed once it has been unused for a whole interval.
@@ -93,8 +94,8 @@ pub fn take(length: usize) -> Option<Vec<u8>> {
     }
     let mut guard = POOL.lock();
     let pool = guard.as_mut()?;
-    // `freeze` copies a buffer that is too large for its contents. Stay well below that capacity, because the caller
-    // may write a little less than `length`.
+    // `freeze` copies a buffer whose spare capacity exceeds an eighth of its contents. Accept only half that much spare
+    // capacity, because the caller may write a little less than `length`.
     let largest_without_copy = max_capacity(length as u64) as usize;
     let largest_accepted = length.midpoint(largest_without_copy);
     if let Some(buffer) = pool.take(length, largest_accepted) {

@@ -173,8 +173,8 @@ async fn wait_until_ready(
             }
         }
 
-        // `check_node` reuses the previous state of a ready node. Prevent that if images are lost, because their counts
-        // are compared between nodes and must all be recent.
+        // `states` is also a cache: `check_node` reuses the image counts of a node that was ready in the last poll.
+        // Clear it if images are lost, because `mark_recovering_nodes` must compare recent counts from all nodes.
         if has_lost_images(&states) {
             states.clear();
         }
@@ -270,7 +270,8 @@ fn mark_recovering_nodes(states: &mut ReadinessByNode) {
     // A status is current if the node has just checked its disk, instead of reporting its last known values.
     let current: Vec<&BlobStatus> =
         states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current).collect();
-    // An image that is really lost is absent from every node. The node that lacks the fewest images therefore sets an
+    // A node's `lost` count can include images that another node has since recovered. An image that is still lost is
+    // absent from every node, so each counts it as `lost` or `missing`. The smallest sum of the two is therefore an
     // upper bound on the number of such images.
     let Some(max_really_lost) = current.iter().map(|status| status.lost + status.missing).min() else { return };
 

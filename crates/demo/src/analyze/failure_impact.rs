@@ -76,6 +76,7 @@ pub(super) fn measure_impact(
             continue;
         }
         if is_successful {
+            // `intended` is when the request was due. Under an open-loop load, that can be earlier than `sent`.
             periods.update_meters((record.intended.as_secs_f64(), finished_s), |meter| {
                 meter.latencies.record(record.latency());
             });
@@ -89,6 +90,7 @@ pub(super) fn measure_impact(
     let mut metrics = periods.finish();
     for (failure, period) in failures.iter_mut().zip(&mut metrics[FIRST_FAILURE_PERIOD..]) {
         period.failed = Some(failure.node);
+        // Both fields mean the longest gap between successful responses during the failure.
         failure.cluster_window_ms = period.longest_silence_ms;
     }
     // Drop the failures that lie entirely outside the load.
@@ -117,6 +119,7 @@ impl Periods {
         let mut all_active_since_s = 0.0;
         for (index, failure) in failures.iter().enumerate() {
             let from_s = failure.from_s.max(0.0);
+            // The span includes the node's recovery, whereas `failure.until_s` is when the recovery starts.
             let until_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
             let overlaps_load = from_s < until_s;
             if !overlaps_load {
@@ -279,6 +282,7 @@ impl Span {
         Span { until_s, ..self }
     }
 
+    /// Updates the longest gap. Ignores a response that is outside the span or earlier than the last one recorded.
     pub fn record_response(&mut self, at_s: f64) {
         if (self.last_response_s..=self.until_s).contains(&at_s) {
             self.longest_gap_s = self.longest_gap_s.max(at_s - self.last_response_s);

@@ -136,10 +136,12 @@ impl NodePoller {
             let response = request();
             async move { response.await.map(|response| (response, sent)) }
         };
+        // When the first attempt is overdue, this retries until an attempt returns a response or an error in time.
         let retry_once_overdue = async {
             sleep(soft_timeout).await;
             let no_error = None;
             self.state.lock().record_miss(address, started_ms, no_error);
+            // Drop the sender, so that `poll` stops waiting for this node.
             *poll_blocker = None;
             loop {
                 if let Ok(result) = timeout(soft_timeout, attempt()).await {
@@ -149,7 +151,7 @@ impl NodePoller {
         };
         let result = tokio::select! {
             biased;
-            // On a timeout, `retry_once_overdue` has already recorded the miss.
+            // On a timeout, `?` returns `None` from the function. `retry_once_overdue` has already recorded the miss.
             result = timeout(QUERY_TIMEOUT, attempt()) => result.ok()?,
             result = retry_once_overdue => result,
         };

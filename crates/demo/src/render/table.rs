@@ -236,6 +236,7 @@ impl Table {
         // Each part is a list of lines. Lines are padded, so the first one gives the width of a part or a column.
         let mut parts: Vec<Vec<String>> = Vec::new();
         for column in columns {
+            // Add the column to the last part if it fits. Otherwise, start a new part.
             match parts.last_mut() {
                 Some(part) if width(&part[0]) + width(&column[0]) <= TEXT_REPORT_WIDTH => append_column(part, &column),
                 _ => {
@@ -247,7 +248,8 @@ impl Table {
         }
 
         let rendered_parts: Vec<String> = parts.iter().map(|lines| join_nonblank_lines(lines)).collect();
-        // No-break spaces are only needed until the cells have been wrapped.
+        // Cells use no-break spaces to keep phrases such as "node 2" on one line. `append_column` has wrapped the cells
+        // by now, so ordinary spaces can replace them.
         let mut text = rendered_parts.join("\n").replace('\u{a0}', " ");
         if let Some(note) = omission_note(shown, self.rows.len()) {
             text += &paragraph(&note);
@@ -315,6 +317,7 @@ fn append_column(lines: &mut [String], column: &[String]) {
     for (line, cell) in lines.iter_mut().zip(column) {
         let is_wide = width(cell) > TEXT_REPORT_WIDTH / 2;
         if is_wide && width(line) + width(cell.trim_end()) > TEXT_REPORT_WIDTH {
+            // The line so far is the prefix, and the cell wraps to the right of it. `line` may then contain newlines.
             *line = wrap_text(&format!("{line}  "), cell.trim(), TEXT_REPORT_WIDTH);
         } else {
             *line += cell;

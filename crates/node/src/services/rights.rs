@@ -156,6 +156,7 @@ impl RightsService {
         signed_header: SignedImageHeader,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ProblemDetails> {
+        // `id` identifies the request, and `signed` holds the key and time of its signature.
         let AuthenticatedUser { user, signed, id } = signed_header.signer;
         if let ImageRightsAction::Lease { for_ms, .. } = action {
             check_lease_duration(Duration::from_millis(for_ms))?;
@@ -240,7 +241,8 @@ impl RightsService {
             return RevocationCheck::NotNeeded;
         }
         // A lease request is written despite the revocation, so that the ledger remembers rejecting it. Otherwise, a
-        // delayed copy of the request could spend views that the owner grants later. A banned owner cannot grant any.
+        // delayed copy of the request could spend views that the owner grants later. A banned owner cannot grant views,
+        // so in that case the request can be rejected before the write.
         let is_lease = matches!(action, ImageRightsAction::Lease { .. });
         if is_lease && !self.is_expelled(owner) { RevocationCheck::AfterWrite } else { RevocationCheck::BeforeWrite }
     }
@@ -456,6 +458,7 @@ fn owned_image_terms(ledger: &Ledger, user: UserId, image: ImageId) -> Option<Un
         Some(record) => record.terms,
         None => {
             let before_first_item = 0;
+            // A record's `letter` is the inbox item itself.
             let mut items = ledger.inbox().list_after(user, before_first_item).map(|(_, record)| &record.letter);
             let item = items.find(|item| item.image == image)?;
             item.terms.clone()

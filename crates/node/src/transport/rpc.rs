@@ -153,6 +153,8 @@ impl ConnectionState {
         };
 
         // If this node was suspended after a client's request arrived, the request is outdated and must not be executed.
+        // The leader detects that only on a connection from before the suspension (`peer_pauses.rs`). This connection
+        // may be newer, so the sender checks too.
         if let Some(arrival) = outgoing.forwarded
             && pause::observe().has_paused_since(arrival)
         {

@@ -123,7 +123,7 @@ impl SimCluster {
         if self.world.running_group(index).is_some() {
             return;
         }
-        // A process cannot even start on a stalled disk.
+        // Clear any disk stall first, because the process needs its disk to start.
         self.world.set_stalled(index, false);
         self.world.start(index).await;
         let Some((group, epoch)) = self.world.running_group(index) else { return };
@@ -156,6 +156,7 @@ impl SimCluster {
         let mut metrics = group.raft().server_metrics();
         SimRuntime::spawn(async move {
             use openraft::async_runtime::watch::WatchReceiver;
+            // `wait_until_scheduled` waits while the process is paused, and returns whether it is still alive.
             while metrics.changed().await.is_ok() && cluster.world.wait_until_scheduled(index, epoch).await {
                 cluster.sync_raft_view(index, epoch);
             }
@@ -360,6 +361,7 @@ impl SimCluster {
         let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
             return false;
         };
+        // `broken` holds the disabled rules. `AnnounceConfirmed` is the rule that waits for Raft's vote.
         let is_voting_disabled = self.settings.broken.contains(&election::ElectionRule::AnnounceConfirmed);
         // The campaign that bootstraps the cluster always runs.
         is_voting_disabled && *campaign != CampaignKind::Initialise
@@ -386,7 +388,8 @@ impl SimCluster {
         self.drive(index, |core| core.on_tick(now(), workers, &sample, timings));
     }
 
-    /// Returns the number of workers and the load.
+    /// Draws a new external load and passes it to the node's job queue, if any. Returns the number of workers and the
+    /// resulting load.
     fn sample_load(&self, index: usize) -> (u32, LoadSample) {
         let SimNode { load: base_load, load_jitter, burst, .. } = self.nodes.lock().unwrap()[index];
         let jitter =

@@ -130,7 +130,7 @@ impl Batch {
         self.tally.lock().succeeded += 1;
     }
 
-    /// Records that the oldest item in progress has failed.
+    /// Removes the oldest item in progress, and passes its label and the error to `fail`.
     fn record_failure(&self, mut error: CommandError, transfer_client: Option<&Cluster>) {
         let label = self.tally.lock().in_progress.pop_front().unwrap_or_default();
         if let Some(cluster) = transfer_client {
@@ -149,7 +149,8 @@ impl Batch {
         output
     }
 
-    /// Notes that at least `count` items have succeeded.
+    /// Raises the number of successes to at least `count`. Sharing commands count this way, because one image can be
+    /// reported both for users and for links.
     pub fn raise_successes(&self, count: usize) {
         let mut tally = self.tally.lock();
         tally.succeeded = tally.succeeded.max(count);
@@ -183,6 +184,7 @@ impl Batch {
     }
 
     /// Replaces the errors of the latest failures, which were reported before their exit codes were known.
+    /// They are paired by position: the last of `errors` belongs to the last failure.
     pub fn refine_failures(&self, errors: Vec<CommandError>) {
         let mut tally = self.tally.lock();
         let newest_first = tally.failures.iter_mut().rev();
@@ -288,6 +290,7 @@ pub fn summarize_interrupted_batch() {
     if batch.total != 1 {
         let summary = batch.describe(&batch.tally.lock());
         // A batch without a total does not use `run`, so the items in progress are not known by name.
+        // Four is `MAX_UNREPORTED`, the most items that `run_in_order` runs at once.
         let caveat = if batch.shows_total { "" } else { "; up to four more were in progress" };
         notify(format!("interrupted: {summary}{caveat}"));
     }

@@ -138,11 +138,13 @@ impl AlbumDelivery<'_> {
 
     /// Grants the planned views, and returns the grants that failed.
     async fn grant_views(&self, plan: &Plan) -> Result<BTreeSet<PermissionKey>, ShareError> {
+        // `left` is the number of views that the holder should have left.
         let pending_results = self.sharer.for_each(&plan.grant, async |((holder, image), left)| match holder {
             Holder::User(name) => self.set_quota(*image, self.active_user(name)?.id, *left).await,
             Holder::Link(id) => self.set_quota(*image, *id, *left).await,
         });
         let mut failed = BTreeSet::new();
+        // The grants run at this `await`. `?` returns an error that affects all images; the others are in `result`.
         for ((permission, _), result) in plan.grant.iter().zip(pending_results.await?) {
             if let Err(error) = result {
                 let (holder, image) = permission;
@@ -232,8 +234,8 @@ impl AlbumDelivery<'_> {
         let mut sealed = SealedImage { file, shared, metadata };
         self.sharer.offer(&mut sealed, &recipients).await?;
 
-        // Close the earlier offers whose stored image the cluster has lost. The new offer reuses the number of an
-        // earlier offer that was still open, so that number must not be closed.
+        // The inbox identifies each offer by a number. Close the earlier offers whose stored image the cluster has
+        // lost. If one was still open, the new offer has taken over its number, so that number must stay open.
         for offer in &sealed.shared.offers {
             let Some(lost_numbers) = self.context.lost_offers.get(&(offer.user.clone(), image)) else { continue };
             for &number in lost_numbers {
@@ -286,6 +288,7 @@ impl AlbumDelivery<'_> {
             }
             Ok(())
         });
+        // The uploads run at this `await`. `?` returns an error that affects all images; the others are in `result`.
         for (image, result) in images.iter().zip(pending_results.await?) {
             if let Err(error) = result {
                 let is_requested = links_of(*image).any(|upload| upload.update.is_named);
@@ -306,6 +309,7 @@ impl AlbumDelivery<'_> {
     ) -> Result<Vec<LinkUpload<'u>>, ShareError> {
         let mut uploads = Vec::new();
         for update in updates {
+            // A failed draft affects the whole link, so new previews and added images also count as requests for it.
             let is_requested = update.is_named
                 || self.changes.preview.is_some()
                 || update.add.iter().any(|image| self.changes.add_images.contains(image));
@@ -444,6 +448,8 @@ impl AlbumDelivery<'_> {
             if let Some(previous_copy) = previous_copy {
                 draft.editor.remove(previous_copy);
             }
+            // A new copy starts with the link's full views, `initial_balance`. The allowance is what the link may still
+            // do with this image: a number of views, or nothing if revoked. The copy inherits it if the two differ.
             if let Some(&allowance) = state.allowances.get(image)
                 && allowance != Allowance::of(initial_balance)
             {

@@ -86,9 +86,9 @@ pub struct WorkloadResponse {
     pub node: NodeId,
     /// Processing time reported by the node, or zero if it reported none.
     pub job_time: Duration,
-    /// Bytes sent.
+    /// Bytes sent from the client to the node.
     pub bytes_in: u64,
-    /// Bytes received.
+    /// Bytes sent from the node to the client.
     pub bytes_out: u64,
     pub attempts: Vec<JobAttempt>,
     /// The data to verify, or `None` if the view was denied.
@@ -243,6 +243,7 @@ impl ShareWorkload {
 
         let recipient = &self.users[planned.client as usize];
         let start = now();
+        // `request_view` accepts several secrets. Pass only the recipient's current one.
         let secret = std::iter::once(recipient.secret());
         let (tried_nodes, result) =
             sharing::request_view(&self.cluster, recipient, secret, &image.file, planned.id).await;

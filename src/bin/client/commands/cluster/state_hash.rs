@@ -85,6 +85,7 @@ impl NodeStateHash {
         let address = report.address.clone();
         match cluster.state_hash(report).await {
             Ok(state) => {
+                // A node without quorum still returns its hash. Setting both `commit` and `error` marks that case.
                 let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
                 let error = without_quorum_ms
                     .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
