@@ -80,7 +80,6 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::ledger::LedgerService;
 use super::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
-use super::member_moves::MemberMove;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::handshake_timeout;
@@ -225,7 +224,7 @@ impl MembershipService {
     /// Handles a change forwarded by a peer. The request and response are JSON. The request has no type tag, so each
     /// format is tried in turn: a member's move, a plain change, and a change with a precondition.
     pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
-        if let Ok(report) = serde_json::from_slice::<MemberMove>(request) {
+        if let Ok(report) = serde_json::from_slice(request) {
             let outcome = self.record_move(report).await;
             return serde_json::to_vec(&outcome).unwrap_or_default();
         }
