@@ -145,11 +145,11 @@ pub async fn list(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let kv_query = KvQuery::Prefix { prefix: prefix.into(), after: after.map(Bytes::from), limit };
-    let KvQueryResult { commit, revision, mut items, more: exceeds_key_limit } =
+    let KvQueryResult { commit, revision, mut items, more: ledger_has_more } =
         node.ledger.read(kv_query, stale).await?;
     let page_length = count_fitting_in_page(&items);
     let exceeds_byte_limit = page_length < items.len();
-    let more = exceeds_key_limit || exceeds_byte_limit;
+    let more = ledger_has_more || exceeds_byte_limit;
     items.truncate(page_length);
     let items = items.into_iter().map(KvItem::from).collect();
     chunked_body::json(&KvListResponse { commit, revision, items, more }, &request)
