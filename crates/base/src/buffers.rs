@@ -2,6 +2,9 @@
 //!
 //! Large allocations come from fresh pages, and filling 36 MB of fresh pages takes ten times as long as filling reused
 //! ones. **A reused buffer still holds another user's data.**
+//!
+//! Get a buffer from [`with_capacity`] or [`take`]. When you are done, return it with [`recycle`], or share it with
+//! [`freeze`], which recycles it after its last use. A *cleaner* thread frees the buffers that stay unused.
 
 use std::time::Duration;
 use std::{mem, thread};
@@ -12,9 +15,9 @@ use parking_lot::Mutex;
 /// Smaller buffers are not pooled, because allocators reuse them well. At this size, glibc starts to map fresh pages.
 const MIN_POOLED_BYTES: usize = 128 << 10;
 
-/// The size up to which `take` lets new allocations grow the pool. It is enough to keep a buffer for each of a few
-/// photos. The pool can be larger after many buffers were in use at once, because `recycle` does not limit it.
-const MAX_SPARE_BYTES: usize = 32 << 20;
+/// The pool size above which a new buffer displaces old ones; see `Pool::make_room_for`. It is enough for a few photos.
+/// The limit is soft because `recycle` ignores it: after many buffers were in use at once, the pool holds them all.
+const SOFT_LIMIT_BYTES: usize = 32 << 20;
 
 /// The time between checks for unused buffers. A buffer is freed once it has been unused for a whole interval.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,23 +26,23 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub struct FreeList {
     buffers: Vec<Vec<u8>>,
-    bytes: usize,
+    total_capacity: usize,
     /// The number of buffers, at the front of the list, that have not been used since the last call of `expire`.
-    idle: usize,
+    idle_count: usize,
 }
 
 impl FreeList {
     pub const fn new() -> FreeList {
-        FreeList { buffers: Vec::new(), bytes: 0, idle: 0 }
+        FreeList { buffers: Vec::new(), total_capacity: 0, idle_count: 0 }
     }
 
     /// Returns the total capacity.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.total_capacity
     }
 
     pub fn put(&mut self, buffer: Vec<u8>) {
-        self.bytes += buffer.capacity();
+        self.total_capacity += buffer.capacity();
         self.buffers.push(buffer);
     }
 
@@ -58,7 +61,7 @@ impl FreeList {
     /// Removes and returns the least recently used buffers, until at most `bytes` are left.
     pub fn shrink_to(&mut self, bytes: usize) -> Vec<Vec<u8>> {
         let mut removed = Vec::new();
-        while self.bytes > bytes {
+        while self.total_capacity > bytes {
             removed.push(self.remove(0));
         }
         removed
@@ -66,25 +69,45 @@ impl FreeList {
 
     /// Removes the buffers that have not been used since the last call.
     fn expire(&mut self) -> Vec<Vec<u8>> {
-        let mut expired = Vec::with_capacity(self.idle);
-        for _ in 0..self.idle {
+        let mut expired = Vec::with_capacity(self.idle_count);
+        for _ in 0..self.idle_count {
             expired.push(self.remove(0));
         }
-        self.idle = self.buffers.len();
+        // The remaining buffers expire in the next call, unless they are taken before then.
+        self.idle_count = self.buffers.len();
         expired
     }
 
     fn remove(&mut self, index: usize) -> Vec<u8> {
-        if index < self.idle {
-            self.idle -= 1;
+        let was_idle = index < self.idle_count;
+        if was_idle {
+            self.idle_count -= 1;
         }
-        self.bytes -= self.buffers[index].capacity();
+        self.total_capacity -= self.buffers[index].capacity();
         self.buffers.remove(index)
     }
 }
 
-/// The process's pool. It is `Some` only while a thread runs [`free_idle_buffers`].
-static POOL: Mutex<Option<FreeList>> = Mutex::new(None);
+static POOL: Mutex<Pool> = Mutex::new(Pool::new());
+
+struct Pool {
+    free_list: FreeList,
+    is_cleaner_running: bool,
+}
+
+impl Pool {
+    const fn new() -> Pool {
+        Pool { free_list: FreeList::new(), is_cleaner_running: false }
+    }
+
+    /// Evicts and returns old buffers, to make room for a new buffer of `length` bytes that will be recycled later.
+    fn make_room_for(&mut self, length: usize) -> Vec<Vec<u8>> {
+        // The pool may grow up to the soft limit. If it is already larger, it may keep its size.
+        let allowed_bytes = self.free_list.bytes().max(SOFT_LIMIT_BYTES);
+        let bytes_to_keep = allowed_bytes.saturating_sub(length);
+        self.free_list.shrink_to(bytes_to_keep)
+    }
+}
 
 /// Returns a used buffer with room for `length` bytes, and an unspecified length and contents. If there is none, frees
 /// unused buffers to make room for the one that the caller will allocate.
@@ -92,24 +115,25 @@ pub fn take(length: usize) -> Option<Vec<u8>> {
     if length < MIN_POOLED_BYTES {
         return None;
     }
-    let mut guard = POOL.lock();
-    let pool = guard.as_mut()?;
-    // `freeze` copies a buffer whose spare capacity exceeds an eighth of its contents. Accept only half that much spare
-    // capacity, because the caller may write a little less than `length`.
-    let largest_without_copy = max_capacity(length as u64) as usize;
-    let largest_accepted = length.midpoint(largest_without_copy);
-    if let Some(buffer) = pool.take(length, largest_accepted) {
+    let mut pool = POOL.lock();
+    if let Some(buffer) = pool.free_list.take(length, max_reusable_capacity(length)) {
         return Some(buffer);
     }
 
-    // The caller's new buffer will join the pool later. Leave room for it, so that a small pool grows only up to
-    // `MAX_SPARE_BYTES`, and a larger pool does not grow.
-    let budget = pool.bytes.max(MAX_SPARE_BYTES);
-    let evicted = pool.shrink_to(budget.saturating_sub(length));
+    let evicted = pool.make_room_for(length);
     // Freeing is slow, so release the lock first.
-    drop(guard);
+    drop(pool);
     drop(evicted);
     None
+}
+
+/// Returns the capacity of the largest buffer that [`take`] returns for `length` bytes.
+///
+/// [`freeze`] has to copy a buffer that has too much unused capacity. The caller may write a little less than `length`,
+/// which leaves more capacity unused. As a margin for that, this allows only half as much as `freeze` does.
+fn max_reusable_capacity(length: usize) -> usize {
+    let max_without_copy = max_capacity(length as u64) as usize;
+    length.midpoint(max_without_copy)
 }
 
 /// Returns an empty buffer with room for `length` bytes.
@@ -125,35 +149,38 @@ pub fn recycle(buffer: Vec<u8>) {
         return;
     }
     let mut pool = POOL.lock();
-    if pool.is_none() {
-        let cleaner = thread::Builder::new().name("buffers".into()).spawn(free_idle_buffers);
+    if !pool.is_cleaner_running {
+        let cleaner = thread::Builder::new().name("buffers".into()).spawn(run_cleaner);
         if cleaner.is_err() {
             // Without the thread, pooled buffers would never expire, so free this one now.
             return;
         }
+        pool.is_cleaner_running = true;
     }
-    pool.get_or_insert_default().put(buffer);
+    pool.free_list.put(buffer);
 }
 
-/// Frees expired buffers until the pool is empty, and then removes the pool. Unmapping hundreds of megabytes is slow,
-/// so this runs on its own thread and frees the buffers without holding the lock.
-fn free_idle_buffers() {
+/// Frees expired buffers until the pool is empty. Unmapping hundreds of megabytes is slow, so this runs on its own
+/// thread and frees the buffers without holding the lock.
+fn run_cleaner() {
     loop {
-        let mut guard = POOL.lock();
-        if guard.as_ref().is_some_and(|pool| pool.bytes == 0) {
-            *guard = None;
+        let mut pool = POOL.lock();
+        if pool.free_list.bytes() == 0 {
+            // Release the list's own allocation too.
+            pool.free_list = FreeList::new();
+            pool.is_cleaner_running = false;
             return;
         }
-        drop(guard);
+        drop(pool);
 
         thread::sleep(IDLE_INTERVAL);
-        let expired = POOL.lock().as_mut().map(FreeList::expire);
+        let expired = POOL.lock().free_list.expire();
         drop(expired);
     }
 }
 
 /// Returns the most memory that a result of [`freeze`] with `length` bytes occupies, for use in memory limits. A pooled
-/// buffer may have an eighth of its length as spare capacity.
+/// buffer may have an eighth of its length as unused capacity.
 pub fn max_capacity(length: u64) -> u64 {
     if length < MIN_POOLED_BYTES as u64 { length } else { length.saturating_add(length / 8) }
 }
@@ -163,11 +190,13 @@ pub fn freeze(mut buffer: Vec<u8>) -> Bytes {
     if buffer.capacity() < MIN_POOLED_BYTES {
         return buffer.into_boxed_slice().into();
     }
-    if buffer.capacity() as u64 > max_capacity(buffer.len() as u64) {
-        let mut fitting = with_capacity(buffer.len());
-        fitting.extend_from_slice(&buffer);
+    let is_oversized = buffer.capacity() as u64 > max_capacity(buffer.len() as u64);
+    if is_oversized {
+        // Copy the contents, so that a short result does not tie up a large buffer.
+        let mut smaller = with_capacity(buffer.len());
+        smaller.extend_from_slice(&buffer);
         recycle(buffer);
-        buffer = fitting;
+        buffer = smaller;
     }
     Bytes::from_owner(Pooled(buffer))
 }
@@ -213,6 +242,6 @@ mod tests {
         assert_eq!(take(MIN_POOLED_BYTES).unwrap()[0], 7);
 
         (1..30).for_each(|mebibytes| recycle(with_capacity(mebibytes << 20)));
-        assert!(POOL.lock().as_ref().unwrap().bytes() <= MAX_SPARE_BYTES);
+        assert!(POOL.lock().free_list.bytes() <= SOFT_LIMIT_BYTES);
     }
 }

@@ -161,6 +161,7 @@ fn print_completions(command: &mut Command, shell: Shell) {
     clap_complete::aot::generate(shell, command, &name, &mut script);
 
     // For a name with a hyphen, clap_complete spells the case labels of its Bash script in two different ways.
+    // Such labels never match each other, so rewrite one spelling to the other.
     let wrong_label = name.replace('-', "__subcmd__");
     let correct_label = name.replace('-', "__");
     print_result(&String::from_utf8_lossy(&script).replace(&wrong_label, &correct_label));

@@ -7,9 +7,13 @@
 //! completion = max(alone, (open jobs + 1) × max(upload, download, service / workers))
 //! ```
 //!
-//! Open jobs are those that are queued or running, and they count in proportion to their sizes. The *mean job* is a job
-//! of the mean size that the nodes have measured. A job's *work* is its size for the workers, and its *cost* is its
-//! service time as a multiple of the mean job's. All times are in seconds.
+//! All times are in seconds. The terms are:
+//!
+//! - *Service time*: how long a worker needs for a job.
+//! - *Open jobs*, or the *backlog*: jobs that are queued or running. They count in proportion to their sizes.
+//! - *Work*: a job's size for the workers, as opposed to its size in bytes on the network.
+//! - The *mean job*: a job of the mean size that the nodes have measured.
+//! - *Cost*: a job's service time as a multiple of the mean job's.
 //!
 //! A node that seems slower gets no jobs, so a wrong measurement would not be corrected. One node is therefore preferred
 //! only if the difference is too large to be noise. Otherwise the nodes take turns: the least recently used one is next.
@@ -187,7 +191,7 @@ impl CompletionModel {
         let count = measured.clone().count().max(1) as f64;
         let work_sum: f64 = measured.clone().map(|time| time.mean_work.0 as f64).sum();
         let share_sum: f64 = measured.clone().map(|time| f64::from(time.variable_percent.min(100)) / 100.0).sum();
-        let model = CompletionModel {
+        let cost_model = CompletionModel {
             mean_work: (work_sum / count).max(1.0),
             variable_share: share_sum / count,
             // A placeholder: computing the real value needs the two fields above.
@@ -196,14 +200,14 @@ impl CompletionModel {
 
         // A node's time for the mean job is known only as a range. The best time is the high end of the fastest node's
         // range, so that another node counts as slow only if its entire range lies above that.
-        let upper_estimate = |time| model.time_range(time).end;
+        let upper_estimate = |time| cost_model.mean_job_time_range(time).end;
         let best_time = match measured.map(upper_estimate).reduce(f64::min) {
             Some(fastest) => fastest,
             // There are only lower bounds, which show when each node started its first job and not how fast it is.
             // Taking the largest makes all nodes count as equally fast.
             None => times.map(upper_estimate).fold(DEFAULT_JOB_TIME, f64::max),
         };
-        CompletionModel { best_time, ..model }
+        CompletionModel { best_time, ..cost_model }
     }
 
     /// The size to assume for a job of unknown size.
@@ -225,13 +229,13 @@ impl CompletionModel {
 
     /// Predicts the times of `job` on `node`. The upload and the download are assumed to take equally long.
     pub fn predict(&self, node: &Candidate, job: JobSize) -> Prediction {
-        let job_time = self.mean_job_time(node.backlog.service_time);
+        let mean_job_time = self.mean_job_time(node.backlog.service_time);
         let work = job.work.0.max(1) as f64;
-        let service = job_time * self.single_job_cost(work);
+        let service = mean_job_time * self.single_job_cost(work);
         let transfer = node.link.transfer_time(job.bytes);
         let alone = node.link.round_trip() + 2.0 * transfer + service;
 
-        let worker_wait = job_time * self.queue_cost(node);
+        let worker_wait = mean_job_time * self.queue_cost(node);
         let through_workers = worker_wait + service;
         // The link must carry the backlog, counted in jobs of this job's size, and then this job.
         let transfers_ahead = node.backlog.work.0 as f64 / work;
@@ -243,7 +247,10 @@ impl CompletionModel {
     /// Returns the node for a new job: the earliest one, unless a node that is warming up has its turn.
     pub fn choose<K: Copy + Eq>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
         let (next_in_turn, _) = nodes.iter().min_by_key(|(_, node)| node.last_used_at)?;
-        let optimistic = nodes.iter().map(|(key, node)| node.with_warm_up_optimism(key == next_in_turn));
+        let optimistic = nodes.iter().map(|(key, node)| {
+            let has_turn = key == next_in_turn;
+            node.with_warm_up_optimism(has_turn)
+        });
         let (index, optimistic_reason) = self.select_best(optimistic, job)?;
         let (key, node) = &nodes[index];
         // If the node won only because of the optimistic assumptions, do not report it as faster or less loaded.
@@ -278,8 +285,8 @@ impl CompletionModel {
         // Keep the nodes whose completion time is within noise of the earliest.
         let predictions = nodes.iter().map(|(_, node)| self.predict(node, job));
         let completions_with_noise = predictions.map(|times| times.completion + noise_margin(times.alone));
-        let limit = completions_with_noise.reduce(f64::min)?;
-        nodes.retain(|(_, node)| self.predict(node, job).completion <= limit);
+        let latest_acceptable = completions_with_noise.reduce(f64::min)?;
+        nodes.retain(|(_, node)| self.predict(node, job).completion <= latest_acceptable);
         if let [(index, _)] = nodes[..] {
             return Some((index, PlacementReason::FinishesSooner));
         }
@@ -305,17 +312,19 @@ impl CompletionModel {
 
     /// Returns bounds on a node's time for the mean job. The jobs that the node has measured may be smaller or larger
     /// than the mean job, so one bound is the time as measured, and the other is that time scaled to the mean size.
-    fn time_range(&self, time: ServiceTime) -> Range<f64> {
+    fn mean_job_time_range(&self, time: ServiceTime) -> Range<f64> {
         let measured = time.mean_micros.max(1) as f64 / 1e6;
         let scaled = measured / self.single_job_cost(time.mean_work.0.max(1) as f64);
         measured.min(scaled)..measured.max(scaled)
     }
 
-    /// Returns a node's time for the mean job. It uses the low end of [`Self::time_range`]: nodes that seem slow receive
-    /// the smallest jobs, so an error in the scaling could otherwise make an equally fast node seem slow forever.
+    /// Returns a node's time for the mean job, which is never less than the fastest node's.
+    ///
+    /// A node that seems slow receives only the smallest jobs, so its time must be scaled up to the mean size. An error
+    /// in that scaling could make the node seem slow forever, so this takes the low end of the node's range.
     fn mean_job_time(&self, time: Option<ServiceTime>) -> f64 {
         match time {
-            Some(time) => self.time_range(time).start.max(self.best_time),
+            Some(time) => self.mean_job_time_range(time).start.max(self.best_time),
             None => self.best_time,
         }
     }
@@ -323,14 +332,14 @@ impl CompletionModel {
     /// The time that a new job would wait for a worker, in mean jobs.
     fn queue_cost(&self, node: &Candidate) -> f64 {
         let workers = f64::from(node.workers.max(1));
-        let real_jobs = f64::from(node.backlog.jobs);
+        let open_jobs = f64::from(node.backlog.jobs);
         let extra_jobs = f64::from(node.extra_load) * workers;
-        let total_cost = self.cost(real_jobs, node.backlog.work.0 as f64) + extra_jobs;
-        let jobs = real_jobs + extra_jobs;
+        let total_cost = self.cost(open_jobs, node.backlog.work.0 as f64) + extra_jobs;
+        let total_jobs = open_jobs + extra_jobs;
         // A worker becomes free when all but `workers - 1` jobs are complete.
-        let jobs_ahead = (jobs - (workers - 1.0)).max(0.0);
+        let jobs_ahead = (total_jobs - (workers - 1.0)).max(0.0);
         // Each of the jobs ahead is assumed to have an equal share of the total cost.
-        let cost_ahead = total_cost * jobs_ahead / jobs.max(1.0);
+        let cost_ahead = total_cost * jobs_ahead / total_jobs.max(1.0);
         cost_ahead / workers
     }
 }

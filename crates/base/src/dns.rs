@@ -32,7 +32,7 @@ type PendingLookup = watch::Receiver<Option<DnsLookupResult>>;
 /// The running lookup and the last completed lookup of one address.
 #[derive(Default)]
 struct Lookups {
-    /// Concurrent lookups share this one, so a hung resolver ties up one thread per name rather than one per attempt.
+    /// Concurrent callers share this lookup, so a hung resolver ties up one thread per name rather than one per attempt.
     pending: Option<PendingLookup>,
     previous: Option<DnsLookupResult>,
 }
@@ -45,7 +45,7 @@ pub fn resolve_blocking(address: &HostAndPort) -> DnsLookupResult {
         Some(socket_addr) => Ok(vec![socket_addr]),
         None => {
             let result = (address.host(), address.port()).to_socket_addrs();
-            result.map(Iterator::collect).map_err(|error| resolve_error(address, &error))
+            result.map(Iterator::collect).map_err(|error| lookup_error(address, &error))
         }
     }
 }
@@ -59,7 +59,7 @@ pub async fn resolve(address: &HostAndPort) -> DnsLookupResult {
 }
 
 async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLookupResult) -> DnsLookupResult {
-    let mut receiver = start_or_join_lookup(address, look_up).map_err(|error| resolve_error(address, &error))?;
+    let mut receiver = start_or_join_lookup(address, look_up).map_err(|error| lookup_error(address, &error))?;
     let fallback = async {
         tokio::time::sleep(FRESH_RESULT_TIMEOUT).await;
         previous_addresses(address)
@@ -69,7 +69,7 @@ async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLoo
         received = receiver.wait_for(Option::is_some) => match received.as_deref() {
             Ok(Some(result)) => result.clone(),
             // The resolver thread exited without a result.
-            _ => Err(resolve_error(address, &io::ErrorKind::Interrupted.into())),
+            _ => Err(lookup_error(address, &io::ErrorKind::Interrupted.into())),
         },
         // Without previous addresses, this branch is disabled and the wait for the lookup continues.
         Some(addresses) = fallback => Ok(addresses),
@@ -103,23 +103,23 @@ fn start_or_join_lookup(
     address: &HostAndPort,
     look_up: fn(&HostAndPort) -> DnsLookupResult,
 ) -> io::Result<PendingLookup> {
-    let mut lookups = LOOKUPS.lock();
-    let pending = &mut lookups.entry(address.clone()).or_default().pending;
+    let mut lookups_by_address = LOOKUPS.lock();
+    let pending = &mut lookups_by_address.entry(address.clone()).or_default().pending;
     if let Some(receiver) = pending {
         return Ok(receiver.clone());
     }
     let (sender, receiver) = watch::channel(None);
-    let query = address.clone();
+    let address = address.clone();
     std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
-        let result = look_up(&query);
-        LOOKUPS.lock().insert(query, Lookups { pending: None, previous: Some(result.clone()) });
+        let result = look_up(&address);
+        LOOKUPS.lock().insert(address, Lookups { pending: None, previous: Some(result.clone()) });
         sender.send_replace(Some(result));
     })?;
     *pending = Some(receiver.clone());
     Ok(receiver)
 }
 
-fn resolve_error(address: &HostAndPort, error: &io::Error) -> DnsLookupError {
+fn lookup_error(address: &HostAndPort, error: &io::Error) -> DnsLookupError {
     DnsLookupError { host: address.host(), reason: error.to_string() }
 }
 

@@ -13,17 +13,17 @@ use crate::platform::fs::{
 };
 
 /// The canonical paths of directories that are known to be durable, because this process has synced their parents.
-static DURABLE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static DURABLE_DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 /// The directories passed to [`mark_temporary`].
-static TEMPORARY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static TEMPORARY_DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Declares that nothing in `directory` is needed after a power failure, so that this module skips its syncs there.
 pub fn mark_temporary(directory: &Path) {
-    TEMPORARY.lock().insert(directory.to_owned());
+    TEMPORARY_DIRECTORIES.lock().insert(directory.to_owned());
 }
 
 fn is_temporary(path: &Path) -> bool {
-    TEMPORARY.lock().iter().any(|directory| path.starts_with(directory))
+    TEMPORARY_DIRECTORIES.lock().iter().any(|directory| path.starts_with(directory))
 }
 
 /// Durably creates a directory and any missing parents, accessible only to this user.
@@ -35,7 +35,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     if !path.exists() {
         // Forget directories that were removed, so that their parents are synced again when they are recreated.
-        DURABLE.lock().retain(|directory| directory.exists());
+        DURABLE_DIRECTORIES.lock().retain(|directory| directory.exists());
     }
     create_private_directories(path)?;
     if is_temporary(path) {
@@ -53,8 +53,9 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
 
 /// Syncs the ancestors of `path`, from its parent upward.
 ///
-/// Stops at an ancestor that is on another device, unreadable or read-only, because it must have existed already. The
-/// device alone is not enough: on macOS, the read-only system volume has the same device number as the data volume.
+/// Only an ancestor in which a directory may have been created needs a sync. So this stops at the first one that is on
+/// another device, unreadable or read-only. Comparing devices is not enough, because on macOS the read-only system
+/// volume has the same device number as the data volume.
 fn sync_ancestors(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     // Some virtual drives on Windows have no canonical paths.
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
@@ -69,14 +70,14 @@ fn sync_ancestors(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) ->
 fn sync_ancestors_on_device(path: &Path, device: u64, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     for directory in path.ancestors() {
         let Some(parent) = directory.parent() else { break };
-        if DURABLE.lock().contains(directory) {
+        if DURABLE_DIRECTORIES.lock().contains(directory) {
             continue;
         }
         if file_id(parent)?.device != device {
             break;
         }
         sync(parent)?;
-        DURABLE.lock().insert(directory.to_owned());
+        DURABLE_DIRECTORIES.lock().insert(directory.to_owned());
     }
     Ok(())
 }
@@ -138,6 +139,7 @@ impl Staging {
         path.into()
     }
 
+    /// Creates the staging file, after removing any that a crash left at `path`.
     fn create(self, path: &Path) -> io::Result<File> {
         if let Err(error) = remove_file(path)
             && error.kind() != ErrorKind::NotFound

@@ -27,7 +27,8 @@ macro_rules! verbose {
 /// ```
 ///
 /// The methods are deprecated. If the list starts with `hidden:`, they are hidden from the documentation instead.
-// `$head` matches the words before the parameters (`async fn old`), and `$await` matches the optional `await`.
+// Both rules match the same list of entries, and differ only in the attribute that they add. In the example above,
+// `$head` is `async fn old`, `$name: $type` is each parameter, `$output` is `bool`, and `$await` is `await`.
 #[macro_export]
 macro_rules! forward {
     (hidden: $($($head:ident)+ ($($name:ident: $type:ty),*) $(-> $output:ty)? => $new:ident $(.$await:tt)?;)*) => {$(

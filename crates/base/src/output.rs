@@ -64,23 +64,25 @@ pub fn write_result(bytes: &[u8]) -> Result<(), StdoutError> {
 /// work first.
 pub fn print_result(text: &str) {
     if let Err(error) = write_result(text.as_bytes()) {
-        defer(error);
+        defer_error(error);
     }
 }
 
 /// Prints help or a version like [`print_result`], or a usage error as a diagnostic, in clap's colors.
 pub fn print_parser_message(message: &clap::Error) {
     let written = message.print();
-    if message.use_stderr() {
+    let is_diagnostic = message.use_stderr();
+    if is_diagnostic {
+        // A diagnostic that cannot be written is dropped.
         return;
     }
     if let Err(error) = written.and_then(|()| io::stdout().flush()) {
-        defer(error.into());
+        defer_error(error.into());
     }
 }
 
 /// Saves the first write failure, to be reported when the process exits. A closed pipe is not a failure.
-fn defer(error: StdoutError) {
+fn defer_error(error: StdoutError) {
     if matches!(error, StdoutError::Failed(_)) {
         let _ = DEFERRED_ERROR.set(error);
     }

@@ -6,8 +6,8 @@
 
 use crate::platform::process;
 
-/// How much nicer background threads are than the rest of the process. Beside one busy program they get a quarter of a
-/// core, whereas at the lowest priority they would get 1.5%.
+/// The niceness that background threads add to that of the process. When they compete with one busy program, they get
+/// a quarter of a core, whereas at the lowest priority they would get 1.5%.
 const BACKGROUND_NICENESS: i32 = 5;
 
 /// Switches the calling thread to `SCHED_BATCH` (see sched(7)) without changing its niceness. Best effort: a failure

@@ -54,11 +54,10 @@ pub async fn sleep_precisely_until(time: MonotonicTime) {
 
     let Some(pacer) = PACER.as_ref() else { return };
     if time > now() {
-        let (wake_on_drop, wakeup) = oneshot::channel();
-        // Sending cannot fail, because the pacer never exits.
-        let _ = pacer.send(Sleeper { deadline: time, _wake_on_drop: wake_on_drop });
-        // The pacer wakes this task by dropping the sender, so an error is the expected result.
-        let _ = wakeup.await;
+        let (wake_sender, wake_receiver) = oneshot::channel();
+        // Neither sending nor receiving can fail, because the pacer never exits.
+        let _ = pacer.send(Sleeper { deadline: time, wake_sender });
+        let _ = wake_receiver.await;
     }
 }
 
@@ -70,8 +69,7 @@ pub fn calibrate() {
 /// A task that waits for the pacer.
 struct Sleeper {
     deadline: MonotonicTime,
-    /// Dropping this sender wakes the task.
-    _wake_on_drop: oneshot::Sender<()>,
+    wake_sender: oneshot::Sender<()>,
 }
 
 /// The channel to the pacer thread, or `None` if the thread is not needed or could not be started.
@@ -107,14 +105,18 @@ fn measure_short_timeout(empty_channel: &mpsc::Receiver<Sleeper>) -> Duration {
     now().since(start)
 }
 
-/// Wakes each sleeper at its deadline by dropping it. Blocks on the channel while there are no sleepers.
+/// Wakes each sleeper at its deadline. Blocks on the channel while there are no sleepers.
 fn run_pacer(requests: &mpsc::Receiver<Sleeper>) {
     for first in requests {
         let mut sleepers = vec![first];
         while !sleepers.is_empty() {
             thread::sleep(PRECISE_RESOLUTION);
             sleepers.extend(requests.try_iter());
-            sleepers.retain(|sleeper| sleeper.deadline > now());
+            let due_sleepers = sleepers.extract_if(.., |sleeper| sleeper.deadline <= now());
+            for sleeper in due_sleepers {
+                // Sending fails if the sleep was cancelled.
+                let _ = sleeper.wake_sender.send(());
+            }
         }
     }
 }

@@ -93,7 +93,7 @@ fn read_word(bytes: &mut Peekable<impl Iterator<Item = u8>>) -> Option<Vec<u8>> 
             _ => false,
         };
         if opens_quote {
-            read_quoted(bytes, byte, &mut word)?;
+            word.extend(read_quoted(bytes, byte)?);
         } else {
             word.push(byte);
         }
@@ -101,18 +101,19 @@ fn read_word(bytes: &mut Peekable<impl Iterator<Item = u8>>) -> Option<Vec<u8>> 
     Some(word)
 }
 
-/// Appends the bytes before the closing `quote` to `word`. Returns `None` if the line ends first.
-fn read_quoted(bytes: &mut Peekable<impl Iterator<Item = u8>>, quote: u8, word: &mut Vec<u8>) -> Option<()> {
+/// Reads past the closing `quote`, and returns the bytes before it. Returns `None` if the line ends first.
+fn read_quoted(bytes: &mut Peekable<impl Iterator<Item = u8>>, quote: u8) -> Option<Vec<u8>> {
+    let mut contents = Vec::new();
     loop {
         let byte = bytes.next()?;
         if byte == quote {
             if bytes.peek() != Some(&quote) {
-                return Some(());
+                return Some(contents);
             }
             // A doubled quote stands for one literal quote, so skip the second.
             bytes.next();
         }
-        word.push(byte);
+        contents.push(byte);
     }
 }
 

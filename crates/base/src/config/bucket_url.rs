@@ -21,20 +21,22 @@ impl FromStr for BucketUrl {
     /// Errors do not repeat the text, which may contain credentials.
     fn from_str(text: &str) -> Result<BucketUrl, Self::Err> {
         let path = text.strip_prefix("s3://").ok_or("unsupported URL; hint: use s3://BUCKET/PREFIX")?;
-        let mut names = path.trim_end_matches('/').split('/');
-        if !names.clone().all(is_valid_name) || path.len() > MAX_PREFIX_BYTES {
+        let mut segments = path.trim_end_matches('/').split('/');
+        if !segments.clone().all(is_valid_name) || path.len() > MAX_PREFIX_BYTES {
             return Err(
                 "invalid bucket or prefix; hint: use s3://BUCKET/PREFIX, with at most 900 letters, digits, `-`, \
                  `_`, `.` and single slashes",
             );
         }
-        let bucket = names.next().unwrap_or_default().to_owned();
+        let bucket = segments.next().unwrap_or_default().to_owned();
+        let prefix_segments: Vec<&str> = segments.collect();
         // A cluster moves unreferenced blobs to `PREFIX/quarantine` before it deletes them. If this cluster used
         // `a/quarantine`, another cluster with the prefix `a` would mistake this cluster's blobs for its own.
-        if names.clone().next_back() == Some("quarantine") {
+        if prefix_segments.last() == Some(&"quarantine") {
             return Err("the name `quarantine` is reserved; hint: choose another prefix");
         }
-        Ok(BucketUrl { bucket, prefix: names.flat_map(|name| [name, "/"]).collect() })
+        let prefix = prefix_segments.into_iter().flat_map(|segment| [segment, "/"]).collect();
+        Ok(BucketUrl { bucket, prefix })
     }
 }
 

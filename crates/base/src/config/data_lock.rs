@@ -33,7 +33,7 @@ pub struct DataLock {
     /// `None` if the directory is inaccessible. The command then fails at its own first access, with a better message.
     file: Option<File>,
     /// The directory, if it had to be created for this lock.
-    created: Option<PathBuf>,
+    created_directory: Option<PathBuf>,
 }
 
 impl DataLock {
@@ -56,13 +56,14 @@ impl DataLock {
     fn acquire(data: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<DataLock, DataInUseError> {
         let deadline = now() + RELEASE_TIMEOUT;
         while now() < deadline {
-            let created = create_if_missing(data);
+            let created_directory = create_if_missing(data);
             let file = open_directory_lock(data).ok();
-            match file.as_ref().map(try_lock) {
-                Some(Err(TryLockError::WouldBlock)) => std::thread::sleep(POLL_INTERVAL),
+            let is_in_use = file.as_ref().is_some_and(|file| matches!(try_lock(file), Err(TryLockError::WouldBlock)));
+            if !is_in_use {
                 // Either the lock is held now, or locking is impossible here, which must not stop the command.
-                _ => return Ok(DataLock { file, created }),
+                return Ok(DataLock { file, created_directory });
             }
+            std::thread::sleep(POLL_INTERVAL);
         }
         Err(DataInUseError { path: data.to_owned() })
     }
@@ -71,14 +72,15 @@ impl DataLock {
 impl Drop for DataLock {
     fn drop(&mut self) {
         let Some(file) = &self.file else { return };
-        let Some(created) = &self.created else { return };
+        let Some(created_directory) = &self.created_directory else { return };
+        // Other processes may share the lock. Release it and take it again exclusively, which succeeds only if no other
+        // process is using the directory.
         if file.unlock().is_err() {
             return;
         }
-        // An exclusive lock proves that no other process is using the directory.
         if file.try_lock().is_ok() {
             // This fails unless the directory is empty.
-            let _ = fs::remove_dir(created);
+            let _ = fs::remove_dir(created_directory);
         }
     }
 }

@@ -77,7 +77,8 @@ impl ClusterConfig {
 /// Formats the settings as a valid `cluster.toml`, with each setting's origin in a trailing comment.
 pub fn format_settings(settings: &SettingsByKey) -> String {
     let mut text = String::new();
-    // The keys are sorted, so the nodes are adjacent, and a later key such as `secrets` always closes their array.
+    // The keys are sorted, so the nodes are adjacent. The first key after them closes their array. There always is such
+    // a key, because `secrets` is listed even if it is unset.
     let mut in_nodes_array = false;
     for (key, SettingWithOrigin { value, origin }) in settings {
         let is_node = key.starts_with("nodes.");

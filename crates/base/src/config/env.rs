@@ -90,15 +90,7 @@ impl EnvOverrides {
         let port_override = self.port_override(listen)?;
 
         if let Some(nodes) = self.parse_var(PEERS_JSON, parse_peers_json)? {
-            config.nodes = nodes;
-            config.origins.record("nodes", PEERS_JSON);
-            if let Ok(listed) = config.node(id) {
-                warn_if_port_differs(listed, port_override.as_ref());
-            } else {
-                config.nodes.push(loopback_node(id, port_override.as_ref())?);
-            }
-            config.nodes.sort_by_key(|node| node.id);
-            check_reachable(config, id)?;
+            replace_nodes(config, nodes, id, port_override.as_ref())?;
         }
 
         if let Some(PortOverride { port, source }) = port_override
@@ -158,6 +150,24 @@ impl fmt::Display for EnvOverrides {
         let pairs: Vec<String> = self.0.iter().map(|(name, text)| format!("{name}={text}")).collect();
         formatter.write_str(&pairs.join(", "))
     }
+}
+
+/// Replaces the configured nodes with those from `PEERS_JSON`, and adds this node if that list omits it.
+fn replace_nodes(
+    config: &mut ClusterConfig,
+    nodes: Vec<ConfiguredNode>,
+    own_id: NodeId,
+    port_override: Option<&PortOverride>,
+) -> Result<(), ConfigError> {
+    config.nodes = nodes;
+    config.origins.record("nodes", PEERS_JSON);
+    if let Ok(listed) = config.node(own_id) {
+        warn_if_port_differs(listed, port_override);
+    } else {
+        config.nodes.push(loopback_node(own_id, port_override)?);
+    }
+    config.nodes.sort_by_key(|node| node.id);
+    check_reachable(config, own_id)
 }
 
 /// Warns if the override replaces the port that `PEERS_JSON` lists for this node.

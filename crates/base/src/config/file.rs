@@ -236,8 +236,9 @@ impl ClusterConfig {
     /// Fails if the URL is invalid.
     pub fn blob_bucket(&self) -> Result<Option<BucketUrl>, ConfigError> {
         let Some(location) = self.kept.as_deref().and_then(Path::to_str) else { return Ok(None) };
-        // A scheme of one letter is a Windows drive.
+        // A single letter, as in `C://photos`, is a Windows drive and not a scheme.
         let has_scheme = location.find("://").is_some_and(|scheme_length| scheme_length > 1);
+        // A mistyped `s3:/bucket` counts as a URL too, so that it is rejected instead of being used as a directory.
         let is_url = has_scheme || location.starts_with("s3:");
         if !is_url {
             return Ok(None);
@@ -310,7 +311,7 @@ fn parse_config_file(path: &Path) -> Result<ClusterConfig, ConfigError> {
     let bytes = read_config_file(path)?;
     let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
     let text = decode_text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
-    let file: toml::Table =
+    let original: toml::Table =
         toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
 
     let invalid_value = |error| invalid(toml_errors::value_error_message(&text, &error));
@@ -318,11 +319,11 @@ fn parse_config_file(path: &Path) -> Result<ClusterConfig, ConfigError> {
     toml::from_str::<ClusterConfig>(&text).map_err(invalid_value)?;
 
     // Replace timings that were copied from the first release's file with the current defaults.
-    let migrated = legacy_defaults::migrate_legacy_timings(file.clone());
+    let migrated = legacy_defaults::migrate_legacy_timings(original.clone());
     let origins = SettingOrigins::from_file(path, &migrated);
     let mut config: ClusterConfig = migrated.try_into().map_err(invalid_value)?;
     config.origins = origins;
-    if let Some(warning) = legacy_defaults::replaced_timings_warning(&file, &config) {
+    if let Some(warning) = legacy_defaults::replaced_timings_warning(&original, &config) {
         config.origins.warning = Some(format!("{}: {warning}", path.display()));
     }
     Ok(config)

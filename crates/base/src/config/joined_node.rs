@@ -15,8 +15,10 @@ const FILE: &str = "joined.toml";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinedNode {
     pub stage: JoinStage,
-    /// Whether `--address` restricts the node to its preferred address. `None` in records from before release
-    /// 0.5.0: such a node changes its address when the computer's changes, but uses only one address at a time.
+    /// Whether `--address` restricts the node to its preferred address.
+    ///
+    /// `None` in records from before release 0.5.0. Such a node uses one address at a time, and switches to another
+    /// when the computer's address changes.
     pub has_one_address: Option<bool>,
     /// This node's ID and preferred address. The node uses that address whenever it is assigned to the computer.
     pub preferred: ConfiguredNode,

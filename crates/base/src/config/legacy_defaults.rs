@@ -43,8 +43,9 @@ pub fn migrate_legacy_timings(mut file: Table) -> Table {
     file
 }
 
-/// Gives the omitted Raft timings their legacy values, if the current defaults would conflict with the timings that
-/// the `[election]` section sets. A file that was valid in the first release thus remains valid.
+/// Keeps a file valid that sets only some of the Raft timings. For example, `raft_election_max_ms = 500` was valid in
+/// the first release, but is below the current default minimum. In such a case, the omitted timings get their legacy
+/// values instead of the current defaults.
 fn complete_raft_timings(election: &mut Table) {
     if are_raft_timings_increasing(election) {
         return;
@@ -57,15 +58,15 @@ fn complete_raft_timings(election: &mut Table) {
 /// Returns a warning if the migration changed any timing. `file` is the original, and `config` is the result.
 pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<String> {
     let effective = Table::try_from(config).ok()?;
-    let mut settings = Vec::new();
+    let mut descriptions = Vec::new();
     let mut first_replaced = None;
     for (section, key, _) in LEGACY_TIMINGS {
-        let Some(written) = setting(file, section, key).and_then(Value::as_integer) else { continue };
-        let Some(used) = setting(&effective, section, key).and_then(Value::as_integer) else { continue };
-        if written != used {
-            settings.push(format!("{key} = {written} (replaced by {used})"));
+        let Some(file_value) = setting(file, section, key).and_then(Value::as_integer) else { continue };
+        let Some(effective_value) = setting(&effective, section, key).and_then(Value::as_integer) else { continue };
+        if file_value != effective_value {
+            descriptions.push(format!("{key} = {file_value} (replaced by {effective_value})"));
             if first_replaced.is_none() {
-                first_replaced = Some((key, written));
+                first_replaced = Some((key, file_value));
             }
         }
     }
@@ -75,7 +76,7 @@ pub fn replaced_timings_warning(file: &Table, config: &ClusterConfig) -> Option<
     Some(format!(
         "ignoring {}, because the first release's default timings fail on high-latency networks; hint: remove these \
          settings, or set {first_key} = {} to use the file's values",
-        format_list(&settings),
+        format_list(&descriptions),
         first_value + 1
     ))
 }

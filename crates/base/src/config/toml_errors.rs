@@ -91,7 +91,8 @@ impl<'a> Assignment<'a> {
     /// Returns the assignment on the error's line, unless the line has another form or its value is a list or table.
     fn find(text: &'a str, error: &Error) -> Option<Assignment<'a>> {
         let (line, line_number) = find_error_line(text, error);
-        let (key, value) = line.split('#').next()?.split_once('=')?;
+        let without_comment = line.split('#').next()?;
+        let (key, value) = without_comment.split_once('=')?;
         let key = key.trim();
         let value = value.trim();
         let is_plain_key = key.chars().all(|ch| ch.is_ascii_alphanumeric() || "_.".contains(ch));
@@ -107,7 +108,7 @@ impl<'a> Assignment<'a> {
     /// Parses the assignment on its own, with another value.
     fn parse_with(&self, value: &str) -> Result<(), Error> {
         match toml::from_str::<ClusterConfig>(&format!("{}\n{} = {value}", self.header, self.key)) {
-            // The other fields of a `[[nodes]]` table are on other lines.
+            // A `[[nodes]]` table needs several fields, but only one line is parsed here, so this error is expected.
             Err(error) if error.message().starts_with("missing field") => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Ok(()),

@@ -207,10 +207,10 @@ fn check_preferred(election: &ElectionConfig, nodes: &[ConfiguredNode]) -> Resul
     let mut seen = BTreeSet::new();
     for node in &election.prefer {
         if !known.contains(node) {
-            let known: Vec<String> = known.iter().map(ToString::to_string).collect();
+            let known_ids: Vec<String> = known.iter().map(ToString::to_string).collect();
             return invalid(format!(
                 "election.prefer lists unknown node {node} (configured nodes: {})",
-                known.join(", ")
+                known_ids.join(", ")
             ));
         }
         if !seen.insert(node) {

@@ -49,20 +49,20 @@ impl BlobKey {
     pub fn seal_with_nonce(&self, content: &[u8]) -> Vec<u8> {
         let nonce_key = blake3::derive_key("image-cloud 2026 nonce v1", &self.0);
         let hash = blake3::keyed_hash(&nonce_key, content);
-        let nonce = &hash.as_bytes()[..NONCE_LEN];
+        let nonce_bytes = &hash.as_bytes()[..NONCE_LEN];
         let mut ciphertext = content.to_vec();
-        let aead_nonce = Nonce::try_assume_unique_for_key(nonce).expect("nonce has the correct length");
+        let nonce = Nonce::try_assume_unique_for_key(nonce_bytes).expect("nonce has the correct length");
         self.cipher()
-            .seal_in_place_append_tag(aead_nonce, Aad::empty(), &mut ciphertext)
+            .seal_in_place_append_tag(nonce, Aad::empty(), &mut ciphertext)
             .expect("in-memory content is below the cipher's size limit");
-        [nonce, &ciphertext].concat()
+        [nonce_bytes, &ciphertext].concat()
     }
 
     /// Decrypts the output of [`seal_with_nonce`](Self::seal_with_nonce).
-    pub fn open_with_nonce(&self, ciphertext: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, content) = ciphertext.split_at_checked(NONCE_LEN)?;
-        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-        self.decrypt(nonce, content.to_vec())
+    pub fn open_with_nonce(&self, sealed: &[u8]) -> Option<Vec<u8>> {
+        let (nonce_bytes, ciphertext) = sealed.split_at_checked(NONCE_LEN)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce_bytes).ok()?;
+        self.decrypt(nonce, ciphertext.to_vec())
     }
 
     /// Decrypts `buffer` in place and removes the authentication tag.
@@ -77,7 +77,7 @@ impl BlobKey {
     }
 }
 
-/// A fixed nonce is safe for files, because each key encrypts only one file.
+/// A fixed nonce is safe for files, because a key is derived from its file's hash and so encrypts no other file.
 fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

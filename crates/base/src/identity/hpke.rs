@@ -19,7 +19,7 @@ use crate::protocol::user::PublicKey;
 /// Length of an encapsulated key, in bytes.
 const ENCAPSULATED_BYTES: usize = 32;
 
-/// The context that a ciphertext is bound to. Opening requires the same variant and the same IDs.
+/// What a ciphertext contains, and the IDs that it is bound to. Opening requires the same variant and the same IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HpkeBinding {
     /// An image's data key, which decrypts the image. A node *releases* it to a user who spends one of their views.
@@ -30,7 +30,7 @@ pub enum HpkeBinding {
         /// The request that spent the view.
         id: RequestId,
     },
-    /// The data key that a client generated to seal an image locally, sealed to the cluster.
+    /// The data key of an image that a client encrypted itself. The recipient is the cluster.
     LocalSeal {
         cluster: ClusterId,
         /// The image's owner.
@@ -44,7 +44,7 @@ pub enum HpkeBinding {
         /// The lease holder, who is the only user able to open it.
         user: UserId,
     },
-    /// The image name in an inbox item (a "letter").
+    /// The image name in an inbox item: one user's request or offer to another.
     Letter {
         cluster: ClusterId,
         image: ImageId,
@@ -108,23 +108,24 @@ impl PublicKey {
 
 /// Seals `plaintext` to the public key `recipient`. Returns `None` if the key is weak (see
 /// [`PublicKey::is_valid_recipient`]).
-pub fn seal(plaintext: &[u8], recipient: &PublicKey, context: &HpkeBinding) -> Option<Vec<u8>> {
+pub fn seal(plaintext: &[u8], recipient: &PublicKey, binding: &HpkeBinding) -> Option<Vec<u8>> {
     let recipient = HpkePublicKey(recipient.0.to_vec());
-    let (encapsulated, sealed) = SUITE.seal(context.info(), &context.associated_data(), plaintext, &recipient).ok()?;
-    Some([encapsulated.0, sealed].concat())
+    let (encapsulated, ciphertext) =
+        SUITE.seal(binding.info(), &binding.associated_data(), plaintext, &recipient).ok()?;
+    Some([encapsulated.0, ciphertext].concat())
 }
 
-/// Opens a ciphertext sealed to this user. Returns `None` if the recipient or context differs, or if the ciphertext was
+/// Opens a ciphertext sealed to this user. Returns `None` if the recipient or binding differs, or if the ciphertext was
 /// modified.
-pub fn open(sealed: &[u8], secret: &UserPrivateKeys, context: &HpkeBinding) -> Option<Vec<u8>> {
-    open_with(sealed, secret.agreement_key(), context)
+pub fn open(sealed: &[u8], user_keys: &UserPrivateKeys, binding: &HpkeBinding) -> Option<Vec<u8>> {
+    open_with(sealed, user_keys.agreement_key(), binding)
 }
 
-fn open_with(sealed: &[u8], secret: &[u8; 32], context: &HpkeBinding) -> Option<Vec<u8>> {
+fn open_with(sealed: &[u8], secret: &[u8; 32], binding: &HpkeBinding) -> Option<Vec<u8>> {
     let (encapsulated, ciphertext) = sealed.split_at_checked(ENCAPSULATED_BYTES)?;
     let encapsulated = EncapsulatedSecret(encapsulated.to_vec());
     let secret = HpkePrivateKey::from(secret.to_vec());
-    SUITE.open(&encapsulated, context.info(), &context.associated_data(), ciphertext, &secret).ok()
+    SUITE.open(&encapsulated, binding.info(), &binding.associated_data(), ciphertext, &secret).ok()
 }
 
 /// The cluster's HPKE key pair. Every node derives it from the cluster key.
@@ -150,10 +151,10 @@ impl ClusterKeyPair {
         self.public
     }
 
-    /// Opens a ciphertext sealed to the cluster. Returns `None` if the recipient or context differs, or if the
+    /// Opens a ciphertext sealed to the cluster. Returns `None` if the recipient or binding differs, or if the
     /// ciphertext was modified.
-    pub fn open(&self, sealed: &[u8], context: &HpkeBinding) -> Option<Vec<u8>> {
-        open_with(sealed, &self.secret, context)
+    pub fn open(&self, sealed: &[u8], binding: &HpkeBinding) -> Option<Vec<u8>> {
+        open_with(sealed, &self.secret, binding)
     }
 }
 
@@ -161,7 +162,7 @@ impl ClusterKeyPair {
 mod tests {
     use super::*;
 
-    const RELEASE_CONTEXT: HpkeBinding = HpkeBinding::Release {
+    const RELEASE_BINDING: HpkeBinding = HpkeBinding::Release {
         cluster: ClusterId([1; 32]),
         image: ImageId([2; 32]),
         user: UserId([3; 32]),
@@ -171,11 +172,11 @@ mod tests {
     #[test]
     fn open_requires_matching_key_and_context() {
         let (alice, bob) = (UserPrivateKeys::from_bytes(&[1; 64]), UserPrivateKeys::from_bytes(&[2; 64]));
-        let sealed = seal(b"key", &alice.public().agreement, &RELEASE_CONTEXT).unwrap();
-        assert_eq!(open(&sealed, &alice, &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
-        assert_eq!(open(&sealed, &bob, &RELEASE_CONTEXT), None);
-        let HpkeBinding::Release { cluster, image, user, id } = RELEASE_CONTEXT else { unreachable!() };
-        for other_context in [
+        let sealed = seal(b"key", &alice.public().agreement, &RELEASE_BINDING).unwrap();
+        assert_eq!(open(&sealed, &alice, &RELEASE_BINDING).as_deref(), Some(&b"key"[..]));
+        assert_eq!(open(&sealed, &bob, &RELEASE_BINDING), None);
+        let HpkeBinding::Release { cluster, image, user, id } = RELEASE_BINDING else { unreachable!() };
+        for other_binding in [
             HpkeBinding::Release { cluster: ClusterId([5; 32]), image, user, id },
             HpkeBinding::Release { cluster, image: ImageId([5; 32]), user, id },
             HpkeBinding::Release { cluster, image, user: UserId([5; 32]), id },
@@ -183,15 +184,15 @@ mod tests {
             HpkeBinding::Lease { cluster, image, user },
             HpkeBinding::LocalSeal { cluster, user, id },
         ] {
-            assert_eq!(open(&sealed, &alice, &other_context), None, "{other_context:?}");
+            assert_eq!(open(&sealed, &alice, &other_binding), None, "{other_binding:?}");
         }
         for byte in 0..sealed.len() {
             let mut tampered = sealed.clone();
             tampered[byte] ^= 1;
-            assert_eq!(open(&tampered, &alice, &RELEASE_CONTEXT), None, "byte {byte}");
+            assert_eq!(open(&tampered, &alice, &RELEASE_BINDING), None, "byte {byte}");
         }
         for length in 0..sealed.len() {
-            assert_eq!(open(&sealed[..length], &alice, &RELEASE_CONTEXT), None, "{length} bytes");
+            assert_eq!(open(&sealed[..length], &alice, &RELEASE_BINDING), None, "{length} bytes");
         }
     }
 
@@ -203,7 +204,7 @@ mod tests {
             "b13c9414c881fefd7341f59aa86d2282696bafa87b85e6b40fde70562e635d0b80c2b821050db6712818f9e4f07174904f3c08";
         let sealed = data_encoding::HEXLOWER.decode(sealed.as_bytes()).unwrap();
         assert_eq!(
-            open(&sealed, &UserPrivateKeys::from_bytes(&[1; 64]), &RELEASE_CONTEXT).as_deref(),
+            open(&sealed, &UserPrivateKeys::from_bytes(&[1; 64]), &RELEASE_BINDING).as_deref(),
             Some(&b"key"[..])
         );
     }
@@ -212,14 +213,14 @@ mod tests {
     fn cluster_key_pair_is_deterministic() {
         let (first, second) = (ClusterKeyPair::new(&[7; 32]), ClusterKeyPair::new(&[7; 32]));
         assert_eq!(first.public(), second.public());
-        let sealed = seal(b"key", &first.public(), &RELEASE_CONTEXT).unwrap();
-        assert_eq!(second.open(&sealed, &RELEASE_CONTEXT).as_deref(), Some(&b"key"[..]));
-        assert_eq!(ClusterKeyPair::new(&[8; 32]).open(&sealed, &RELEASE_CONTEXT), None);
+        let sealed = seal(b"key", &first.public(), &RELEASE_BINDING).unwrap();
+        assert_eq!(second.open(&sealed, &RELEASE_BINDING).as_deref(), Some(&b"key"[..]));
+        assert_eq!(ClusterKeyPair::new(&[8; 32]).open(&sealed, &RELEASE_BINDING), None);
     }
 
     #[test]
     fn weak_recipient_key_is_rejected() {
-        assert_eq!(seal(b"key", &PublicKey([0; 32]), &RELEASE_CONTEXT), None);
+        assert_eq!(seal(b"key", &PublicKey([0; 32]), &RELEASE_BINDING), None);
         assert!(!PublicKey([0; 32]).is_valid_recipient());
         assert!(UserPrivateKeys::from_bytes(&[1; 64]).public().agreement.is_valid_recipient());
     }

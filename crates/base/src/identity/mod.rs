@@ -1,7 +1,7 @@
 //! User keys, request signing, and public-key encryption to a single recipient.
 //!
-//! This module performs no I/O and reads no clock. Only sealing uses randomness, to generate an ephemeral key per
-//! message.
+//! This module performs no I/O and reads no clock. Only public-key encryption ([`seal`]) uses randomness, to generate
+//! an ephemeral key per message.
 
 mod blob_key;
 mod hpke;

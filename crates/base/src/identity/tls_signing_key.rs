@@ -1,5 +1,5 @@
 //! Adapts a user's signing key for TLS authentication. The user presents a raw public key (RFC 7250) rather than a
-//! certificate, because the ledger already maps keys to users.
+//! certificate, because the cluster's replicated state already maps keys to users.
 
 use std::sync::Arc;
 
@@ -39,6 +39,7 @@ impl Signer for UserTlsSigningKey {
 impl UserPrivateKeys {
     /// Returns the TLS identity for this user: the raw public key and its signer.
     pub fn to_certified_key(&self) -> Arc<CertifiedKey> {
+        // rustls takes a raw public key in place of the only certificate of a chain.
         let raw_public_key = CertificateDer::from(self.public().signing.to_spki().to_vec());
         Arc::new(CertifiedKey::new(vec![raw_public_key], Arc::new(UserTlsSigningKey(self.clone()))))
     }

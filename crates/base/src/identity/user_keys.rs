@@ -29,7 +29,7 @@ impl fmt::Debug for UserPrivateKeys {
 }
 
 impl UserPrivateKeys {
-    /// Length of the serialized secret, in bytes.
+    /// Length of the serialized keys, in bytes.
     pub const BYTES: usize = 64;
 
     /// Creates the keys from random bytes: 32 for the signing key, followed by 32 for the agreement key.
@@ -41,7 +41,7 @@ impl UserPrivateKeys {
         UserPrivateKeys { signing, agreement }
     }
 
-    /// Serializes the secret. Store the result where only its owner can read it.
+    /// Serializes the keys. Store the result where only its owner can read it.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..32].copy_from_slice(&self.signing);

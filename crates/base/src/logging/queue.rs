@@ -11,13 +11,15 @@ const MAX_QUEUED_BYTES: usize = 4 << 20;
 
 /// Writes records to a destination on a dedicated thread. Clones share the same queue.
 ///
-/// A full queue drops its oldest records, because the last ones explain an exit. The output reports each gap.
+/// A *record* is one or more complete lines. A full queue drops its oldest records, because the newest ones may explain
+/// why the process exits. The output reports how many lines were dropped.
 #[derive(Clone, Debug)]
-pub struct LogQueue(Arc<Producer>);
+pub struct LogQueue(Arc<CloseOnDrop>);
 
-/// Ends the writer thread when the last handle is dropped.
+/// Closes the queue when the last [`LogQueue`] clone is dropped, which ends the writer thread. [`Shared`] cannot do this
+/// in its own `Drop`, because the writer thread keeps it alive.
 #[derive(Debug)]
-struct Producer(Arc<Shared>);
+struct CloseOnDrop(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -28,13 +30,13 @@ struct Shared {
 #[derive(Debug, Default)]
 struct QueueState {
     records: VecDeque<Vec<u8>>,
-    bytes: usize,
+    queued_bytes: usize,
     /// Lines dropped before the first queued record.
     dropped_lines: usize,
     /// Number of records ever pushed.
-    pushed: u64,
+    pushed_records: u64,
     /// Number of records that have been written or reported as dropped.
-    finished: u64,
+    finished_records: u64,
     is_closed: bool,
 }
 
@@ -45,7 +47,7 @@ impl LogQueue {
     /// Fails if the thread cannot be started.
     pub fn start(mut destination: impl Write + Send + 'static) -> io::Result<LogQueue> {
         let shared = Arc::<Shared>::default();
-        let queue = LogQueue(Arc::new(Producer(shared.clone())));
+        let queue = LogQueue(Arc::new(CloseOnDrop(shared.clone())));
         thread::Builder::new().name("output".to_owned()).spawn(move || shared.write_records(&mut destination))?;
         Ok(queue)
     }
@@ -54,12 +56,12 @@ impl LogQueue {
     pub fn push(&self, record: Vec<u8>) {
         let shared = self.shared();
         let mut state = shared.lock();
-        while state.bytes + record.len() > MAX_QUEUED_BYTES {
+        while state.queued_bytes + record.len() > MAX_QUEUED_BYTES {
             let Some(oldest) = state.pop() else { break };
             state.dropped_lines += oldest.split_inclusive(|byte| *byte == b'\n').count();
         }
-        state.bytes += record.len();
-        state.pushed += 1;
+        state.queued_bytes += record.len();
+        state.pushed_records += 1;
         state.records.push_back(record);
         drop(state);
         shared.changed.notify_all();
@@ -69,17 +71,18 @@ impl LogQueue {
     pub fn flush(&self, timeout: Duration) {
         let shared = self.shared();
         let state = shared.lock();
-        let pushed = state.pushed;
-        let _guard = shared.changed.wait_timeout_while(state, timeout, |state| state.finished < pushed);
+        let pushed_before_flush = state.pushed_records;
+        let _guard =
+            shared.changed.wait_timeout_while(state, timeout, |state| state.finished_records < pushed_before_flush);
     }
 
     fn shared(&self) -> &Shared {
-        let Producer(shared) = self.0.as_ref();
+        let CloseOnDrop(shared) = self.0.as_ref();
         shared
     }
 }
 
-impl Drop for Producer {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.lock().is_closed = true;
         self.0.changed.notify_all();
@@ -89,7 +92,7 @@ impl Drop for Producer {
 impl QueueState {
     fn pop(&mut self) -> Option<Vec<u8>> {
         let record = self.records.pop_front()?;
-        self.bytes -= record.len();
+        self.queued_bytes -= record.len();
         Some(record)
     }
 }
@@ -109,18 +112,19 @@ impl Shared {
         loop {
             let mut state = self.wait_for_record_or_close();
             let Some(mut record) = state.pop() else { return };
-            let dropped = mem::take(&mut state.dropped_lines);
+            let dropped_lines = mem::take(&mut state.dropped_lines);
             // After this write, every record that has left the queue is either written or reported as dropped.
-            let finished = state.pushed - state.records.len() as u64;
+            let finished_after_write = state.pushed_records - state.records.len() as u64;
             drop(state);
 
-            if dropped > 0 {
-                let notice = format!("({dropped} log lines dropped because the output was blocked or too slow)\n");
+            if dropped_lines > 0 {
+                let notice =
+                    format!("({dropped_lines} log lines dropped because the output was blocked or too slow)\n");
                 record = [notice.into_bytes(), record].concat();
             }
-            // The reader may have exited, and there is nowhere to report that.
+            // Ignore errors, such as a closed pipe, because the log itself is where they would be reported.
             let _ = destination.write_all(&record).and_then(|()| destination.flush());
-            self.lock().finished = finished;
+            self.lock().finished_records = finished_after_write;
             self.changed.notify_all();
         }
     }
@@ -137,7 +141,7 @@ mod tests {
         let total = 2 * MAX_QUEUED_BYTES / 1000;
         (0..total).for_each(|number| queue.push(format!("{number:999}\n").into_bytes()));
         queue.flush(Duration::from_millis(1));
-        assert!(queue.0.0.lock().bytes <= MAX_QUEUED_BYTES);
+        assert!(queue.0.0.lock().queued_bytes <= MAX_QUEUED_BYTES);
         drop(queue);
 
         let (mut next, mut gaps) = (0, 0);

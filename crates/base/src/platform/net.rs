@@ -1,7 +1,7 @@
 //! Sockets and routes.
 //!
 //! Windows retries a refused connection for two seconds. To fail sooner, a loopback connection that is *overdue* (not
-//! accepted within milliseconds) triggers a check: if this process can bind the port, nothing is listening on it.
+//! accepted within milliseconds) triggers a *port check*: if this process can bind the port, nothing listens on it.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -10,16 +10,17 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::TcpStream;
 
-/// The delays before each check of an overdue loopback connection; an open port accepts one within microseconds. The
-/// check is repeated, because the same check in another process makes the port look bound.
-const UNBOUND_CHECK_DELAYS_MS: [u64; 3] = [2, 20, 200];
+/// The delays before each port check. An open loopback port accepts a connection within microseconds.
+///
+/// One check is not enough: another process may be checking the same port, which makes it look bound for a moment.
+const PORT_CHECK_DELAYS_MS: [u64; 3] = [2, 20, 200];
 
 /// How long [`connect_blocking`] waits before it checks whether a loopback port is bound.
 const LOOPBACK_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Whether to check the port of an overdue loopback connection. Only Windows needs this, and on Linux it mistakes a port
-/// that the kernel forwards without a socket for a closed one.
-const CHECKS_OVERDUE_CONNECTIONS: bool = cfg!(windows);
+/// Only Windows needs the port check. On Linux it would do harm: the kernel can forward a port that no socket is bound
+/// to, and the check would report that port as closed.
+const USES_PORT_CHECK: bool = cfg!(windows);
 
 /// How often [`listen`] retries an address that is in use, and how long it waits before each retry.
 const BIND_RETRIES: u32 = 3;
@@ -46,7 +47,7 @@ pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Retries an address that is in use, because [`is_unbound`] in another process may be holding the port for a moment.
+/// Retries an address that is in use, because [`probe_unbound`] in another process may be holding the port for a moment.
 fn bind_with_retries(address: SocketAddr) -> io::Result<Socket> {
     for _ in 0..BIND_RETRIES {
         match bind(address) {
@@ -57,9 +58,8 @@ fn bind_with_retries(address: SocketAddr) -> io::Result<Socket> {
     bind(address)
 }
 
-/// Whether `address` is a loopback address on which no socket of this machine listens. Briefly binds the port to find
-/// out.
-fn is_unbound(address: SocketAddr) -> bool {
+/// The port check. Briefly binds `address`, and returns whether it is a loopback address without a listener.
+fn probe_unbound(address: SocketAddr) -> bool {
     if !address.ip().is_loopback() || bind(address).is_err() {
         return false;
     }
@@ -76,12 +76,12 @@ fn is_in_use(address: SocketAddr) -> bool {
 /// On Windows, completes if a check finds that `address` is a loopback address without a listener. Otherwise it never
 /// completes, so race it against a connection attempt.
 pub async fn wait_until_unbound(address: SocketAddr) {
-    if !CHECKS_OVERDUE_CONNECTIONS {
+    if !USES_PORT_CHECK {
         return std::future::pending().await;
     }
-    for delay in UNBOUND_CHECK_DELAYS_MS {
+    for delay in PORT_CHECK_DELAYS_MS {
         tokio::time::sleep(Duration::from_millis(delay)).await;
-        if is_unbound(address) {
+        if probe_unbound(address) {
             return;
         }
     }
@@ -106,13 +106,13 @@ pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 /// # Errors
 /// Fails like [`std::net::TcpStream::connect_timeout`].
 pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
-    if CHECKS_OVERDUE_CONNECTIONS && address.ip().is_loopback() {
+    if USES_PORT_CHECK && address.ip().is_loopback() {
         let quick_attempt = std::net::TcpStream::connect_timeout(&address, LOOPBACK_CONNECT_TIMEOUT);
         let is_overdue = quick_attempt.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
         if !is_overdue {
             return quick_attempt;
         }
-        if is_unbound(address) {
+        if probe_unbound(address) {
             return Err(ErrorKind::ConnectionRefused.into());
         }
     }
@@ -191,8 +191,9 @@ pub const INTERNET_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// Returns the source address of traffic to `destination`, or `None` if there is no route. Sends no packets.
 pub fn route_source(destination: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let wildcard: IpAddr =
+        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((wildcard, 0)).ok()?;
     // Connecting a UDP socket only selects a route, so the port is arbitrary.
     socket.connect((destination, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -238,7 +239,7 @@ mod tests {
     fn listening_port_is_bound() {
         let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 8).unwrap();
         let address = listener.local_addr().unwrap();
-        assert!(!is_unbound(address));
+        assert!(!probe_unbound(address));
         assert_eq!(listen(address, 8).unwrap_err().kind(), ErrorKind::AddrInUse);
     }
 }

@@ -109,14 +109,14 @@ pub enum BackupError {
 
 /// Streams a backup to a writer without buffering the entire encoded state.
 pub fn write<T: Serialize>(metadata: &BackupMetadata, state: &T, writer: impl Write) -> io::Result<()> {
-    let metadata = serde_json::to_vec(metadata)?;
+    let metadata_json = serde_json::to_vec(metadata)?;
     let hashing_writer = HashingWriter { inner: writer, hasher: blake3::Hasher::new() };
     // Buffer the encoder's many small writes.
     let mut buffered = BufWriter::with_capacity(CHUNK_BYTES, hashing_writer);
     buffered.write_all(&MAGIC)?;
     buffered.write_all(&[FORMAT_VERSION])?;
-    buffered.write_all(&(metadata.len() as u32).to_be_bytes())?;
-    buffered.write_all(&metadata)?;
+    buffered.write_all(&(metadata_json.len() as u32).to_be_bytes())?;
+    buffered.write_all(&metadata_json)?;
     codec::write(state, &mut buffered).map_err(io::Error::other)?;
 
     // The hash does not cover itself, so it goes directly to the underlying writer.
@@ -159,7 +159,7 @@ pub struct BackupVerifier {
     /// The start of the backup, long enough to include the largest valid metadata.
     prefix: Vec<u8>,
     hasher: blake3::Hasher,
-    /// The most recent bytes, not yet hashed because they may be the trailing checksum.
+    /// The most recent bytes, not yet hashed because they may be the hash at the end of the backup.
     tail: Vec<u8>,
 }
 
@@ -167,6 +167,7 @@ impl BackupVerifier {
     /// Feeds the next chunk of the backup.
     pub fn update(&mut self, chunk: &[u8]) {
         self.tail.extend_from_slice(chunk);
+        // Hold back the last `HASH_BYTES` bytes. Everything before them is certain to be covered by the hash.
         let hashable_len = self.tail.len().saturating_sub(HASH_BYTES);
         let hashable = &self.tail[..hashable_len];
 
@@ -180,8 +181,8 @@ impl BackupVerifier {
 
     /// Completes verification after the last chunk. Returns the metadata and the offset of the state.
     pub fn finish(self) -> Result<(BackupMetadata, usize), BackupError> {
-        let rest = self.prefix.strip_prefix(&MAGIC).ok_or(BackupError::Foreign)?;
-        match rest.first() {
+        let after_magic = self.prefix.strip_prefix(&MAGIC).ok_or(BackupError::Foreign)?;
+        match after_magic.first() {
             Some(&FORMAT_VERSION) => {}
             Some(version) => return Err(BackupError::Version(*version)),
             None => return Err(BackupError::Damaged),
@@ -190,7 +191,7 @@ impl BackupVerifier {
             return Err(BackupError::Damaged);
         }
 
-        let length_field = rest[VERSION_BYTES..].first_chunk().ok_or(BackupError::Damaged)?;
+        let length_field = after_magic[VERSION_BYTES..].first_chunk().ok_or(BackupError::Damaged)?;
         let state_offset = METADATA_OFFSET + u32::from_be_bytes(*length_field) as usize;
         let json = self.prefix.get(METADATA_OFFSET..state_offset).ok_or(BackupError::Damaged)?;
         let metadata = serde_json::from_slice(json).map_err(|_| BackupError::Damaged)?;

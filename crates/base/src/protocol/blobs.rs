@@ -1,8 +1,8 @@
 //! Blobs: images stored in the cluster so that recipients can fetch them while the owner is offline.
 //!
-//! A blob is an encrypted image, encrypted again with a key that no node has (`identity/blob_key.rs`). Nodes retain the
-//! blobs that the ledger (the replicated state) references, in a share link or in an owner's open *offer* of an image
-//! to a recipient. See `services/blobs/`.
+//! A blob is an encrypted image, encrypted again with a key that no node has (`identity/blob_key.rs`). An owner shares
+//! it through a share link, or through an *offer* to one recipient. Nodes retain a blob as long as a share link or an
+//! open offer in the ledger (the replicated state) references it. See `services/blobs/`.
 //!
 //! Serialized names and routes call a blob "kept", a chunk a "piece", and an offer a "letter".
 
@@ -98,7 +98,7 @@ pub struct LostShare {
     pub images: Vec<ImageId>,
 }
 
-/// A node-to-node blob request.
+/// A node-to-node request for blobs. Nodes also use it to exchange cluster keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "KeptRequest")]
 pub enum BlobRequest {
@@ -114,7 +114,9 @@ pub enum BlobRequest {
     /// Names the sender's current cluster key, and requests the receiver's cluster keys. Before cluster version 12, the
     /// receiver sends them only if it has already replaced `current` with a newer key.
     Keys { current: KeyId },
-    /// Like `Piece`, for up to [`MAX_BATCH_BLOBS`] blobs and offsets whose chunks total at most [`CHUNK_BYTES`].
+    /// Several `Piece` requests in one, each given as a blob and a byte offset. A request names at most
+    /// [`MAX_BATCH_BLOBS`] blobs, and their chunks total at most [`CHUNK_BYTES`].
+    ///
     /// Requires [`ClusterVersion::BLOB_BATCHES`](super::cluster_version::ClusterVersion::BLOB_BATCHES).
     Pieces(Vec<(BlobRef, u64)>),
 }
@@ -128,7 +130,10 @@ pub enum BlobResponse {
     Piece(Bytes),
     /// The node does not have the blob, or could not fetch it.
     Missing,
-    /// The node has insufficient disk space. In response to `Piece`, the node cannot read its disk.
+    /// The meaning depends on the request:
+    ///
+    /// - `Take`: the node has insufficient disk space.
+    /// - `Piece`: the node cannot read its disk, so it may or may not have the blob.
     Full,
     /// The contents of the current and old cluster key files.
     Keys {

@@ -1,7 +1,7 @@
 //! The cluster version: the set of formats and rules that all nodes follow, whichever release each one runs.
 //!
 //! It lets nodes of two releases interoperate, and lets a node roll back to the older release. The version is stored in
-//! the replicated state and raised by `client upgrade finish`.
+//! the replicated state (the *ledger*) and raised by `client upgrade finish`.
 //!
 //! Two rules apply to any addition to what is sent, logged or stored:
 //!
@@ -49,8 +49,8 @@ impl ClusterVersion {
     pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
     /// The first version in which share links hold 1,000 images, and can lose images or change their expiry.
     pub const EDITABLE_LINKS: ClusterVersion = ClusterVersion(9);
-    /// The first version that stores an invitation atomically with its receipt, which keeps a retry from inviting
-    /// again.
+    /// The first version that stores an invitation atomically with a receipt for its request, so that a retry of the
+    /// request does not create a second invitation.
     pub const INVITATION_RECEIPTS: ClusterVersion = ClusterVersion(9);
     /// The first version whose snapshots record the blobs whose last offer or share link was withdrawn.
     pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
@@ -58,7 +58,8 @@ impl ClusterVersion {
     pub const BLOB_SUBDIRECTORIES: ClusterVersion = ClusterVersion(9);
     /// The first version in which uploads are reserved in the ledger.
     pub const UPLOAD_RESERVATIONS: ClusterVersion = ClusterVersion(9);
-    /// The first version in which removed image records leave tombstones, so that expiry can follow a corrected clock.
+    /// The first version in which removed image records leave tombstones. These keep spent views from being restored,
+    /// so the cluster's time may move back after a clock is corrected.
     pub const IMAGE_TOMBSTONES: ClusterVersion = ClusterVersion(9);
     /// The first version in which a key reset revokes the user's keys immediately.
     pub const KEY_REVOCATION: ClusterVersion = ClusterVersion(9);
@@ -72,7 +73,7 @@ impl ClusterVersion {
     pub const COMMAND_DEDUPLICATION: ClusterVersion = ClusterVersion(10);
     /// The first version that limits a recipient's remaining views, rather than the total ever granted.
     pub const REMAINING_VIEWS_LIMIT: ClusterVersion = ClusterVersion(10);
-    /// The first version in which extending a share link spares the images that the owner gave an earlier expiry.
+    /// The first version in which an image keeps an earlier expiry of its own when its share link is extended.
     pub const OWN_IMAGE_EXPIRY: ClusterVersion = ClusterVersion(10);
     /// The first version in which a follower reports a member's new address to the leader.
     pub const ADDRESS_REPORTS: ClusterVersion = ClusterVersion(10);

@@ -8,7 +8,8 @@
 //! A malicious length prefix costs little memory:
 //!
 //! - For a sequence, Serde preallocates at most 1 MiB.
-//! - A byte string allocates at most 16 times the size limit, in zeroed pages that are never touched.
+//! - A byte string allocates at most 16 times the size limit (see `DECODE_BUDGET_FACTOR`). The pages are never
+//!   touched, so they use no physical memory.
 //! - Borrowed data, such as the parts of a snapshot, allocates nothing.
 //! - The ledger's persistent maps would preallocate the claimed length, so `core::ledger` deserializes them manually.
 

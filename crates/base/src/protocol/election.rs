@@ -1,11 +1,15 @@
 //! Heartbeats and the messages of the load-based Bully election.
 //!
-//! A node that suspects the coordinator starts a *round*: it collects every node's status (its *standing*) and
-//! nominates the highest-ranked candidate. The nominee then *campaigns* for Raft's votes, and announces the result. A
-//! *leadership* is a coordinator together with its term, and the *vacancy* is the leadership that is to be replaced.
+//! An election replaces the *coordinator*, which is also the Raft leader:
 //!
-//! The node that starts a round is its *caller*. If rounds produce no coordinator for too long, a timeout called the
-//! *dead-man switch* enables Raft's own elections.
+//! 1. A node suspects that the coordinator has failed, and starts a *round*. This node is the round's *caller*.
+//! 2. The caller collects every node's [`CandidateStatus`] (its *standing*), and nominates the highest-ranked node.
+//! 3. The nominee *campaigns* for Raft's votes, and announces the result.
+//!
+//! A *leadership* ([`ElectedCoordinator`]) is a coordinator together with its term. The *vacancy* is the leadership that
+//! a round replaces.
+//!
+//! If rounds produce no coordinator for too long, a timeout called the *dead-man switch* enables Raft's own elections.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -35,7 +39,7 @@ pub struct Heartbeat {
     /// Jobs accepted since startup. The coordinator uses this count to tell which of the jobs that it placed on the
     /// sender are already included in the reported load.
     pub jobs_accepted: u64,
-    /// Time the log disk has been syncing without completing an fsync, in milliseconds. 0 if no sync is pending.
+    /// How long the sender has been waiting for any fsync of its log to complete, in milliseconds. 0 if none is pending.
     pub disk_waits_ms: u32,
     /// The sender's last log position.
     pub last_log: LogPosition,
@@ -47,9 +51,9 @@ pub struct Heartbeat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename = "RoundId")]
 pub struct ElectionRoundId {
-    /// The node that initiated the round.
+    /// The node that started the round.
     pub caller: NodeId,
-    /// The initiator's round counter.
+    /// The caller's round counter.
     pub number: u64,
 }
 
@@ -107,7 +111,7 @@ pub enum ElectionMessage {
     /// Starts a round by requesting every node's load, log position and probe verdict.
     LoadQuery {
         round: ElectionRoundId,
-        /// The leadership that the initiator suspects is vacant, or `None` if no coordinator is known.
+        /// The leadership that the caller suspects is vacant, or `None` if no coordinator is known.
         vacancy: Option<ElectedCoordinator>,
         /// The reason for the election.
         cause: ElectionCause,

@@ -87,8 +87,8 @@ impl ElectionResult {
             Some(caller) => write!(formatter, "  Started by node {caller}: {}", self.cause)?,
             None => write!(formatter, "  Started by Raft election timeout: {}", self.cause)?,
         }
-        if let Some(vacancy) = self.vacancy {
-            write!(formatter, " (node {}, term {})", vacancy.node, vacancy.term)?;
+        if let Some(previous) = self.vacancy {
+            write!(formatter, " (node {}, term {})", previous.node, previous.term)?;
         }
         if let Some(campaign) = self.campaign {
             write!(formatter, "; {campaign}")?;

@@ -1,12 +1,12 @@
 //! Explains an election from its record: why the winner won, and why a node ranks lower than its load suggests.
 //!
-//! An election ranks nodes by log, state, `election.prefer`, load and ID, in that order (see `core::election`).
-//! The record's `standings` list the nodes by rank, with all of these criteria except the preference. An order that
-//! nothing else explains is therefore due to the preference.
+//! An election ranks nodes by log, state, preference (the `election.prefer` setting), load and ID, in that order (see
+//! `core::election`). The record's `standings` list the candidates from best to worst, with all of these criteria except
+//! the preference. If the recorded criteria do not explain an order, the preference must have caused it.
 //!
-//! A *rival* is a node that was eligible to win instead of the winner. A node's *merit* is its rank by state, load and
-//! ID alone. In the record, `caller` started the election or the transfer, and `vacancy` names the previous
-//! coordinator.
+//! - A *rival* is a candidate that was eligible to win instead of the winner.
+//! - A candidate's *merit* is its rank by state, load and ID alone.
+//! - A candidate is *lagging* if its log is too old to get the votes of a majority.
 
 use crate::id::{NodeId, NodeLoad};
 use crate::protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict};
@@ -16,10 +16,11 @@ use crate::protocol::status::NodeState;
 /// Describes why the winner beat the other eligible nodes. Returns a short label, e.g. "transfer", and
 /// a phrase to follow the winner's name, e.g. "was chosen by node 2".
 pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
+    // The caller is the node that started the election or the transfer. Raft's own elections have none.
     let Some(caller) = result.caller else {
         return Some(("Raft's timeout", "won Raft's election by timeout".to_owned()));
     };
-    let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
+    let winner = result.standings.iter().find(|candidate| candidate.member.node == result.coordinator.node)?;
     let rivals: Vec<_> = result.standings.iter().filter(|candidate| is_rival(result, candidate, winner)).collect();
 
     if was_nominated_by_rank(result) {
@@ -53,7 +54,8 @@ fn explain_nomination(
         );
     }
 
-    // The winner ranked first. A rival with a better merit can only have lost by its log or by the preference.
+    // The winner ranked first. A rival with a better merit can only have lost by its log or by the preference. So if
+    // such a rival is not lagging, the preference decided.
     let better_rivals: Vec<_> = rivals.iter().filter(|rival| has_better_merit(rival, winner)).collect();
     if let Some(rival) = better_rivals.iter().find(|rival| !is_lagging(result, rival)) {
         return ("preferred node", format!("was the preferred node (load {} vs. {})", winner.load, rival.load));
@@ -76,19 +78,19 @@ pub fn explain_rank(result: &ElectionResult, candidate: &CandidateStatus) -> Opt
     }
     // Of the nodes that rank higher, take the one that looks worst: the highest load, and then the highest ID. If even
     // that node has a lower load than the candidate, there is nothing to explain.
-    let outranking = ranked_above(result, candidate).max_by_key(|status| (status.load, status.member.node))?;
-    if outranking.load < candidate.load {
+    let busiest_above = ranked_above(result, candidate).max_by_key(|other| (other.load, other.member.node))?;
+    if busiest_above.load < candidate.load {
         return None;
     }
-    if is_lagging(result, candidate) && !is_lagging(result, outranking) {
+    if is_lagging(result, candidate) && !is_lagging(result, busiest_above) {
         // Raft compares the terms of the last entries first, so a longer log can be the older one.
-        let is_shorter = candidate.last_log.length < outranking.last_log.length;
+        let is_shorter = candidate.last_log.length < busiest_above.last_log.length;
         return Some(if is_shorter { "shorter log" } else { "older log" });
     }
-    if candidate.state != NodeState::Active && outranking.state == NodeState::Active {
+    if candidate.state != NodeState::Active && busiest_above.state == NodeState::Active {
         return Some("not active");
     }
-    Some(if has_better_merit(outranking, candidate) { "higher ID" } else { "less preferred" })
+    Some(if has_better_merit(busiest_above, candidate) { "higher ID" } else { "less preferred" })
 }
 
 /// Explains a win for which the load and the ID suffice.
@@ -97,25 +99,29 @@ fn explain_by_load(
     winner: &CandidateStatus,
     rivals: &[&CandidateStatus],
 ) -> (&'static str, String) {
-    let Some(next_load) = rivals.iter().map(|rival| rival.load).min() else {
+    let Some(lowest_rival_load) = rivals.iter().map(|rival| rival.load).min() else {
         return ("only candidate", "was the only eligible candidate".to_owned());
     };
     let load = winner.load;
-    // Whether the winner comes first by load and then by ID, even if ineligible nodes are included.
+    // An ineligible node may beat the winner by load and ID. The text must then claim only to cover the eligible nodes.
     let beats_all = result.standings.iter().all(|other| (load, winner.member.node) <= (other.load, other.member.node));
-    let among = if beats_all { "" } else { " among the eligible nodes" };
-    if load == next_load {
-        return ("equal load, lowest ID", format!("had the lowest ID in a tie for the lowest load{among} ({load})"));
+    let qualifier = if beats_all { "" } else { " among the eligible nodes" };
+    if load == lowest_rival_load {
+        return (
+            "equal load, lowest ID",
+            format!("had the lowest ID in a tie for the lowest load{qualifier} ({load})"),
+        );
     }
-    let summary = if beats_all { "lowest load" } else { "lowest eligible load" };
-    (summary, format!("had the lowest load{among} ({load} vs. {next_load})"))
+    let label = if beats_all { "lowest load" } else { "lowest eligible load" };
+    (label, format!("had the lowest load{qualifier} ({load} vs. {lowest_rival_load})"))
 }
 
 /// Whether the winner was nominated by rank. After a leadership transfer or Raft's election timeout it was not: the
 /// winner collected the standings only after it had won.
 fn was_nominated_by_rank(result: &ElectionResult) -> bool {
     let was_election_round = result.caller.is_some() && !result.cause.is_leadership_transfer();
-    // A campaign proves a nomination even if the cause is a transfer, because a failed transfer leads to an election.
+    // A failed transfer leads to an election round whose cause is still the transfer. Such a round is recognized by its
+    // `campaign`, the nominee's request for Raft's votes.
     result.campaign.is_some() || was_election_round
 }
 
@@ -144,6 +150,7 @@ fn merit(candidate: &CandidateStatus) -> Merit {
 
 /// Whether the candidate's log is too old to get the votes of a majority.
 fn is_lagging(result: &ElectionResult, candidate: &CandidateStatus) -> bool {
+    // In Raft, a node votes only for a candidate whose log is at least as recent as its own.
     let possible_votes = result.standings.iter().filter(|voter| voter.last_log <= candidate.last_log).count();
     possible_votes < majority(result.voters as usize)
 }
@@ -153,9 +160,10 @@ fn is_rival(result: &ElectionResult, candidate: &CandidateStatus, winner: &Candi
     if candidate == winner {
         return false;
     }
-    let was_coordinator = result.vacancy.is_some_and(|vacancy| vacancy.node == candidate.member.node);
-    // `finding` is a node's verdict on the previous coordinator. That coordinator reports one of these two verdicts on
-    // itself while it is still the Raft leader, and a leader cannot campaign.
+    let previous_coordinator = result.vacancy;
+    let was_coordinator = previous_coordinator.is_some_and(|previous| previous.node == candidate.member.node);
+    // Every candidate probes the previous coordinator, so that coordinator's own `finding` is about itself. These two
+    // verdicts mean that it is still the Raft leader, and a leader cannot run for election.
     let is_still_leader = matches!(candidate.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent);
     let must_step_down =
         matches!(result.cause, ElectionCause::PlannedStop | ElectionCause::DiskStall | ElectionCause::MembershipChange);

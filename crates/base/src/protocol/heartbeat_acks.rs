@@ -1,7 +1,10 @@
 //! The acknowledgments inside a heartbeat, from which a node learns whether its own heartbeats arrive, and how soon.
 //!
-//! Each heartbeat carries the time at which it was sent. The receiver echoes that time in its own heartbeats, adding
-//! how long it has held it. The first node subtracts the echo from its clock to get the round-trip time.
+//! Node A measures its round-trip time to node B like this:
+//!
+//! 1. A's heartbeat carries `sent_at`, the time on A's clock.
+//! 2. B's heartbeats return an *echo*: that `sent_at`, plus the time that has passed since B received it.
+//! 3. A subtracts the echo from its current time. What remains is the time that both heartbeats spent in transit.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +26,7 @@ pub struct HeartbeatAcks {
 #[non_exhaustive]
 pub struct PeerAck {
     pub member: MemberId,
-    /// The peer's latest `sent_at`, plus the time since it arrived. `None` if the peer sends no acknowledgments.
+    /// The peer's latest `sent_at`, plus the time since it arrived. `None` if the peer's heartbeats have no `sent_at`.
     pub echo: Option<MonotonicTime>,
     /// Whether this peer would count toward the sender's quorum.
     pub is_reachable: bool,

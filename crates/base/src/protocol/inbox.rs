@@ -2,8 +2,8 @@
 //! they are resolved, so the two users need not be online at the same time.
 //!
 //! Serialized names call an inbox item a "letter", and a blob stored in the cluster "kept". An image's *wrap* is the
-//! part of its header that only nodes can decrypt. It holds the image's *terms*: the owner, the initial rights and the
-//! expiry.
+//! part of its header that only nodes can decrypt. It holds the image's *terms*: the owner, the expiry, and the initial
+//! *rights* (how many views each user has).
 //!
 //! A user's *presence* says where other users can reach them to fetch an image: directly, or through a node that relays
 //! the connection.
@@ -48,7 +48,7 @@ const BLOB_OVERHEAD_BYTES: usize = 512;
 const ADDRESS_OVERHEAD_BYTES: usize = 16;
 const BYTES_PER_RIGHT: usize = 48;
 
-/// An inbox table command.
+/// A command for the inbox table of the ledger, the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "LetterCommand")]
 pub struct InboxLedgerCommand {
@@ -64,7 +64,9 @@ impl InboxLedgerCommand {
     pub fn size_bytes(&self) -> usize {
         match &self.action {
             InboxAction::Write(item) => item.size_bytes(),
-            InboxAction::OfferKept { letter, kept, .. } => letter.size_bytes() + BLOB_OVERHEAD_BYTES + kept.key.len(),
+            InboxAction::OfferKept { letter: offer, kept: blob, .. } => {
+                offer.size_bytes() + BLOB_OVERHEAD_BYTES + blob.key.len()
+            }
             InboxAction::Appear(presence) => {
                 presence.addresses.iter().map(|address| address.to_string().len() + ADDRESS_OVERHEAD_BYTES).sum()
             }

@@ -82,13 +82,17 @@ impl FromStr for InvitationCode {
 
     /// Extracts an invitation code from `text`, ignoring surrounding text and line breaks.
     fn from_str(text: &str) -> Result<Self, ParseInvitationError> {
-        match pasted_code::find(CODE_PREFIX, text) {
-            // Codes are untrusted input and the name is printed to the terminal, so validate it.
-            Ok(VersionedInvitationCode::First(code)) if check_name(&code.name).is_ok() => Ok(code),
-            Ok(_) | Err(CodeDefect::Incomplete) => Err(ParseInvitationError::Incomplete),
-            Err(CodeDefect::Missing) => Err(ParseInvitationError::Missing),
-            Err(CodeDefect::Newer) => Err(ParseInvitationError::Newer),
+        let code = match pasted_code::find(CODE_PREFIX, text) {
+            Ok(VersionedInvitationCode::First(code)) => code,
+            Err(CodeDefect::Incomplete) => return Err(ParseInvitationError::Incomplete),
+            Err(CodeDefect::Missing) => return Err(ParseInvitationError::Missing),
+            Err(CodeDefect::Newer) => return Err(ParseInvitationError::Newer),
+        };
+        // Codes are untrusted input and the name is printed to the terminal, so an invalid name counts as corruption.
+        if check_name(&code.name).is_err() {
+            return Err(ParseInvitationError::Incomplete);
         }
+        Ok(code)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Client-to-node messages for image jobs, and the HTTP routes for jobs and node administration.
 //!
-//! A client first *announces* a job to all nodes, with an [`EncryptionRequest`] whatever the operation. The coordinator
-//! responds with a *placement*: the node to which the client should upload the image.
+//! A client first *announces* a job to all nodes, and the coordinator responds with a *placement*: the node to which
+//! the client should upload the image. Despite its name, [`EncryptionRequest`] announces both kinds of job: *sealing*
+//! (encrypting) and labeling.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

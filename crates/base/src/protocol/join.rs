@@ -56,7 +56,7 @@ impl fmt::Display for JoinCode {
     }
 }
 
-/// A code of either kind.
+/// A code that a user pasted: either an invitation for a new user, or a join code for a computer.
 pub enum PastedCode {
     Invitation(InvitationCode),
     Join(JoinCode),

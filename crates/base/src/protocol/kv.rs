@@ -34,8 +34,8 @@ pub const MAX_REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 /// Returns the value as text if it is UTF-8 with no control characters other than tabs and line endings. JSON would
 /// expand any other control character to six bytes.
 pub fn as_printable_text(value: &[u8]) -> Option<&str> {
-    // This loop scans bytes instead of characters. Decoding each character would take a tenth of a node's time on
-    // reads, because this crate is optimized for size.
+    // This loop scans bytes instead of characters. This crate is optimized for size, which makes decoding characters
+    // slow: it would take a tenth of the time that a node spends on reads.
     let mut rest = value;
     while let [byte, tail @ ..] = rest {
         match byte {

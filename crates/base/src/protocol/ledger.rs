@@ -65,7 +65,7 @@ pub enum LedgerRequest {
     Letter(Box<InboxLedgerCommand>),
     /// A share link table command.
     Link(Box<ShareLinkCommand>),
-    /// Counts an upload against the caller before its body is read. Requires cluster version 9.
+    /// Charges an upload to the caller's storage quota before its body is read. Requires cluster version 9.
     ReserveUpload {
         signed: SignatureKeyAndTime,
         blob: BlobRef,
@@ -111,8 +111,10 @@ impl LedgerWriteCommand {
         }
     }
 
-    /// Returns whether the write counts as a view for the ledger's size limit, which views may exceed by a margin.
-    /// Revocations count too, so that users can both open images and revoke access when the ledger is full.
+    /// Returns whether the write spends a view of an image or revokes a user's views.
+    ///
+    /// Both may exceed the ledger's size limit by a margin, so that users can still open images and revoke access when
+    /// the ledger is full.
     pub fn is_view(&self) -> bool {
         match &self.request {
             LedgerRequest::Image(command) => {
@@ -266,8 +268,8 @@ impl KvChange {
     }
 }
 
-/// The result of a [`LedgerWriteCommand`]. A retry with the same request ID gets the same result while it remains in
-/// the deduplication table.
+/// The result of a [`LedgerWriteCommand`]. A retry with the same request ID gets the same result, as long as the
+/// ledger's deduplication table still stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Answer")]
 pub struct LedgerCommandResult {

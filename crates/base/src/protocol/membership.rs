@@ -53,13 +53,13 @@ pub fn cluster_size_warning(voters: usize) -> Option<String> {
              the only copy; hint: use 3, 5 or 7 nodes"
                 .to_owned(),
         ),
-        even if even.is_multiple_of(2) => {
-            let quorum = majority(even);
-            let tolerated = even - quorum;
+        _ if voters.is_multiple_of(2) => {
+            let quorum = majority(voters);
+            let tolerated = voters - quorum;
             Some(format!(
-                "{even} voters have a failure tolerance of {tolerated}, the same as {}, because the quorum is \
+                "{voters} voters have a failure tolerance of {tolerated}, the same as {}, because the quorum is \
                  {quorum}; hint: use an odd number of voters",
-                even - 1
+                voters - 1
             ))
         }
         _ => None,
@@ -201,9 +201,9 @@ impl MembershipChangeRequest {
         Duration::from_millis(self.wait_ms.unwrap_or(DEFAULT_CATCH_UP_TIMEOUT_MS))
     }
 
-    /// Returns whether `members` already reflects this change.
-    pub fn is_applied_in(&self, members: &MemberList) -> bool {
-        let incarnations: Vec<_> = members.members.iter().filter(|member| member.node == self.node).collect();
+    /// Returns whether `membership` already reflects this change.
+    pub fn is_applied_in(&self, membership: &MemberList) -> bool {
+        let incarnations: Vec<_> = membership.members.iter().filter(|member| member.node == self.node).collect();
         match self.change {
             MembershipChangeKind::Remove => incarnations.is_empty(),
             MembershipChangeKind::Add | MembershipChangeKind::Replace => {
@@ -211,7 +211,7 @@ impl MembershipChangeRequest {
                 // During a replacement, the old and the new incarnation may both be listed.
                 let [member] = incarnations.as_slice() else { return false };
                 let is_voter_at_address = member.role == MemberRole::Voter && member.address == address.to_string();
-                is_voter_at_address && !members.is_changing
+                is_voter_at_address && !membership.is_changing
             }
         }
     }

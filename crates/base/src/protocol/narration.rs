@@ -1,4 +1,4 @@
-//! The short lines in which the demo and a node show elections and recoveries in a terminal.
+//! Short descriptions of elections and recoveries, which nodes and the demo print in a terminal.
 
 use crate::id::NodeId;
 use crate::protocol::election::{CandidateStatus, ElectionCause, ElectionResult};
@@ -6,7 +6,7 @@ use crate::protocol::election_reasons::{explain_rank, explain_win};
 use crate::protocol::status::NodeState;
 use crate::units::format::{pluralize, wrap_text};
 
-/// Puts `time` in front of an event's text, and aligns its further lines.
+/// Puts `time` in front of an event's text, indents the other lines to match, and wraps them at `columns`.
 pub fn align(time: &str, text: &str, columns: usize) -> String {
     let mut lines = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -18,7 +18,8 @@ pub fn align(time: &str, text: &str, columns: usize) -> String {
     lines.join("\n")
 }
 
-/// Describes who won and why, followed by each node's load. `when` follows the verb, e.g. " in term 2".
+/// Describes who won and why, followed by each node's load. `when` is inserted after "elected coordinator",
+/// e.g. " in term 2".
 pub fn election(result: &ElectionResult, when: &str) -> String {
     let winner = result.coordinator.node;
     let reason = reason_suffix(result);
@@ -46,10 +47,9 @@ pub fn election(result: &ElectionResult, when: &str) -> String {
 
 /// Returns why the winner won, e.g. ": lowest load", or an empty string if the reason is unknown.
 fn reason_suffix(result: &ElectionResult) -> String {
-    // `vacancy` names the previous coordinator, whose place this election filled.
-    if result.cause.is_leadership_transfer()
-        && let Some(previous) = result.vacancy
-    {
+    let previous_coordinator = result.vacancy;
+    let transferred_from = if result.cause.is_leadership_transfer() { previous_coordinator } else { None };
+    if let Some(previous) = transferred_from {
         return match result.cause {
             ElectionCause::PlannedStop => format!(": node {} is stopping", previous.node),
             ElectionCause::LessLoaded => format!(": much lower load than node {}", previous.node),

@@ -1,7 +1,7 @@
 //! The text form of invitation codes and join codes.
 //!
-//! Codes are sent by email and chat, so each is a single lowercase alphanumeric word that those clients neither rewrite
-//! nor turn into a link. A length prefix and a checksum let the parser extract a code from surrounding text, rejoin it
+//! Codes are sent by email and chat, so each is a single lowercase alphanumeric word that those apps neither rewrite
+//! nor turn into a link. A length field and a checksum let the parser extract a code from surrounding text, rejoin it
 //! after line wrapping, and detect truncation.
 //!
 //! A code is a fixed prefix, followed by the base32 encoding of the payload length (big-endian), checksum and payload.
@@ -46,12 +46,15 @@ pub fn write(formatter: &mut fmt::Formatter<'_>, prefix: &str, payload: &impl Se
 
 /// Extracts the payload of a code from `text`, ignoring surrounding text and line breaks.
 pub fn find<T: DeserializeOwned>(prefix: &str, text: &str) -> Result<T, CodeDefect> {
-    // Strip line breaks, email quote markers and invisible characters. The length prefix determines where the code ends.
-    let text: String = text.chars().filter(char::is_ascii_alphanumeric).map(|ch| ch.to_ascii_uppercase()).collect();
+    // Strip line breaks, email quote markers and invisible characters. The length field determines where the code ends.
+    let normalized: String =
+        text.chars().filter(char::is_ascii_alphanumeric).map(|ch| ch.to_ascii_uppercase()).collect();
     let mut defect = CodeDefect::Missing;
     // The prefix may also occur in the surrounding text, so try every match.
-    for (offset, _) in text.match_indices(&prefix.to_ascii_uppercase()) {
-        match decode(&text[offset + prefix.len()..]) {
+    for (offset, _) in normalized.match_indices(&prefix.to_ascii_uppercase()) {
+        let digits = &normalized[offset + prefix.len()..];
+        match extract_payload(digits) {
+            // The checksum matched, so a payload that fails to decode must have a newer format.
             Some(payload) => return codec::decode(&payload).map_err(|_| CodeDefect::Newer),
             None => defect = CodeDefect::Incomplete,
         }
@@ -59,8 +62,9 @@ pub fn find<T: DeserializeOwned>(prefix: &str, text: &str) -> Result<T, CodeDefe
     Err(defect)
 }
 
-/// Decodes the payload at the start of `digits`, ignoring any trailing characters.
-fn decode(digits: &str) -> Option<Vec<u8>> {
+/// Decodes the payload at the start of `digits`, ignoring any trailing characters. Returns `None` if the payload is
+/// truncated or its checksum does not match.
+fn extract_payload(digits: &str) -> Option<Vec<u8>> {
     // Decoding cannot stop in the middle of a block, so reading the length takes the whole first block.
     let first_block = decode_first_bytes(digits, BASE32_BLOCK_BYTES)?;
     let payload_len = u16::from_be_bytes(*first_block.first_chunk()?);

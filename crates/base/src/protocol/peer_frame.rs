@@ -108,8 +108,8 @@ pub enum PeerTrafficClass {
     Admission,
     /// Requests to replicate blobs, the files *kept* for users.
     Kept,
-    /// The *pieces* (chunks) of blobs. Replication requests wait for these chunks, and would block them on a shared
-    /// connection.
+    /// The *pieces* (chunks) of blobs. A replication request completes only after its chunks have arrived, so the chunks
+    /// must not queue behind it on the same connection.
     Pieces,
 }
 

@@ -2,7 +2,7 @@
 //! released message bodies reject unknown fields. Either side works without them.
 //!
 //! *Placement* is the choice of a node for a job. A client *announces* its jobs to the cluster, and the coordinator
-//! places them.
+//! places them. A node's *backlog* is its queued and running jobs.
 
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,7 @@ pub struct NodeReport {
     pub others: WorkReport,
     /// How many of the other clients' jobs start before the client's first waiting job.
     pub jobs_ahead: u32,
-    /// CPU starvation, simulated load and added load.
+    /// The part of the node's load that is not due to jobs: CPU starvation, simulated load and added load.
     pub extra_load: NodeLoad,
     /// Jobs that have left the backlog since the node started.
     pub jobs_ended: u64,
@@ -56,11 +56,12 @@ pub struct NodeReport {
 pub struct NodeHint {
     pub node: NodeId,
     pub link: LinkEstimate,
-    /// The number of the client's jobs that are on their way to the node, at it, or on their way back.
+    /// The number of the client's jobs for this node that are being uploaded, queued, run or downloaded.
     pub open_jobs: u32,
     /// The total size of the open jobs.
     pub open_work: JobWork,
-    /// The latest [`NodeReport::jobs_ended`] that the client received. It is often newer than the last heartbeat.
+    /// The latest [`NodeReport::jobs_ended`] that the client received. It is often newer than what the coordinator
+    /// knows from the node's last heartbeat.
     pub jobs_ended: u64,
     /// The client does not send jobs of this size or larger to the node.
     #[serde(skip_serializing_if = "Option::is_none")]

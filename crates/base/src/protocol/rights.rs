@@ -44,13 +44,13 @@ pub fn check_rights(rights: &BTreeMap<UserId, u64>) -> Result<(), LedgerError> {
     Ok(())
 }
 
-/// An image table command.
+/// A command for the image table of the ledger, the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "ImageCommand")]
 pub struct ImageRightsCommand {
     pub image: ImageId,
-    /// The terms from the image's wrap, used by the first authorized command to create the image record. `None` if the
-    /// node has already seen that record.
+    /// The terms from the image's wrap, from which the first authorized command creates the image's record in the
+    /// ledger. `None` if the node knows that the record already exists.
     pub terms: Option<UnwrappedAccessTerms>,
     /// The node that received the request.
     pub node: NodeId,
@@ -137,8 +137,10 @@ impl ImageRightsAction {
         }
     }
 
-    /// Returns whether a retry of a rejected request is evaluated again, instead of getting the stored rejection. Views
-    /// need this: a client reuses a view's request ID until it has the image, and the owner may grant views meanwhile.
+    /// Returns whether a retry of a rejected request is evaluated again, instead of getting the stored rejection.
+    ///
+    /// A client reuses a view's request ID until it has the image. A stored rejection would therefore keep denying the
+    /// view even after the owner has granted more views.
     pub const fn is_reevaluated_on_retry(&self) -> bool {
         matches!(self, ImageRightsAction::View)
     }
@@ -297,7 +299,7 @@ pub fn genesis_hash(image: ImageId, terms: &UnwrappedAccessTerms) -> Link {
     Link(*hasher.finalize().as_bytes())
 }
 
-/// The owner's view of an image: its wrap terms and its current ledger state.
+/// What the owner can look up about an image: its wrap terms and its current ledger state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRightsRecord {
     /// The terms from the image's wrap.

@@ -35,8 +35,8 @@ pub const MAX_IMAGES_PER_EDITABLE_LINK: usize = 1_000;
 pub const MAX_OPEN_LINKS: usize = 1_000;
 /// Maximum link lifetime, in milliseconds: one year.
 pub const MAX_LINK_TTL_MS: u64 = 365 * 24 * 3_600_000;
-/// How long a view remains valid on the requesting device, in milliseconds: one hour. The ledger then rejects its
-/// request ID.
+/// How long a view remains valid on the requesting device, in milliseconds: one hour. During this time, the device can
+/// repeat its request with the same request ID. Afterward, the ledger (the replicated state) rejects that ID.
 pub const VIEW_TTL_MS: u64 = 3_600_000;
 
 /// Derives a link's ID from its token. The ID is a [`UserId`], so rights and audit entries can treat a link like a
@@ -45,7 +45,7 @@ pub fn link_id(token: &[u8; 32]) -> UserId {
     UserId(blake3::derive_key("image-cloud 2026 link id v1", token))
 }
 
-/// A share link as submitted to the ledger, which gives it the number by which its owner refers to it. Only a node can
+/// A share link as submitted to the ledger. It has no link number yet, because the ledger assigns that. Only a node can
 /// create this value, because the terms come from the decrypted wraps of the images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "NewLink")]
@@ -65,7 +65,7 @@ pub struct NewShareLink {
     pub note: Vec<u8>,
 }
 
-/// A share link table command.
+/// A command that changes the ledger's table of share links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "LinkCommand")]
 pub struct ShareLinkCommand {

@@ -1,4 +1,6 @@
 //! Messages for simulated failures and for state sync during recovery.
+//!
+//! After a failure, a node is in the Recovering state. It fetches the state that it missed, and then becomes Active.
 
 use std::time::Duration;
 
@@ -33,7 +35,7 @@ pub struct StateSyncResponse {
     pub active: bool,
     /// The confirmed coordinator.
     pub coordinator: Option<ElectedCoordinator>,
-    /// The placement table: each node's load, and the placed jobs not yet reflected in that load.
+    /// The placement table, from which the coordinator chooses the node for each job.
     pub placements: Vec<PlacementLoadEntry>,
     /// Number of log entries that the recovering node must apply before it becomes Active.
     pub commit: u64,
@@ -46,7 +48,7 @@ pub struct PlacementLoadEntry {
     pub node: NodeId,
     /// The node's last reported load.
     pub load: NodeLoad,
-    /// Jobs placed on the node since that report.
+    /// The number of jobs assigned to the node since that report, which `load` therefore does not include.
     pub uncovered: u32,
 }
 

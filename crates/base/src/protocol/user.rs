@@ -1,4 +1,4 @@
-//! Users, their public keys, and user table commands.
+//! Users, their public keys, and the commands that change users in the ledger (the replicated state).
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -126,10 +126,10 @@ pub enum UserAccountCommand {
     InviteOnce {
         /// The hash of the secret.
         invitation: InvitationId,
-        /// The hash of the request ID, which keeps a retry from creating the invitation again. It is stored like an
-        /// invitation, but no secret redeems it, so it remains until it expires.
+        /// The hash of the request ID. The ledger stores it as a second invitation, which no secret can redeem. A retry
+        /// therefore finds the receipt even after the real invitation has been redeemed.
         receipt: InvitationId,
-        /// Expiry time of both.
+        /// Expiry time of the invitation and the receipt.
         until: UnixMillis,
     },
 }

@@ -18,9 +18,10 @@ pub fn pluralize(number: u64, singular: &str, plural: &str) -> String {
 /// Formats a list, e.g. `1, 2 and 3`. Returns an empty string for an empty list.
 pub fn format_list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    match items.split_last() {
-        Some((last, leading)) if !leading.is_empty() => format!("{} and {last}", leading.join(", ")),
-        _ => items.concat(),
+    match items.as_slice() {
+        [] => String::new(),
+        [only] => only.clone(),
+        [leading @ .., last] => format!("{} and {last}", leading.join(", ")),
     }
 }
 

@@ -39,7 +39,8 @@ fn sum_duration_parts(text: &str) -> Option<Duration> {
         let (unit, after_unit) = split_while(after_number.trim_start(), char::is_alphabetic);
         let amount: f64 = number.parse().ok()?;
         let unit_ms = unit_millis(unit)?;
-        if previous_unit_ms.is_some_and(|previous| unit_ms >= previous) {
+        let is_out_of_order = previous_unit_ms.is_some_and(|previous| unit_ms >= previous);
+        if is_out_of_order {
             return None;
         }
 

@@ -47,8 +47,10 @@ impl AdminToken {
         directory.write(ADMIN_TOKEN_FILE, &token.to_file_contents())
     }
 
-    /// Whether [`renew`](Self::renew) created this token, in release 0.5.0 or later. Join codes from earlier releases
-    /// do not record which token issued them, so they are valid only until the first token is replaced.
+    /// Whether [`renew`](Self::renew) created this token, in release 0.5.0 or later.
+    ///
+    /// A join code, which lets a computer join the cluster, is valid only under the token that issued it. Codes from
+    /// earlier releases do not record that token, so they are accepted as long as the token is not a replacement.
     pub fn is_replacement(&self) -> bool {
         self.0.starts_with(REPLACEMENT_PREFIX)
     }

@@ -3,6 +3,7 @@
 //! A bundle is a directory with the secrets that one machine needs. Only the operator's bundle contains the CA key.
 //! [`key_ring`] explains current, old and retired cluster keys.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::certificate_authority::{CertificateAuthority, CertificateValidity};
@@ -10,7 +11,7 @@ use super::cluster_key::{self, CLUSTER_KEY_FILE};
 use super::files::{self, SecretDirectory};
 use super::{ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, SecretsError, key_ring, now_s};
 use crate::config::ConfiguredNode;
-use crate::id::NodeId;
+use crate::id::{KeyId, NodeId};
 
 const OPERATOR_DIR: &str = "operator";
 
@@ -53,7 +54,7 @@ pub fn generate(
         // These two actions differ only in which `nodes` the caller passes.
         BundleAction::Renew | BundleAction::Add => {
             let operator = SecretDirectory::open(&operator_path)?;
-            collect_keys(out_dir)?;
+            merge_keys_into_operator(out_dir)?;
             operator
         }
     };
@@ -107,23 +108,27 @@ pub fn operator_dir(out_dir: &Path) -> PathBuf {
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn distribute_keys(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
-    collect_keys(out_dir)?;
+    merge_keys_into_operator(out_dir)?;
     let operator = operator_dir(out_dir);
     let retired = key_ring::read_cluster_keys(&operator.join(CLUSTER_KEY_FILE))?.retired;
     for_each_bundle(out_dir, |bundle| {
         key_ring::copy_or_import(&operator, bundle)?;
-        let old = key_ring::read_cluster_keys(&bundle.path(CLUSTER_KEY_FILE))?.old;
-        for key in old {
-            let id = key.id();
-            if retired.contains(&id) {
-                let bundle_path = bundle.path("");
-                key_ring::retire(&bundle_path, id)?;
-                // `retire` leaves a backup of the key, which only the operator should have.
-                bundle.remove(&key_ring::retired_key_file(id))?;
-            }
-        }
-        Ok(())
+        apply_retirements(bundle, &retired)
     })
+}
+
+/// Retires each of the bundle's old keys whose ID is in `retired`.
+fn apply_retirements(bundle: &SecretDirectory, retired: &BTreeSet<KeyId>) -> Result<(), SecretsError> {
+    let old_keys = key_ring::read_cluster_keys(&bundle.path(CLUSTER_KEY_FILE))?.old;
+    for key in old_keys {
+        let id = key.id();
+        if retired.contains(&id) {
+            key_ring::retire(&bundle.to_path_buf(), id)?;
+            // `retire` leaves a backup of the key, which only the operator should have.
+            bundle.remove(&key_ring::retired_key_file(id))?;
+        }
+    }
+    Ok(())
 }
 
 /// Generates a new admin token, copies it to every bundle in `out_dir`, and returns the bundle paths.
@@ -137,7 +142,7 @@ pub fn rotate_token(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
 }
 
 /// Merges the keys of all bundles into the operator's. A node that runs directly on its bundle may have added keys.
-fn collect_keys(out_dir: &Path) -> Result<(), SecretsError> {
+fn merge_keys_into_operator(out_dir: &Path) -> Result<(), SecretsError> {
     for bundle in find_bundles(out_dir)? {
         if bundle.join(CLUSTER_KEY_FILE).exists() {
             key_ring::import_directory(&operator_dir(out_dir), &bundle)?;

@@ -65,6 +65,11 @@ impl SecretDirectory {
         self.0.join(name)
     }
 
+    /// Returns the path of the directory itself, with a trailing separator.
+    pub(super) fn to_path_buf(&self) -> PathBuf {
+        self.0.join("")
+    }
+
     /// Returns whether `name` exists in this directory.
     pub fn has(&self, name: &str) -> bool {
         self.path(name).exists()

@@ -204,7 +204,8 @@ impl UserIdentityFile {
             // Filled in below, because the key is derived from the other fields.
             sealed: String::new(),
         };
-        // These parameters are valid, so derivation fails only if memory runs out, which has no error of its own.
+        // These parameters are valid, so derivation fails only if memory runs out. `SecretsError` has no variant for
+        // that, so it is reported as `NoRandomness`.
         let (key, nonce) = parameters.derive_key(&passphrase.normalized()).ok_or(SecretsError::NoRandomness)?;
         let mut sealed = secret.to_vec();
         key.seal_in_place_append_tag(nonce, Aad::from(self.associated_data()), &mut sealed)

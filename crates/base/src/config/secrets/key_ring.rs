@@ -11,7 +11,7 @@
 //! exists so that an accidental retirement can be undone manually.
 //!
 //! Nodes exchange keys with [`import`], which takes the union of two rings and never drops a key. [`retire`] drops a key
-//! from the local ring only. A new key's timestamp (`made_ms`) is later than all others in its ring, even if the clock
+//! from the local ring only. A new key's timestamp is later than all others in its ring, even if the clock
 //! is wrong. The newest unretired key is current, so nodes that have merged their rings agree on the current key.
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
     // A cluster's first key has no entry until the first rotation.
     ring.get_or_insert(previous_key.id(), modified_ms(&path)?);
     // Copy the previous key's secret into the ring, before `cluster.key` is overwritten.
-    let mut ring = ring.with_current(previous_key);
+    let mut ring = ring.complete_with(previous_key);
 
     let new_key = ClusterKeyBytes(files::random_bytes()?);
     let latest_ms = ring.keys.iter().map(|key| key.created_ms).max().unwrap_or(0);
@@ -140,9 +140,9 @@ pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(S
     if keys.current.id() == peer_key_id || !is_superseded {
         return Ok(None);
     }
-    let current = files::read(&path)?;
-    let old = files::read(&directory.join(OLD_KEYS_FILE))?;
-    Ok(Some((current, old)))
+    let current_key_text = files::read(&path)?;
+    let old_keys_text = files::read(&directory.join(OLD_KEYS_FILE))?;
+    Ok(Some((current_key_text, old_keys_text)))
 }
 
 /// Returns the contents of both key files. The second is empty if the key has never been rotated.
@@ -150,20 +150,20 @@ pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(S
 /// # Errors
 /// Fails if a file is too permissive or inaccessible.
 pub fn export(directory: &Path) -> Result<(String, String), SecretsError> {
-    let current = files::read(&directory.join(CLUSTER_KEY_FILE))?;
+    let current_key_text = files::read(&directory.join(CLUSTER_KEY_FILE))?;
     let old_path = directory.join(OLD_KEYS_FILE);
-    let old = if old_path.exists() { files::read(&old_path)? } else { String::new() };
-    Ok((current, old))
+    let old_keys_text = if old_path.exists() { files::read(&old_path)? } else { String::new() };
+    Ok((current_key_text, old_keys_text))
 }
 
 /// Merges the contents of another node's key files into this ring, and returns the ID of the current key. Writes
-/// nothing if the ring is unchanged.
+/// nothing if the ring is unchanged. `current` is the text of `cluster.key`, and `old` that of `old-keys.toml`.
 ///
 /// # Errors
 /// Fails if the files are malformed or share no key with this ring, or on an I/O error.
 pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
     let other = KeyRingFile::parse(current, old).ok_or_else(|| import_error(directory, "that are damaged"))?;
-    let secrets = SecretDirectory::open(directory)?;
+    let secret_directory = SecretDirectory::open(directory)?;
 
     // The directory may be read-only, so take the lock only if there is something to write.
     let preview = plan_import(directory, &other)?;
@@ -172,21 +172,21 @@ pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, Secre
     }
 
     // Plan again under the lock, because another process may have changed the files.
-    let _lock = secrets.lock()?;
+    let _lock = secret_directory.lock()?;
     let ImportPlan { mut merged, previous_key, current_key, changes_nothing } = plan_import(directory, &other)?;
     if changes_nothing {
         return Ok(current_key.id());
     }
     if merged.keys.len() > MAX_KEYS {
-        return Err(SecretsError::TooManyKeys { path: secrets.path(OLD_KEYS_FILE), limit: MAX_KEYS });
+        return Err(SecretsError::TooManyKeys { path: secret_directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
     }
 
     // The current key's secret is stored only in `cluster.key`.
     let current_entry = merged.get_or_insert(current_key.id(), UNKNOWN_CREATION_MS);
     current_entry.secret = None;
-    merged.sorted().write(&secrets)?;
+    merged.sorted().write(&secret_directory)?;
     if current_key != previous_key {
-        secrets.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
+        secret_directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
     }
     Ok(current_key.id())
 }
@@ -204,7 +204,7 @@ struct ImportPlan {
 /// Reads the ring in `directory`, and merges it with `other` in memory.
 fn plan_import(directory: &Path, other: &KeyRingFile) -> Result<ImportPlan, SecretsError> {
     let previous_key = read_cluster_key(&directory.join(CLUSTER_KEY_FILE))?;
-    let own = KeyRingFile::read(&directory.join(OLD_KEYS_FILE))?.with_current(previous_key.clone());
+    let own = KeyRingFile::read(&directory.join(OLD_KEYS_FILE))?.complete_with(previous_key.clone());
     let merged = own.merge(other).ok_or_else(|| import_error(directory, "of another cluster"))?;
     let current_key = merged.newest_secret().unwrap_or(&previous_key).clone();
     let changes_nothing = merged == own && current_key == previous_key;
@@ -221,25 +221,28 @@ fn import_error(directory: &Path, reason: &str) -> SecretsError {
 /// # Errors
 /// Same as [`export`] and [`import`].
 pub fn import_directory(directory: &Path, source: &Path) -> Result<KeyId, SecretsError> {
-    let (current, old) = export(source)?;
-    import(directory, &current, &old)
+    let (current_key_text, old_keys_text) = export(source)?;
+    import(directory, &current_key_text, &old_keys_text)
 }
 
 /// Copies the keys in `from` to `to`, merging them with any keys that are already there.
 pub(super) fn copy_or_import(from: &Path, to: &SecretDirectory) -> Result<(), SecretsError> {
-    let (current, old) = export(from)?;
-    install(to, &current, &old)
+    let (current_key_text, old_keys_text) = export(from)?;
+    install(to, &current_key_text, &old_keys_text)
 }
 
 /// Like [`import`], for a directory that may have no keys yet.
-pub(super) fn install(directory: &SecretDirectory, current: &str, old: &str) -> Result<(), SecretsError> {
+pub(super) fn install(
+    directory: &SecretDirectory,
+    current_key_text: &str,
+    old_keys_text: &str,
+) -> Result<(), SecretsError> {
     if directory.has(CLUSTER_KEY_FILE) {
-        let directory_path = directory.path("");
-        import(&directory_path, current, old)?;
+        import(&directory.to_path_buf(), current_key_text, old_keys_text)?;
         return Ok(());
     }
     // Write the current key last, because the check above takes its presence to mean that all keys are installed.
-    for (name, text) in [(OLD_KEYS_FILE, old), (CLUSTER_KEY_FILE, current)] {
+    for (name, text) in [(OLD_KEYS_FILE, old_keys_text), (CLUSTER_KEY_FILE, current_key_text)] {
         if !text.is_empty() {
             directory.write(name, &format!("{text}\n"))?;
         }
@@ -347,6 +350,12 @@ impl KeyRingFileEntry {
         self.secret.is_some() || self.retired_ms.is_some()
     }
 
+    /// Whether an interrupted command left this entry. Rotation and import record a new key's ID before they write its
+    /// secret to `cluster.key`. After an interruption between these steps, the secret is in neither file.
+    fn is_orphan(&self, current_id: KeyId) -> bool {
+        self.id != current_id && !self.is_old_or_retired()
+    }
+
     /// An entry with a secret must have that secret's ID, and must not be retired.
     fn is_valid(&self) -> bool {
         match &self.secret {
@@ -396,32 +405,29 @@ impl KeyRingFile {
     }
 
     /// Parses the result of [`export`] into a complete ring.
-    fn parse(current: &str, old: &str) -> Option<KeyRingFile> {
-        let ring = match old {
+    fn parse(current_key_text: &str, old_keys_text: &str) -> Option<KeyRingFile> {
+        let ring = match old_keys_text {
             "" => KeyRingFile { version: FORMAT_VERSION, keys: Vec::new() },
-            old => toml::from_str(old).ok().filter(KeyRingFile::is_valid)?,
+            text => toml::from_str(text).ok().filter(KeyRingFile::is_valid)?,
         };
-        Some(ring.with_current(ClusterKeyBytes(cluster_key::parse(current)?)))
+        Some(ring.complete_with(ClusterKeyBytes(cluster_key::parse(current_key_text)?)))
     }
 
     /// Completes the ring with its current key, so that every key has a secret or is retired.
-    fn with_current(mut self, current: ClusterKeyBytes) -> KeyRingFile {
-        let id = current.id();
-        // Rotation and import record a new key's ID before they write its secret to `cluster.key`. An interruption
-        // between the two steps leaves an orphaned entry, whose secret is in neither file.
-        let is_orphan = |key: &KeyRingFileEntry| key.id != id && !key.is_old_or_retired();
-        let was_interrupted = self.keys.iter().any(is_orphan);
-        self.keys.retain(|key| !is_orphan(key));
+    fn complete_with(mut self, current: ClusterKeyBytes) -> KeyRingFile {
+        let current_id = current.id();
+        let was_interrupted = self.keys.iter().any(|key| key.is_orphan(current_id));
+        self.keys.retain(|key| !key.is_orphan(current_id));
         self.repair_timestamps();
 
-        let entry = self.get_or_insert(id, UNKNOWN_CREATION_MS);
+        let entry = self.get_or_insert(current_id, UNKNOWN_CREATION_MS);
         // A restored backup can put a retired key in `cluster.key`. That key stays retired.
         entry.secret = if entry.retired_ms.is_none() { Some(HexClusterKey { key: current }) } else { None };
 
         // `import` chooses the newest key, so the current key must be the newest to stay current. But if an interrupted
         // command was replacing the current key, that key keeps its timestamp, so that its successors remain newer.
         if !was_interrupted {
-            self.make_newest(id);
+            self.make_newest(current_id);
         }
         self
     }
@@ -497,7 +503,7 @@ impl KeyRingFile {
         &mut self.keys[index]
     }
 
-    /// Sorts the keys from oldest to newest. Call it only after [`Self::with_current`], which needs the file's original
+    /// Sorts the keys from oldest to newest. Call it only after [`Self::complete_with`], which needs the file's original
     /// order to repair the timestamps.
     fn sorted(mut self) -> KeyRingFile {
         self.keys.sort_by_key(KeyRingFileEntry::rank);

@@ -213,6 +213,7 @@ fn issue_certificate(directory: &SecretDirectory, node: NodeId, addresses: &[IpA
 /// # Errors
 /// Fails if the cluster does not exist, or if a directory or file is too permissive, corrupt or inaccessible.
 pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> Result<NodeSecrets, SecretsError> {
+    // The CA certificate is copied last, so a node that has it has everything.
     let is_provisioned = || node_dir.join(CA_CERT_FILE).exists();
     if !has_ca_key(cluster_dir) && !is_provisioned() {
         return Err(SecretsError::NoCluster { path: cluster_dir.to_owned() });
@@ -224,9 +225,8 @@ pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> 
 
     let source = SecretDirectory::open(cluster_dir)?;
     let destination = SecretDirectory::create(node_dir)?;
-    let source_path = source.path("");
     // Importing keys may take the destination's lock, so it must happen before the lock is taken here.
-    key_ring::copy_or_import(&source_path, &destination)?;
+    key_ring::copy_or_import(&source.to_path_buf(), &destination)?;
     let _lock = destination.lock()?;
     let ca = CertificateAuthority::load(&source)?;
     let extra_hosts = [];

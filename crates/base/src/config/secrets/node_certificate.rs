@@ -91,7 +91,8 @@ impl NodeTlsCredentials {
 
     /// Returns the expiry time of the node certificate, in Unix seconds, or 0 if it cannot be determined.
     pub fn expires_at_s(&self) -> u64 {
-        // `webpki` exposes the expiry time only in the error for an expired certificate.
+        // `webpki` exposes the expiry time only in the error for an expired certificate. Provoke that error by
+        // verifying the certificate at a time more than 200 years from now.
         let far_future = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 2));
         let Ok(end_entity) = EndEntityCert::try_from(&self.certificate) else { return 0 };
         let Ok(anchor) = anchor_from_trusted_cert(&self.authority) else { return 0 };
@@ -114,9 +115,9 @@ impl NodeTlsCredentials {
     ) -> Result<NodeTlsCredentials, SecretsError> {
         let path = directory.existing_path(&certificate_file(node))?;
         let ca_pem = files::read(&directory.existing_path(CA_CERT_FILE)?)?;
-        let key = files::read(&directory.existing_path(&key_file(node))?)?;
-        let certificate = files::read(&path)?;
-        NodeTlsCredentials::new(node, &ca_pem, &certificate, &key, now_s)
+        let key_pem = files::read(&directory.existing_path(&key_file(node))?)?;
+        let certificate_pem = files::read(&path)?;
+        NodeTlsCredentials::new(node, &ca_pem, &certificate_pem, &key_pem, now_s)
             .map_err(|fault| SecretsError::Certificate { path, fault })
     }
 }

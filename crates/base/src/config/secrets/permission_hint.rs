@@ -1,8 +1,10 @@
 //! The hint for a secret that other users can access.
 //!
-//! A tool that drops permissions, such as git or zip, exposes all secrets at once, but a command stops at the first one.
-//! The hint therefore covers the others too. It is recursive only for a directory that holds further exposed secrets
-//! and little else, because the user may have named any directory, such as their home.
+//! A tool that drops permissions, such as git or zip, exposes all secrets at once, but a command reports only the first
+//! one. To spare the user one error per file, the hint suggests a recursive change if other secrets are exposed too.
+//!
+//! A secret may be in any directory, such as the user's home, where a recursive change would affect unrelated files.
+//! The hint is therefore recursive only for a directory that holds secrets and little else.
 
 use std::path::{Path, PathBuf};
 

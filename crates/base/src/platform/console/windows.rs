@@ -19,6 +19,10 @@ const ENABLE_LINE_INPUT: u32 = 0x2;
 const ENABLE_ECHO_INPUT: u32 = 0x4;
 const ENABLE_VIRTUAL_TERMINAL_PROCESSING: u32 = 0x4;
 
+const CTRL_D: char = '\u{4}';
+const CTRL_Z: char = '\u{1a}';
+const BACKSPACE: char = '\u{8}';
+
 /// Runs a binary's `main` with a stack of 8 MiB and a console that interprets ANSI escape sequences.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     // Fails if the process has no console.
@@ -55,8 +59,11 @@ pub fn open_input(path: &Path) -> io::Result<File> {
 
 /// Whether `path` names the file that stdout writes to, unless that is the null device.
 pub fn is_stdout(path: &Path) -> bool {
-    path.is_file()
-        && same_file::Handle::from_path(path).is_ok_and(|file| Some(file) == same_file::Handle::stdout().ok())
+    if !path.is_file() {
+        return false;
+    }
+    let Ok(file) = same_file::Handle::from_path(path) else { return false };
+    same_file::Handle::stdout().is_ok_and(|output| file == output)
 }
 
 /// Reads lines from stdin, which must be a terminal, without blocking.
@@ -73,7 +80,8 @@ impl TerminalLineReader {
     /// end of input.
     pub fn try_read_line(&mut self) -> io::Result<Option<Vec<u8>>> {
         let input = Console::from(Handle::input_handle()?);
-        if input.number_of_console_input_events().is_err() {
+        let is_console = input.number_of_console_input_events().is_ok();
+        if !is_console {
             // The terminals of Git Bash and Cygwin are pipes, which only have blocking reads.
             let mut line = Vec::new();
             stdin().lock().take(MAX_LINE_LENGTH as u64).read_until(b'\n', &mut line)?;
@@ -82,9 +90,10 @@ impl TerminalLineReader {
         let screen = Console::from(Handle::current_out_handle()?);
         while input.number_of_console_input_events()? > 0 {
             let InputRecord::KeyEvent(key) = input.read_single_input_event()? else { continue };
-            if key.key_down
-                && let Some(line) = self.press(key.u_char, &screen)?
-            {
+            if !key.key_down {
+                continue;
+            }
+            if let Some(line) = self.handle_key_press(key.u_char, &screen)? {
                 return Ok(Some(line));
             }
         }
@@ -92,23 +101,24 @@ impl TerminalLineReader {
     }
 
     /// Applies one key press, given as a UTF-16 code unit, and returns the line if the key ends it.
-    fn press(&mut self, unit: u16, screen: &Console) -> io::Result<Option<Vec<u8>>> {
+    fn handle_key_press(&mut self, unit: u16, screen: &Console) -> io::Result<Option<Vec<u8>>> {
         let echo = |text: &str| screen.write_char_buffer(text.as_bytes()).map(drop);
-        match char::from_u32(unit.into()).unwrap_or(char::REPLACEMENT_CHARACTER) {
-            key if matches!(key, '\r' | '\n') || self.line.len() >= MAX_LINE_LENGTH => {
-                echo("\r\n")?;
-                let units = std::mem::take(&mut self.line);
-                let line = String::from_utf16_lossy(&units) + "\n";
-                return Ok(Some(line.into_bytes()));
-            }
-            // Ctrl-D and Ctrl-Z end the input.
-            '\u{4}' | '\u{1a}' if self.line.is_empty() => return Ok(Some(Vec::new())),
-            // Backspace erases a character: move left, overwrite it with a space, and move left again.
-            '\u{8}' if !self.line.is_empty() => {
+        let key = char::from_u32(unit.into()).unwrap_or(char::REPLACEMENT_CHARACTER);
+        if matches!(key, '\r' | '\n') || self.line.len() >= MAX_LINE_LENGTH {
+            echo("\r\n")?;
+            let units = std::mem::take(&mut self.line);
+            let line = String::from_utf16_lossy(&units) + "\n";
+            return Ok(Some(line.into_bytes()));
+        }
+        match key {
+            // These keys end the input, which is reported as an empty result.
+            CTRL_D | CTRL_Z if self.line.is_empty() => return Ok(Some(Vec::new())),
+            // To erase a character on the screen, move left, overwrite it with a space, and move left again.
+            BACKSPACE if !self.line.is_empty() => {
                 self.line.pop();
                 echo("\u{8} \u{8}")?;
             }
-            key if !key.is_control() || key == '\t' => {
+            _ if !key.is_control() || key == '\t' => {
                 self.line.push(unit);
                 echo(&key.to_string())?;
             }

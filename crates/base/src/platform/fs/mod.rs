@@ -79,16 +79,16 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// Whether `file`, which was opened at `path`, has since been deleted, moved or replaced. A transient error, such
 /// as that of a network share after a suspend, does not count.
 pub fn is_displaced(file: &File, path: &Path) -> bool {
-    // Both IDs are read now, because some file systems renumber their files.
+    // Some file systems renumber their files, so an ID saved when the file was opened could be outdated. Read both now.
     match (file_id(path), open_file_id(file)) {
-        (Ok(named), Ok(open)) => named != open,
+        (Ok(id_at_path), Ok(id_of_open_file)) => id_at_path != id_of_open_file,
         (Err(error), _) | (_, Err(error)) => {
             matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle)
         }
     }
 }
 
-/// Whether Finder or Explorer may have created this file, which they hide, in a directory that the user opened.
+/// Whether `name` is one of the hidden files that Finder and Explorer create in directories that the user opens.
 pub fn is_file_manager_metadata(name: &str) -> bool {
     name.starts_with("._") || [".DS_Store", "Thumbs.db", "desktop.ini"].contains(&name)
 }

@@ -1,6 +1,6 @@
 //! Decides whether a file is private on Windows, from its security descriptor in the Security Descriptor Definition
-//! Language (SDDL): `O:owner` `D:flags(type;flags;rights;;;trustee)(...)`. Accounts appear as SIDs or fixed aliases,
-//! whatever the system's language.
+//! Language (SDDL): `O:owner` `D:flags(type;flags;rights;;;trustee)(...)`. Accounts appear as security identifiers
+//! (SIDs) or fixed aliases, whatever the system's language.
 //!
 //! | Part | Codes used here |
 //! |---|---|
@@ -16,12 +16,12 @@ use std::path::Path;
 const TRUSTED_ACCOUNTS: [&str; 5] = ["SY", "BA", "CO", "OW", "S-1-3-4"];
 
 /// Returns an access list that inherits nothing and admits `user`, SYSTEM and Administrators. Everybody else may read
-/// if `mode` has any bit for the group or for others.
+/// if the Unix `mode` has any bit for the group or for others.
 pub(super) fn access_list(user: &str, mode: u32, is_directory: bool) -> String {
     let inheritance = if is_directory { "OICI" } else { "" };
-    let owners = [user, "SY", "BA"].map(|account| format!("(A;{inheritance};FA;;;{account})")).concat();
-    let others = if super::is_private_mode(mode) { "" } else { "(A;;FR;;;WD)" };
-    format!("D:P{owners}{others}")
+    let full_access_entries = [user, "SY", "BA"].map(|account| format!("(A;{inheritance};FA;;;{account})")).concat();
+    let everyone_entry = if super::is_private_mode(mode) { "" } else { "(A;;FR;;;WD)" };
+    format!("D:P{full_access_entries}{everyone_entry}")
 }
 
 /// Whether the descriptor has an access list. Without one, as on FAT, everybody has access.
@@ -29,7 +29,8 @@ pub(super) fn has_access_list(descriptor: &str) -> bool {
     descriptor.contains("D:") && !descriptor.contains("NO_ACCESS_CONTROL")
 }
 
-/// Whether only `user` and trusted accounts have access. The owner counts, because it can change the access list.
+/// Whether only `user` and trusted accounts have access. The owner must be one of them too, because an owner can
+/// change the access list.
 pub(super) fn is_private(descriptor: &str, user: &str) -> bool {
     let mut entries = descriptor.split('(').skip(1);
     has_access_list(descriptor) && has_trusted_owner(descriptor, user) && entries.all(|entry| is_harmless(entry, user))
@@ -59,7 +60,7 @@ pub(super) enum Scope {
 pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path, scope: Scope) -> String {
     // A trailing backslash would escape the closing quote.
     let path = path.components().as_path().display();
-    // FAT reports Everyone as the owner.
+    // FAT cannot make a file private. It reports either no access list, or Everyone (`WD`) as the owner.
     if !has_access_list(descriptor) || descriptor.starts_with("O:WD") {
         return format!("move {path} to an NTFS drive");
     }

@@ -38,7 +38,7 @@ pub fn open_private_file(path: &Path) -> io::Result<File> {
 /// The file that [`open_directory_lock`] creates in the directory, if it needs one.
 pub const DIRECTORY_LOCK_FILE: Option<&str> = None;
 
-/// Opens the file whose lock stands for a directory. Here, that is the directory itself.
+/// Opens the file that callers lock in order to lock a directory. On Unix, that is the directory itself.
 pub fn open_directory_lock(path: &Path) -> io::Result<File> {
     // If `path` is a named pipe instead of a directory, opening it would block. Opening `path/.` fails instead.
     File::open(path.join("."))
@@ -54,8 +54,8 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Returns the permission bits. Special bits are left out: for example, a directory inherits the setgid bit, and
-/// `chmod 700` does not clear it.
+/// Returns the permission bits. The setuid, setgid and sticky bits are left out, because even a private directory may
+/// have one: it inherits the setgid bit, and `chmod 700` does not clear it.
 pub fn file_mode(file: &File) -> io::Result<u32> {
     let metadata = file.metadata()?;
     // Nobody else can open an anonymous pipe, although macOS reports mode 0660.
@@ -112,19 +112,19 @@ pub fn ownership_hint(path: &Path) -> Option<String> {
 /// Copies the permissions of `source` to `file`, and also its owner and group if possible. Does nothing if `source` is
 /// missing. `_path` is the path of `file`, which only Windows needs.
 pub fn copy_permissions(source: &Path, file: &File, _path: &Path) -> io::Result<()> {
-    let Ok(old) = fs::metadata(source) else { return Ok(()) };
-    let new = file.metadata()?;
-    let mut mode = old.mode() & 0o777;
-    if new.gid() != old.gid() {
-        let group_change = fchown(file, None, Some(old.gid()));
+    let Ok(source_metadata) = fs::metadata(source) else { return Ok(()) };
+    let file_metadata = file.metadata()?;
+    let mut mode = source_metadata.mode() & 0o777;
+    if file_metadata.gid() != source_metadata.gid() {
+        let group_change = fchown(file, None, Some(source_metadata.gid()));
         if group_change.is_err() {
             // Clear the group's bits, which would otherwise give access to a different group.
             mode &= !0o070;
         }
     }
-    if new.uid() != old.uid() {
+    if file_metadata.uid() != source_metadata.uid() {
         // Only root can change a file's owner.
-        let _ = fchown(file, Some(old.uid()), None);
+        let _ = fchown(file, Some(source_metadata.uid()), None);
     }
     file.set_permissions(Permissions::from_mode(mode))
 }
@@ -188,7 +188,8 @@ pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
 }
 
 /// On macOS, the standard library syncs with `F_FULLFSYNC`, which some volumes, such as network shares, do not support.
-/// Any other failure is final, because a second attempt could succeed although data was lost.
+/// If `error` says so, this retries with a plain `fsync`. Any other error is returned, because a second attempt could
+/// succeed although data was lost.
 fn fall_back_to_fsync(file: &File, error: io::Error) -> io::Result<()> {
     match Errno::from_io_error(&error) {
         Some(Errno::NOTSUP | Errno::NOTTY | Errno::INVAL) if cfg!(target_os = "macos") => Ok(rustix::fs::fsync(file)?),

@@ -1,7 +1,8 @@
 //! Files on Windows. `unix.rs` documents the interface.
 //!
 //! Windows has access lists instead of permission bits. This module translates between the two, using the text form of
-//! access lists that [`sddl`] describes.
+//! access lists that [`sddl`] describes. Windows calls an access list a *DACL*, and stores it with the owner in a
+//! *security descriptor*.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -21,12 +22,15 @@ use super::{
     xdg_data_home,
 };
 
+// Access rights. `READ_CONTROL` allows reading the security descriptor, and `WRITE_DAC` changing the access list.
+const NO_EXTRA_ACCESS: u32 = 0;
 const FILE_READ_ATTRIBUTES: u32 = 0x80;
 const FILE_WRITE_ATTRIBUTES: u32 = 0x100;
 const READ_CONTROL: u32 = 0x2_0000;
 const WRITE_DAC: u32 = 0x4_0000;
 const GENERIC_WRITE: u32 = 0x4000_0000;
 const GENERIC_READ: u32 = 0x8000_0000;
+
 const FILE_SHARE_DELETE: u32 = 0x4;
 const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x200_0000;
 
@@ -43,12 +47,13 @@ const RETRY_DELAYS_MS: [u64; 8] = [1, 5, 15, 30, 60, 125, 250, 500];
 /// Creating a directory and restricting it are two steps. An existing directory that is still empty is restricted too,
 /// because the process that created it may not have reached the second step.
 pub fn create_private_directories(path: &Path) -> io::Result<()> {
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists()) {
+    let missing_parent = path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists());
+    if let Some(parent) = missing_parent {
         create_private_directories(parent)?;
     }
     fs::create_dir_all(path)?;
     if fs::read_dir(path)?.next().is_none() {
-        // As on Unix, callers that depend on privacy check the result.
+        // A failure is ignored. As on Unix, callers that depend on privacy check the directory's mode afterward.
         let _ = restrict_directory(path);
     }
     Ok(())
@@ -76,24 +81,26 @@ pub fn create_private_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// A missing file is created, closed and opened again, because the handle from [`create_private_file`] would keep other
-/// processes from opening it.
 pub fn open_private_file(path: &Path) -> io::Result<File> {
-    retry_while_in_use(|| {
-        loop {
-            match OpenOptions::new().read(true).write(true).open(path) {
-                // Create a missing file below. A dangling link can be neither opened nor created, so it would loop
-                // forever.
-                Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {}
-                result => return result,
-            }
-            if let Err(error) = create_private_file(path)
-                && error.kind() != ErrorKind::AlreadyExists
-            {
-                return Err(error);
-            }
+    retry_while_in_use(|| open_or_create_private_file(path))
+}
+
+fn open_or_create_private_file(path: &Path) -> io::Result<File> {
+    loop {
+        let opened = OpenOptions::new().read(true).write(true).open(path);
+        let is_missing = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        // A dangling link can be neither opened nor created, so trying again would loop forever.
+        if !is_missing || path.is_symlink() {
+            return opened;
         }
-    })
+        match create_private_file(path) {
+            // This handle would keep other processes from opening the file. Close it, and open the file again.
+            Ok(exclusive_handle) => drop(exclusive_handle),
+            // Another process created the file first.
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 pub fn restrict_directory(path: &Path) -> io::Result<()> {
@@ -106,15 +113,16 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 
 fn set_file_mode(file: &mut File, mode: u32) -> io::Result<()> {
     let list = sddl::access_list(&current_user()?, mode, file.metadata()?.is_dir());
-    set_file_access_list(file, &list, mode)
+    apply_access_list(file, &list, mode)
 }
 
 /// Sets an access list that corresponds to `mode`.
-fn set_file_access_list(file: &mut File, list: &str, mode: u32) -> io::Result<()> {
-    set_access_list(file, SE_FILE_OBJECT, list)?;
-    // Wine adds the parent's entries even to a protected list, unless the handle is treated as a kernel object.
+fn apply_access_list(file: &mut File, list: &str, mode: u32) -> io::Result<()> {
+    write_dacl(file, SE_FILE_OBJECT, list)?;
+    // Under Wine, the file may still not be private, because Wine adds the parent's entries even to a list that forbids
+    // inheritance. It does not add them if the handle is treated as a kernel object.
     if is_private_mode(mode) && !is_private_mode(file_mode(file)?) {
-        let _ = set_access_list(file, SE_KERNEL_OBJECT, list);
+        let _ = write_dacl(file, SE_KERNEL_OBJECT, list);
     }
     Ok(())
 }
@@ -169,18 +177,23 @@ pub fn ownership_hint(path: &Path) -> Option<String> {
 }
 
 pub fn copy_permissions(source: &Path, _file: &File, path: &Path) -> io::Result<()> {
-    let access_list = |path| read_descriptor(&open_with_access(path, READ_CONTROL)?, SecurityInformation::Dacl);
-    let Ok(old) = access_list(source) else { return Ok(()) };
-    // Usually both files inherit the same list, and a network share may not allow setting one.
-    if !sddl::has_access_list(&old) || access_list(path)? == old {
+    let Ok(source_list) = read_dacl(source) else { return Ok(()) };
+    // A network share may not allow setting a list, so set one only if necessary. Usually both files inherit the same.
+    if !sddl::has_access_list(&source_list) || read_dacl(path)? == source_list {
         return Ok(());
     }
     let mut file = open_with_access(path, READ_CONTROL | WRITE_DAC)?;
-    set_file_access_list(&mut file, &old, path_mode(source)?)
+    apply_access_list(&mut file, &source_list, path_mode(source)?)
+}
+
+fn read_dacl(path: &Path) -> io::Result<String> {
+    let file = open_with_access(path, READ_CONTROL)?;
+    read_descriptor(&file, SecurityInformation::Dacl)
 }
 
 /// Returns this process's user as SDDL writes it, which is an alias for some built-in accounts.
 fn current_user() -> io::Result<String> {
+    // Build a descriptor with the user as its owner (`O:`). Windows substitutes the alias when it converts that to text.
     let descriptor: LocalBox<SecurityDescriptor> = format!("O:{}", current_process_sid()?).parse()?;
     Ok(to_sddl(&descriptor, SecurityInformation::Owner)?.trim_start_matches("O:").to_owned())
 }
@@ -189,7 +202,8 @@ fn current_user() -> io::Result<String> {
 fn read_descriptor(file: &File, information: SecurityInformation) -> io::Result<String> {
     match wrappers::GetSecurityInfo(file, SE_FILE_OBJECT, information) {
         Err(error) if is_unsupported(&error) => Ok(String::new()),
-        descriptor => to_sddl(&*descriptor?, information),
+        Err(error) => Err(error),
+        Ok(descriptor) => to_sddl(&descriptor, information),
     }
 }
 
@@ -199,7 +213,7 @@ fn to_sddl(descriptor: &SecurityDescriptor, information: SecurityInformation) ->
 }
 
 /// Does nothing on a file system without access lists.
-fn set_access_list(file: &mut File, object_type: SeObjectType, list: &str) -> io::Result<()> {
+fn write_dacl(file: &mut File, object_type: SeObjectType, list: &str) -> io::Result<()> {
     let descriptor: LocalBox<SecurityDescriptor> = list.parse()?;
     // `D:P` starts a protected list, which inherits no entries from the parent directory.
     let inheritance =
@@ -213,8 +227,7 @@ fn set_access_list(file: &mut File, object_type: SeObjectType, list: &str) -> io
 }
 
 pub fn file_id(path: &Path) -> io::Result<FileId> {
-    // Reading attributes needs no additional access rights, hence the 0 here and in `file_version`.
-    open_file_id(&open_with_access(path, 0)?)
+    open_file_id(&open_with_access(path, NO_EXTRA_ACCESS)?)
 }
 
 pub fn open_file_id(file: &File) -> io::Result<FileId> {
@@ -223,7 +236,7 @@ pub fn open_file_id(file: &File) -> io::Result<FileId> {
 }
 
 pub fn file_version(path: &Path) -> io::Result<FileVersion> {
-    let file = open_with_access(path, 0)?;
+    let file = open_with_access(path, NO_EXTRA_ACCESS)?;
     let metadata = file.metadata()?;
     Ok(FileVersion { id: open_file_id(&file)?, bytes: metadata.len(), changed_at: metadata.last_write_time().into() })
 }
@@ -272,7 +285,8 @@ pub fn sync_data(file: &File) -> io::Result<()> {
 pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
     match open_with_access(path, GENERIC_WRITE).and_then(|directory| directory.sync_all()) {
         Err(error) if is_unsupported(&error) => Ok(false),
-        // The sync is skipped, but `false` is reserved for file systems that cannot sync directories at all.
+        // A directory that is in use is not synced. The result is still `true`, because it only says whether the file
+        // system supports syncing directories.
         Err(error) if is_in_use(&error) => Ok(true),
         result => result.map(|()| true),
     }
@@ -303,9 +317,9 @@ pub fn exchange(_first: &Path, _second: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Creates a junction, because symbolic links need a privilege. The replacement is not atomic.
+/// Creates a junction (a directory link), because symbolic links need a privilege. The replacement is not atomic.
 pub fn link_directory(target: &Path, link: &Path) -> io::Result<()> {
-    // Removes a junction, but neither its target nor a directory with contents.
+    // Remove the previous junction, if any. This deletes neither a junction's target nor a directory with contents.
     let _ = fs::remove_dir(link);
     let result = junction::create(link.with_file_name(target), link);
     if result.is_err() {

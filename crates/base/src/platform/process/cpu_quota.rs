@@ -23,7 +23,7 @@ fn read_quota(read: &dyn Fn(&Path) -> Option<String>) -> Option<CpuQuota> {
     let memberships = read(Path::new("/proc/self/cgroup"))?;
     let mut quotas = Vec::new();
     for (mount_point, group) in memberships.lines().filter_map(parse_membership) {
-        // The ancestors include the mount point itself, where a container may have its own group.
+        // The last ancestor is the mount point itself. Inside a container, that may be the container's own group.
         for ancestor in Path::new(group).ancestors() {
             let directory = Path::new(mount_point).join(ancestor);
             if let Some(quota) = read_group_quota(&directory, read) {
@@ -51,21 +51,21 @@ fn parse_membership(line: &str) -> Option<(&'static str, &str)> {
 
 /// Returns the quota of the group in `directory`, if it has one.
 fn read_group_quota(directory: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Option<CpuQuota> {
-    let read_file = |name| read(&directory.join(name));
+    let read_group_file = |name| read(&directory.join(name));
     // cgroup v2 has `QUOTA PERIOD` in one file, and v1 has a file for each.
-    let limit = match read_file("cpu.max") {
-        Some(limit) => limit,
-        None => read_file("cpu.cfs_quota_us")? + " " + &read_file("cpu.cfs_period_us")?,
+    let quota_and_period = match read_group_file("cpu.max") {
+        Some(text) => text,
+        None => read_group_file("cpu.cfs_quota_us")? + " " + &read_group_file("cpu.cfs_period_us")?,
     };
-    let mut fields = limit.split_whitespace();
-    // Without a quota, the first field is `max` or -1, which does not parse.
+    let mut fields = quota_and_period.split_whitespace();
+    // Without a quota, the first field is `max` or -1, which fails to parse as a `u64`, so the result is `None`.
     let quota_micros: u64 = fields.next()?.parse().ok()?;
     let period_micros: u64 = fields.next()?.parse().ok()?;
     if quota_micros == 0 || period_micros == 0 {
         return None;
     }
 
-    let statistics = read_file("cpu.stat")?;
+    let statistics = read_group_file("cpu.stat")?;
     let throttled_periods = statistics.lines().find_map(|line| line.strip_prefix("nr_throttled ")?.parse().ok())?;
     Some(CpuQuota {
         cores: quota_micros as f64 / period_micros as f64,

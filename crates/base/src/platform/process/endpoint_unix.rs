@@ -15,7 +15,7 @@ use crate::platform::fs::{FileId, file_id};
 pub struct LocalListener {
     listener: UnixListener,
     path: PathBuf,
-    id: FileId,
+    socket_file_id: FileId,
 }
 
 impl LocalListener {
@@ -27,7 +27,7 @@ impl LocalListener {
             _ => {}
         }
         let listener = UnixListener::bind(&ShortPath::new(path)?.path)?;
-        Ok(LocalListener { listener, path: path.to_owned(), id: file_id(path)? })
+        Ok(LocalListener { listener, path: path.to_owned(), socket_file_id: file_id(path)? })
     }
 
     /// Waits for the next connection.
@@ -40,7 +40,7 @@ impl LocalListener {
 impl Drop for LocalListener {
     fn drop(&mut self) {
         // If the directory was deleted, the path may belong to another listener by now.
-        if file_id(&self.path).is_ok_and(|id| id == self.id) {
+        if file_id(&self.path).is_ok_and(|id| id == self.socket_file_id) {
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -55,9 +55,9 @@ pub async fn connect_local(path: &Path) -> io::Result<impl AsyncRead + AsyncWrit
 /// A short alias for a path, valid until dropped. A socket address holds only 103 bytes on macOS and 107 on Linux.
 struct ShortPath {
     path: PathBuf,
-    /// Keeps the descriptor open if `path` leads through `/proc/self/fd`.
+    /// On Linux, `path` leads through this directory's entry in `/proc/self/fd`, so the directory must stay open.
     _directory: Option<File>,
-    /// The temporary symbolic link that `path` leads through otherwise.
+    /// The temporary symbolic link that `path` leads through on macOS. Dropping the alias removes it.
     link: Option<PathBuf>,
 }
 

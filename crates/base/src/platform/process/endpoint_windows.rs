@@ -1,5 +1,5 @@
-//! A local endpoint on Windows: a named pipe, whose name is stored in a file. `endpoint_unix.rs` documents the
-//! interface.
+//! A local endpoint on Windows: a named pipe, whose name contains an ID that clients read from a file.
+//! `endpoint_unix.rs` documents the interface.
 //!
 //! Only the pipe's creator and administrators may write to it, and remote clients are rejected. The name is random so
 //! that another user cannot create the pipe first.
@@ -23,8 +23,8 @@ const MAX_BUSY_RETRIES: u32 = 500;
 
 #[derive(Debug)]
 pub struct LocalListener {
-    /// The file that names the pipe. Windows deletes it even if this process is killed. A stale file would direct
-    /// clients to a pipe name that another user could claim.
+    /// The file with the pipe's ID. Windows deletes it when this handle closes, even if the process is killed. That
+    /// matters because a stale file would direct clients to a pipe name that another user could claim.
     _id_file: File,
     name: String,
     /// The pipe instance for the next client.

@@ -14,8 +14,8 @@ pub fn set_batch_scheduling(added_niceness: i32) {
     let niceness = (current_niceness + added_niceness).min(MAX_NICENESS);
 
     let policy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Batch);
-    // Only the policy is wanted from this call, but the library always sets a priority afterward. `Max` is harmless: an
-    // unprivileged user is denied it and keeps the current niceness, and root's is corrected by the next call.
+    // The library cannot set a policy alone: it always sets a priority next. `Max` is a harmless placeholder. For
+    // an unprivileged user, that second step fails and changes nothing. For root, the call below overwrites it.
     let _ = set_thread_priority_and_policy(thread_native_id(), ThreadPriority::Max, policy);
     if let Err(error) = rustix::process::setpriority_process(None, niceness) {
         verbose!("cannot set thread niceness: {error}");
@@ -29,7 +29,7 @@ pub fn peak_memory_bytes() -> Option<u64> {
 }
 
 /// Returns whether this process is meant to outlive its terminal, as under `nohup`. Call this before listening for
-/// SIGHUP.
+/// SIGHUP, because a signal with a handler no longer counts as ignored.
 pub fn ignores_hangup() -> bool {
     /// The lowest bit of a signal mask stands for signal 1, SIGHUP.
     const SIGHUP_BIT: u128 = 1;

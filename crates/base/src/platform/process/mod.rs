@@ -36,16 +36,18 @@ pub fn peak_memory_bytes() -> Option<u64> {
     None
 }
 
-/// Returns whether this process is meant to outlive its terminal. Only Linux reports which signals are ignored. Other
-/// systems take redirected output as the sign, because `nohup` always redirects it.
+/// Returns whether this process is meant to outlive its terminal. Only Linux reports which signals are ignored. On other
+/// systems, this assumes `nohup` if the output is redirected, because `nohup` always redirects it.
 #[cfg(not(target_os = "linux"))]
 pub fn ignores_hangup() -> bool {
     use std::io::IsTerminal;
     !std::io::stdout().is_terminal() && !std::io::stderr().is_terminal()
 }
 
-/// Returns the total idle time of all cores. Other systems use the `sysinfo` crate for this, but on Windows it reads
-/// the performance counters, which may be disabled, and which crash under Wine.
+/// Returns the total idle time of all cores.
+///
+/// Other systems get it from the `sysinfo` crate. On Windows, that crate reads the performance counters, which may be
+/// disabled and which crash under Wine, so this function asks the system directly.
 #[cfg(windows)]
 pub fn system_idle_time() -> Option<Duration> {
     let (idle, ..) = winsafe::GetSystemTimes().ok()?;

@@ -100,7 +100,8 @@ pub fn raise_open_file_limit() -> u64 {
     open_file_limit()
 }
 
-/// The hard limit is usually unlimited on macOS, where the kernel enforces `kern.maxfilesperproc` instead.
+/// Returns `kern.maxfilesperproc` on macOS, and `u64::MAX` elsewhere. macOS enforces this limit even if `getrlimit`
+/// reports none, as it usually does for the hard limit.
 fn kernel_open_file_limit() -> u64 {
     /// The limit that every version of macOS accepts.
     const OPEN_MAX: u64 = 10_240;

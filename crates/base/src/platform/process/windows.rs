@@ -15,7 +15,7 @@ use winsafe::{CreateProcess, STARTUPINFO, co};
 
 use super::SignalKind;
 
-/// Never shown, because there is no limit.
+/// Never shown, because Windows has no open file limit.
 pub const OPEN_FILE_LIMIT_SETTING: &str = "the handle limit";
 
 #[derive(Debug)]
@@ -68,7 +68,8 @@ pub struct Daemon(CloseHandlePiGuard);
 
 impl Daemon {
     /// Calls `CreateProcess` directly, so that the daemon inherits no handle, not even the log. `Command` would pass on
-    /// every inheritable handle. If this process's output goes to a pipe, its reader would then never see EOF.
+    /// every inheritable handle. If this process's output goes to a pipe, the daemon would then hold that pipe open, and
+    /// its reader would never see EOF.
     pub fn spawn(program: &Path, arguments: &[OsString], _log: File) -> io::Result<Daemon> {
         let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsString::as_os_str));
         let quoted_words: Option<Vec<String>> = words.map(|word| word.to_str().map(quote_argument)).collect();
