@@ -11,31 +11,40 @@ const SMALL_REQUEST_BYTES: usize = 64 << 10;
 /// a new one, so return finished buffers with [`BufferPool::recycle`].
 #[derive(Debug)]
 pub struct BufferPool {
-    /// This pool's idle buffers, or `None` if this is a handle to the [`process_pool`].
-    own_buffers: Option<FreeList>,
-    /// The limit on the total capacity of `own_buffers`. Unused for the process pool, which has a separate limit.
-    max_bytes: usize,
+    storage: Storage,
+}
+
+/// Where a pool stores its idle buffers.
+#[derive(Debug)]
+enum Storage {
+    /// In its own list, whose total capacity is at most `max_bytes`.
+    Local { free_list: FreeList, max_bytes: usize },
+    /// In the pool that all threads of the process share, which the `buffers` module manages and limits.
+    ProcessWide,
 }
 
 /// Returns a handle to the pool that all threads of the process share.
 pub const fn process_pool() -> BufferPool {
-    BufferPool { own_buffers: None, max_bytes: 0 }
+    BufferPool { storage: Storage::ProcessWide }
 }
 
 impl BufferPool {
     /// Creates a pool that retains at most `max_bytes` bytes while idle. Zero disables pooling.
     pub const fn new(max_bytes: usize) -> Self {
-        BufferPool { own_buffers: Some(FreeList::new()), max_bytes }
+        BufferPool { storage: Storage::Local { free_list: FreeList::new(), max_bytes } }
     }
 
-    /// Returns the total capacity of the pooled buffers.
+    /// Returns the total capacity of the pooled buffers, or 0 for a handle to the [`process_pool`].
     pub fn pooled_bytes(&self) -> usize {
-        self.own_buffers.as_ref().map_or(0, FreeList::bytes)
+        match &self.storage {
+            Storage::Local { free_list, .. } => free_list.bytes(),
+            Storage::ProcessWide => 0,
+        }
     }
 
     /// Returns a buffer of exactly `length` bytes **with unspecified contents**, possibly left by an earlier job.
     pub(crate) fn take(&mut self, length: usize) -> Vec<u8> {
-        // The OS zeroes new pages lazily, on first access.
+        // Asking for zeros in a new buffer costs nothing extra, because the OS zeroes new pages on first access anyway.
         let mut buffer = self.take_recycled(length).unwrap_or_else(|| vec![0; length]);
         buffer.resize(length, 0);
         buffer
@@ -56,30 +65,39 @@ impl BufferPool {
     }
 
     fn take_recycled(&mut self, capacity: usize) -> Option<Vec<u8>> {
-        let Some(own_buffers) = &mut self.own_buffers else { return buffers::take(capacity) };
-        // Taking the smallest buffer that fits gives each step of a repeated job the buffer that it had before.
-        // Otherwise buffers would shrink and grow again, and the part that grows has to be zeroed.
-        let smallest_capacity = own_buffers.best_fit(capacity)?;
-        // Skip greatly oversized buffers. The caller may hold the result for long, and a larger job may need them.
-        let max_capacity = capacity.max(SMALL_REQUEST_BYTES).saturating_mul(MAX_OVERSIZE_FACTOR);
-        if smallest_capacity > max_capacity {
-            return None;
+        match &mut self.storage {
+            Storage::Local { free_list, .. } => take_best_fit(free_list, capacity),
+            Storage::ProcessWide => buffers::take(capacity),
         }
-        // `take` expects a range of capacities. Only the best fit lies in this one.
-        own_buffers.take(capacity, smallest_capacity)
     }
 
     /// Returns a buffer to the pool. A full pool drops its least recently used buffers.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
-        let Some(own_buffers) = &mut self.own_buffers else {
-            buffers::recycle(buffer);
-            return;
-        };
-        if (1..=self.max_bytes).contains(&buffer.capacity()) {
-            own_buffers.put(buffer);
-            own_buffers.shrink_to(self.max_bytes);
+        match &mut self.storage {
+            Storage::Local { free_list, max_bytes } => {
+                if buffer.capacity() > 0 && buffer.capacity() <= *max_bytes {
+                    free_list.put(buffer);
+                    free_list.shrink_to(*max_bytes);
+                }
+            }
+            Storage::ProcessWide => {
+                buffers::recycle(buffer);
+            }
         }
     }
+}
+
+/// Takes the smallest buffer that is large enough. Each step of a repeated job thus gets the buffer that it had before,
+/// which already has the right length. Another buffer might have to be extended with zeros, which takes time.
+fn take_best_fit(free_list: &mut FreeList, min_capacity: usize) -> Option<Vec<u8>> {
+    let best_capacity = free_list.best_fit(min_capacity)?;
+    // Skip greatly oversized buffers. The caller may hold the result for long, and a larger job may need them.
+    let max_capacity = min_capacity.max(SMALL_REQUEST_BYTES).saturating_mul(MAX_OVERSIZE_FACTOR);
+    if best_capacity > max_capacity {
+        return None;
+    }
+    // `take` expects a range of capacities. Only the best fit lies in this one.
+    free_list.take(min_capacity, best_capacity)
 }
 
 impl Default for BufferPool {

@@ -1,4 +1,7 @@
 //! The supported widths of sealed images, and the locator that marks their data area.
+//!
+//! A sealed (encrypted) image shows a banner above the *data area*, the rows whose pixels carry the data. The *locator*
+//! is hidden in the first pixels. It gives the banner's height, and therefore the start of the data area.
 
 /// Supported widths of sealed images, in pixels. Each is about √2 times the previous one, and a multiple of 16 so that
 /// a row divides into eight-byte groups.

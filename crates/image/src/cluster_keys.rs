@@ -34,8 +34,8 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
-/// A cluster's keys. The current key seals new images, old keys can still unseal, and retired keys are known only by
-/// ID.
+/// A cluster's keys. The current key seals (encrypts) new images, old keys can still unseal, and retired keys are known
+/// only by ID.
 #[derive(Clone, Debug)]
 pub struct KeyRing {
     current: ClusterKey,
@@ -47,7 +47,8 @@ impl KeyRing {
     /// Creates a key ring. A key listed in `retired` is unusable, even if it is also passed as the current key or an
     /// old key.
     pub fn new(current: ClusterKey, old: impl IntoIterator<Item = ClusterKey>, retired: BTreeSet<KeyId>) -> KeyRing {
-        let old = old.into_iter().map(|key| (key.id(), key)).filter(|(id, _)| !retired.contains(id)).collect();
+        let old_with_ids = old.into_iter().map(|key| (key.id(), key));
+        let old = old_with_ids.filter(|(id, _)| !retired.contains(id)).collect();
         KeyRing { current, old, retired }
     }
 

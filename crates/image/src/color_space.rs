@@ -13,7 +13,8 @@ const SRGB_PRIMARIES: [u16; 4] = [1, 2, 5, 6];
 /// BT.709, unspecified, gamma 2.2, BT.601, sRGB, and BT.2020's two standard-range curves.
 const SRGB_TRANSFER_FUNCTIONS: [u16; 7] = [1, 2, 4, 6, 13, 14, 15];
 
-/// Whether the file's colors differ from sRGB in a way that its ICC profile, if any, does not preserve.
+/// Whether the file has code points that it needs: without them, its colors would change, even if its ICC profile
+/// were preserved.
 pub fn has_color_code_points(file: &[u8]) -> bool {
     match ImageFileFormat::detect(file) {
         Some(ImageFileFormat::Png) => png_needs_code_points(file),
@@ -53,7 +54,8 @@ fn heif_needs_code_points(file: &[u8]) -> bool {
 
 /// Whether the colors would change without these code points.
 fn needs_code_points(primaries: u16, transfer_function: u16, has_profile: bool) -> bool {
-    // A profile can describe wider primaries, but only approximate an HDR transfer function.
+    // An ICC profile can describe any primaries, so it replaces that code point. It cannot replace the other one,
+    // because it only approximates an HDR transfer function.
     let loses_primaries = !has_profile && !SRGB_PRIMARIES.contains(&primaries);
     let loses_transfer_function = !SRGB_TRANSFER_FUNCTIONS.contains(&transfer_function);
     loses_primaries || loses_transfer_function

@@ -1,6 +1,6 @@
 //! Decodes images into samples using third-party decoders. See the [`crate`] documentation for the conversion rules.
 //!
-//! A *sample* is the value of one channel of one pixel. A `probe` is what [`crate::probe`] read from the file's header.
+//! A *sample* is the value of one channel of one pixel. `probed` is what [`crate::probe`] read from the file's header.
 //! Each decoder parses that header again, and must agree on the size before the samples are allocated.
 
 use std::borrow::Cow;
@@ -31,7 +31,8 @@ const FIXED_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A decoded image.
 #[derive(Debug)]
 pub(crate) struct DecodedImage {
-    /// The PNG header that describes the samples: dimensions, color type, bit depth and color space.
+    /// The dimensions, color type, bit depth and color space of the samples. The `png` crate's type is used for every
+    /// input format.
     pub info: Info<'static>,
     /// Tightly packed rows, top to bottom. 16-bit samples are big-endian.
     pub samples: Vec<u8>,
@@ -60,17 +61,17 @@ impl DecodedImage {
 }
 
 /// Returns an upper bound on the memory needed to decode, orient and encode an image, in bytes. Uses only the header.
-pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
-    let pixels = u64::from(probe.width) * u64::from(probe.height);
+pub(crate) fn estimate_memory(probed: &ImageInfo, file_bytes: usize) -> u64 {
+    let pixels = u64::from(probed.width) * u64::from(probed.height);
     // Encoding needs three buffers: the samples, the compressed data and the output file. Rotating needs only two.
-    let buffer_bytes = probe.decoded_bytes() * 3;
-    let decoder_bytes = match probe.format {
+    let buffer_bytes = probed.decoded_bytes() * 3;
+    let decoder_bytes = match probed.format {
         // The decoder buffers at most two rows, at up to 8 bytes per pixel.
-        ImageFileFormat::Png => u64::from(probe.width) * 16,
+        ImageFileFormat::Png => u64::from(probed.width) * 16,
         // Progressive decoding buffers all coefficients, 16 bits each.
-        ImageFileFormat::Jpeg if probe.interlaced => pixels * 2 * u64::from(probe.channels),
+        ImageFileFormat::Jpeg if probed.interlaced => pixels * 2 * u64::from(probed.channels),
         // Sequential decoding buffers only a strip of rows.
-        ImageFileFormat::Jpeg => u64::from(probe.width) * 256,
+        ImageFileFormat::Jpeg => u64::from(probed.width) * 256,
         // For WebP, allow for an RGBA frame and two copies of the file.
         _ => pixels * 4 + 2 * file_bytes as u64,
     };
@@ -84,29 +85,32 @@ pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
 /// triggered.
 pub(crate) fn decode(
     file: &[u8],
-    probe: &ImageInfo,
+    probed: &ImageInfo,
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
 ) -> Result<DecodedImage, ImageError> {
-    let (decoded, orientation) = decode_unoriented(file, probe, limits, scratch)?;
+    let (decoded, orientation) = decode_unoriented(file, probed, limits, pool)?;
     Ok(apply_orientation(decoded, orientation))
 }
 
 /// Like [`decode`], but returns the orientation instead of applying it.
 pub(crate) fn decode_unoriented(
     file: &[u8],
-    probe: &ImageInfo,
+    probed: &ImageInfo,
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
     // `AssertUnwindSafe` is sound here: the only effect of a panic is that the pool loses a buffer.
-    let decoded = catch_unwind(AssertUnwindSafe(|| match probe.format {
-        ImageFileFormat::Png => decode_png(file, probe, scratch),
-        ImageFileFormat::Jpeg => decode_jpeg(file, probe, limits, scratch),
-        ImageFileFormat::WebP => decode_webp(file, probe, limits, scratch),
+    let result_or_panic = catch_unwind(AssertUnwindSafe(|| match probed.format {
+        ImageFileFormat::Png => decode_png(file, probed, pool),
+        ImageFileFormat::Jpeg => decode_jpeg(file, probed, limits, pool),
+        ImageFileFormat::WebP => decode_webp(file, probed, limits, pool),
         format => Err(ImageError::NotDecoded { format }),
     }));
-    decoded.unwrap_or_else(|_| Err(corruption_error(probe.format, &"decoder panicked")))
+    match result_or_panic {
+        Ok(result) => result,
+        Err(_panic) => Err(corruption_error(probed.format, &"decoder panicked")),
+    }
 }
 
 pub(crate) fn corruption_error(format: ImageFileFormat, reason: &dyn std::fmt::Display) -> ImageError {
@@ -125,30 +129,30 @@ pub(crate) fn png_decoder(file: &[u8]) -> png::Decoder<Cursor<&[u8]>> {
 
 fn decode_png(
     file: &[u8],
-    probe: &ImageInfo,
-    scratch: &mut BufferPool,
+    probed: &ImageInfo,
+    pool: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
     let to_error = |error: png::DecodingError| corruption_error(ImageFileFormat::Png, &error);
     let mut reader = png_decoder(file).read_info().map_err(to_error)?;
     let (color_type, bit_depth) = reader.output_color_type();
 
-    let header = reader.info();
-    let mut info = Info::with_size(probe.width, probe.height);
+    let source_info = reader.info();
+    let mut info = Info::with_size(probed.width, probed.height);
     info.color_type = color_type;
     info.bit_depth = bit_depth;
-    info.pixel_dims = header.pixel_dims;
-    info.source_gamma = header.gama_chunk;
-    info.source_chromaticities = header.chrm_chunk;
-    info.coding_independent_code_points = header.coding_independent_code_points;
-    info.icc_profile = compatible_profile(header.icc_profile.clone(), color_type);
+    info.pixel_dims = source_info.pixel_dims;
+    info.source_gamma = source_info.gama_chunk;
+    info.source_chromaticities = source_info.chrm_chunk;
+    info.coding_independent_code_points = source_info.coding_independent_code_points;
+    info.icc_profile = compatible_profile(source_info.icc_profile.clone(), color_type);
     // A PNG may have an ICC profile or `sRGB`, but not both. Prefer the more specific profile.
-    info.srgb = if info.icc_profile.is_some() { None } else { header.srgb };
+    info.srgb = if info.icc_profile.is_some() { None } else { source_info.srgb };
 
-    let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
+    let expected_len = probed.width as usize * probed.height as usize * info.bytes_per_pixel();
     if reader.output_buffer_size() != Some(expected_len) {
         return Err(corruption_error(ImageFileFormat::Png, &"inconsistent header"));
     }
-    let mut samples = scratch.take_zeroed(expected_len);
+    let mut samples = pool.take_zeroed(expected_len);
     reader.next_frame(&mut samples).map_err(to_error)?;
 
     let exif = PngChunkIter::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
@@ -158,11 +162,11 @@ fn decode_png(
 
 fn decode_jpeg(
     file: &[u8],
-    probe: &ImageInfo,
+    probed: &ImageInfo,
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
-    let is_gray = probe.channels == 1;
+    let is_gray = probed.channels == 1;
     let color_space = if is_gray { ColorSpace::Luma } else { ColorSpace::RGB };
     let color_type = if is_gray { ColorType::Grayscale } else { ColorType::Rgb };
     let max_side = limits.side as usize;
@@ -172,15 +176,15 @@ fn decode_jpeg(
     let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
     decoder.decode_headers().map_err(jpeg_error)?;
 
-    let mut info = Info::with_size(probe.width, probe.height);
+    let mut info = Info::with_size(probed.width, probed.height);
     info.color_type = color_type;
-    let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
+    let expected_len = probed.width as usize * probed.height as usize * info.bytes_per_pixel();
     if decoder.output_buffer_size() != Some(expected_len) {
         return Err(corruption_error(ImageFileFormat::Jpeg, &"inconsistent header"));
     }
     info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
-    let mut samples = scratch.take_zeroed(expected_len);
+    let mut samples = pool.take_zeroed(expected_len);
     decoder.decode_into(&mut samples).map_err(jpeg_error)?;
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
@@ -192,9 +196,9 @@ fn jpeg_error(error: DecodeErrors) -> ImageError {
 
 fn decode_webp(
     file: &[u8],
-    probe: &ImageInfo,
+    probed: &ImageInfo,
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
     let to_error = |error: image::ImageError| corruption_error(ImageFileFormat::WebP, &error);
     let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(to_error)?;
@@ -203,12 +207,12 @@ fn decode_webp(
     decoder_limits.max_image_height = Some(limits.side);
     // The allocation limit depends only on the image's header, not on the size of the file.
     let counted_file_bytes = 0;
-    decoder_limits.max_alloc = Some(estimate_memory(probe, counted_file_bytes));
+    decoder_limits.max_alloc = Some(estimate_memory(probed, counted_file_bytes));
     decoder.set_limits(decoder_limits).map_err(to_error)?;
 
     let color_type = if decoder.color_type().has_alpha() { ColorType::Rgba } else { ColorType::Rgb };
-    let expected_len = u64::from(probe.width) * u64::from(probe.height) * color_type.samples() as u64;
-    if decoder.dimensions() != (probe.width, probe.height) || decoder.total_bytes() != expected_len {
+    let expected_len = u64::from(probed.width) * u64::from(probed.height) * color_type.samples() as u64;
+    if decoder.dimensions() != (probed.width, probed.height) || decoder.total_bytes() != expected_len {
         return Err(corruption_error(ImageFileFormat::WebP, &"inconsistent header"));
     }
 
@@ -217,9 +221,9 @@ fn decode_webp(
         None => Orientation::NoTransforms,
     };
     let profile = decoder.icc_profile().ok().flatten();
-    let mut samples = scratch.take_zeroed(expected_len as usize);
+    let mut samples = pool.take_zeroed(expected_len as usize);
     decoder.read_image(&mut samples).map_err(to_error)?;
-    let mut info = Info::with_size(probe.width, probe.height);
+    let mut info = Info::with_size(probed.width, probed.height);
     info.color_type = color_type;
     info.icc_profile = compatible_profile(profile.map(Cow::Owned), color_type);
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))

@@ -116,11 +116,11 @@ impl ImageError {
                 problem.need = Some(need_bytes);
                 problem.have = Some(have_bytes);
             }
-            // In these variants, `have` is the input's size. In the response, `have` is the space available for it.
-            ImageError::TooLarge { have: needed_bytes, limit: available_bytes, .. }
-            | ImageError::LabelTooLong { have: needed_bytes, limit: available_bytes } => {
-                problem.need = Some(needed_bytes);
-                problem.have = Some(available_bytes);
+            // These variants use `have` for the size of the input, which the response reports as `need`.
+            ImageError::TooLarge { have: input_bytes, limit, .. }
+            | ImageError::LabelTooLong { have: input_bytes, limit } => {
+                problem.need = Some(input_bytes);
+                problem.have = Some(limit);
             }
             _ => {}
         }

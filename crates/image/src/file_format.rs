@@ -127,8 +127,8 @@ impl ImageFileFormat {
 
     /// Returns the extension of `name` if it matches this format, and the default extension otherwise.
     pub fn extension(self, name: &str) -> &'static str {
-        let current = name.rsplit_once('.').map_or("", |(_, current)| current);
-        let matching = self.extensions().iter().find(|extension| extension.eq_ignore_ascii_case(current));
+        let extension = name.rsplit_once('.').map_or("", |(_stem, extension)| extension);
+        let matching = self.extensions().iter().find(|known| known.eq_ignore_ascii_case(extension));
         matching.unwrap_or(&self.extensions()[0])
     }
 
@@ -162,11 +162,11 @@ fn has_bitmap_info_header(file: &[u8]) -> bool {
     matches!(file.get(14..18), Some([12..=124, 0, 0, 0]))
 }
 
-/// Detects the format of an ISO base media file from the brands in its first box. Returns `None` for videos, which use
-/// the same container.
+/// Detects the format of an ISO base media file from its *brands*, which are four-character format codes. Such a file
+/// consists of *boxes*, and the first box lists the brands. Returns `None` for videos, which use the same container.
 fn detect_from_brands(file: &[u8]) -> Option<ImageFileFormat> {
     let length = u32::from_be_bytes(*file.first_chunk()?) as usize;
-    // Brands are four-character format codes. They follow the box's length and type.
+    // The brands follow the box's length and type.
     let body = file.get(8..length.min(file.len()))?;
     let (brands, _) = body.as_chunks::<4>();
     for brand in brands {

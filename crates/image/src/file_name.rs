@@ -11,12 +11,12 @@ const MAX_STEM_BYTES: usize = 200;
 /// or bidirectional characters. It is valid on Windows, and its extension matches `content`.
 pub fn safe_file_name(name: &str, content: &[u8]) -> String {
     let name = base_name(name);
-    let (stem, extension) = match name.rsplit_once('.') {
+    let (stem, claimed_extension) = match name.rsplit_once('.') {
         Some((stem, extension)) if is_image_extension(extension) => (stem, extension),
         _ => (name.as_str(), ""),
     };
     let extension = match ImageFileFormat::detect(content) {
-        Some(format) if format.has_extension(extension) => extension,
+        Some(format) if format.has_extension(claimed_extension) => claimed_extension,
         Some(format) => format.extensions()[0],
         None => "bin",
     };
@@ -60,6 +60,7 @@ fn is_windows_device(stem: &str) -> bool {
     let before_first_dot = stem.split('.').next().unwrap_or_default();
     let name = before_first_dot.trim_end_matches(' ').to_ascii_uppercase();
     if let Some(port_number) = name.strip_prefix("COM").or_else(|| name.strip_prefix("LPT")) {
+        // Windows also accepts three superscript digits as port numbers.
         return port_number.chars().count() == 1 && "0123456789¹²³".contains(port_number);
     }
     matches!(name.as_str(), "CON" | "PRN" | "AUX" | "NUL" | "CONIN$" | "CONOUT$")

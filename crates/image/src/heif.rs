@@ -42,7 +42,7 @@ impl<'a> HeifFile<'a> {
     pub fn parse(file: &'a [u8]) -> Option<HeifFile<'a>> {
         let meta_box = find_box(file, 0..file.len(), b"meta")?;
         let meta = MetaBox::parse(file, &meta_box)?;
-        if meta.primary_item.is_some() { Some(HeifFile { file, meta }) } else { None }
+        if meta.primary_item_id.is_some() { Some(HeifFile { file, meta }) } else { None }
     }
 
     /// The width and height of the largest image in the file, before any rotation.
@@ -59,8 +59,10 @@ impl<'a> HeifFile<'a> {
     }
 
     /// Returns the bodies of the primary image's `colr` boxes. Other images, such as an HDR gain map, may have a
-    /// different color space. But a primary image that is a grid of tiles may leave the color to its tiles, so if it has
-    /// no `colr` box, all those in the file are returned.
+    /// different color space.
+    ///
+    /// If the primary image has no such box, returns those of all other images. That is because a grid of tiles may
+    /// declare its color space only on the tiles.
     pub(crate) fn primary_color_boxes(&self) -> Vec<&'a [u8]> {
         let primary_indexes = self.meta.primary_property_indexes(self.file).unwrap_or_default();
         let mut primary = Vec::new();
@@ -89,7 +91,7 @@ impl<'a> HeifFile<'a> {
         self.file
     }
 
-    /// Returns a copy that shows a decoder only the primary image, without its metadata, depth map or gain map.
+    /// Returns a copy in which a decoder sees only the primary image, without its metadata, depth map or gain map.
     ///
     /// The decoder is one of libheif's tools. Given the whole file, it would write one output per image, without saying
     /// which is the primary one. Older libheif versions would also copy the EXIF orientation to pixels that are already
@@ -100,19 +102,25 @@ impl<'a> HeifFile<'a> {
         const MAJOR_BRAND: Range<usize> = 8..12;
 
         let mut copy = self.file.to_vec();
-        // Declare a sequence to be a still image, because older libheif versions reject the major brands of sequences.
+        // The major brand is the first one in `ftyp`. Older libheif versions reject the major brands of sequences, so
+        // replace them with those of still images.
         match self.file.get(TYPE_AND_MAJOR_BRAND) {
             Some(b"ftypavis") => copy[MAJOR_BRAND].copy_from_slice(b"avif"),
             Some(b"ftypmsf1" | b"ftyphevc") => copy[MAJOR_BRAND].copy_from_slice(b"heic"),
             _ => {}
         }
 
-        for item in self.meta.items.iter().filter(|item| Some(item.id) != self.meta.primary_item) {
+        for item in self.meta.items.iter().filter(|item| Some(item.id) != self.meta.primary_item_id) {
             copy[item.flags_offset] |= HIDDEN_FLAG;
         }
 
-        // Disable the references that attach other items, unless decoding the primary image needs them.
-        let Some(iref) = self.meta.child(b"iref") else { return copy };
+        self.disable_unneeded_references(&mut copy);
+        copy
+    }
+
+    /// In a `copy` of the file, disables the references between items that decoding the primary image does not need.
+    fn disable_unneeded_references(&self, copy: &mut [u8]) {
+        let Some(iref) = self.meta.child(b"iref") else { return };
         let has_alpha = self.has_alpha();
         for reference in boxes(self.file, iref.body_after_flags()) {
             let is_needed = match &reference.kind {
@@ -126,7 +134,6 @@ impl<'a> HeifFile<'a> {
                 copy[reference.kind_range()].copy_from_slice(IGNORED_TYPE);
             }
         }
-        copy
     }
 }
 
@@ -196,7 +203,7 @@ pub(crate) struct Item {
 pub(crate) struct MetaBox {
     pub children: Vec<IsoBox>,
     pub items: Vec<Item>,
-    pub primary_item: Option<usize>,
+    pub primary_item_id: Option<usize>,
 }
 
 impl MetaBox {
@@ -205,12 +212,12 @@ impl MetaBox {
             return None;
         }
         let children = boxes(file, meta.body_after_flags()).collect();
-        let mut parsed = MetaBox { children, items: Vec::new(), primary_item: None };
+        let mut parsed = MetaBox { children, items: Vec::new(), primary_item_id: None };
         if let Some(pitm) = parsed.child(b"pitm") {
             let mut reader = FieldReader::new(file, pitm.body.clone());
             let version = reader.read_version()?;
             let id_bytes = if version == 0 { 2 } else { 4 };
-            parsed.primary_item = Some(reader.read_uint(id_bytes)?);
+            parsed.primary_item_id = Some(reader.read_uint(id_bytes)?);
         }
         if let Some(iinf) = parsed.child(b"iinf") {
             let mut reader = FieldReader::new(file, iinf.body.clone());
@@ -256,7 +263,7 @@ impl MetaBox {
             for _ in 0..property_count {
                 indexes.push(reader.read_uint(index_bytes)? & index_mask);
             }
-            if Some(id) == self.primary_item {
+            if Some(id) == self.primary_item_id {
                 return Some(indexes);
             }
         }
@@ -280,7 +287,8 @@ impl MetaBox {
             let id = reader.read_uint(format.id_bytes)?;
             let construction_method =
                 if format.has_construction_method { reader.read_uint(2)? & 0x0f } else { RELATIVE_TO_FILE };
-            let is_in_another_file = reader.read_uint(2)? != 0;
+            let data_reference = reader.read_uint(2)?;
+            let is_in_another_file = data_reference != 0;
             if is_in_another_file {
                 return None;
             }
@@ -289,13 +297,16 @@ impl MetaBox {
                 RELATIVE_TO_IDAT => self.child(b"idat")?.body.clone(),
                 _ => return None,
             };
-            let base = container.start.checked_add(reader.read_uint(format.base_bytes)?)?;
+            let base_offset = reader.read_uint(format.base_offset_bytes)?;
+            let base = container.start.checked_add(base_offset)?;
 
             let extent_count = reader.read_uint(2)?;
             for _ in 0..extent_count {
                 let _index = reader.read_uint(format.index_bytes)?;
-                let start = base.checked_add(reader.read_uint(format.offset_bytes)?)?;
-                let end = start.checked_add(reader.read_uint(format.length_bytes)?)?;
+                let offset = reader.read_uint(format.offset_bytes)?;
+                let start = base.checked_add(offset)?;
+                let length = reader.read_uint(format.length_bytes)?;
+                let end = start.checked_add(length)?;
                 if end > container.end {
                     return None;
                 }
@@ -313,7 +324,7 @@ struct ExtentFormat {
     id_bytes: usize,
     offset_bytes: usize,
     length_bytes: usize,
-    base_bytes: usize,
+    base_offset_bytes: usize,
     index_bytes: usize,
 }
 
@@ -329,7 +340,7 @@ impl ExtentFormat {
             id_bytes: if version < 2 { 2 } else { 4 },
             offset_bytes: (sizes >> 12) & 0x0f,
             length_bytes: (sizes >> 8) & 0x0f,
-            base_bytes: (sizes >> 4) & 0x0f,
+            base_offset_bytes: (sizes >> 4) & 0x0f,
             index_bytes: if version == 0 { 0 } else { sizes & 0x0f },
         };
         // Without a length field, an extent would have no explicit end. That form is not supported.

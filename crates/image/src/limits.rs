@@ -1,4 +1,7 @@
 //! Size limits for images, headers and labels.
+//!
+//! An *original* is the file that a user submits. A *sealed* file is its encrypted form, and a *labeled* file is a copy
+//! with a watermark, the *label*.
 
 use crate::error::ImageError;
 
@@ -8,7 +11,7 @@ pub struct ImageSizeLimits {
     /// Maximum size of an original, in bytes.
     pub original_bytes: u64,
     /// Maximum size of a sealed file, in bytes. Applies to both sealing and unsealing, so anything that can be sealed
-    /// can be unsealed. The stored format is twice the size of the original.
+    /// can be unsealed. An uncompressed sealed file is twice the size of the original.
     pub sealed_bytes: u64,
     /// Maximum number of pixels.
     pub pixels: u64,
@@ -52,10 +55,11 @@ impl ImageSizeLimits {
         ImageSizeLimits { pixels: self.pixels.max(202_000_000), side: self.side.max(65_500), ..self.clone() }
     }
 
-    /// Returns the maximum size of any input or output file. A labeled photo can be nearly as large as its raw samples,
-    /// of which there are up to four per pixel.
+    /// Returns the maximum size of any input or output file.
     pub fn max_file_bytes(&self) -> u64 {
-        self.original_bytes.max(self.sealed_bytes).max(4 * self.pixels)
+        // A labeled photo can be nearly as large as its raw pixels, which take four bytes each in RGBA.
+        let labeled_bytes = 4 * self.pixels;
+        self.original_bytes.max(self.sealed_bytes).max(labeled_bytes)
     }
 
     /// Rejects an original that exceeds the size limit.

@@ -1,7 +1,8 @@
 //! Labels: user names and a quota embedded in the least significant bits of an image. A label is a watermark rather
 //! than a secret, and lossy compression removes it.
 //!
-//! A *sample* is the value of one channel of one pixel. Each color sample of an opaque pixel carries one bit.
+//! A *sample* is the value of one channel of one pixel. The color samples of opaque pixels are *usable*: each carries
+//! one bit.
 
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use png::{Compression, Encoder, EncodingError, Filter, Transformations, chunk};
@@ -28,12 +29,13 @@ const OPAQUE: u8 = 255;
 /// Same as [`probe`], plus [`ImageError::TooLarge`].
 pub fn estimate_label_memory(file: &[u8], limits: &ImageSizeLimits) -> Result<u64, ImageError> {
     limits.check_original(file.len())?;
-    Ok(decode::estimate_memory(&probe(file, limits)?, file.len()))
+    let header = probe(file, limits)?;
+    Ok(decode::estimate_memory(&header, file.len()))
 }
 
 /// Embeds `label` in the least significant bits of an image, and returns the result as a PNG.
 ///
-/// `form` selects whether the PNG is compressed (`Compact`) or not (`Stored`). A labeled image is never encrypted.
+/// `encoding` selects whether the PNG is compressed (`Compact`) or not (`Stored`). A labeled image is never encrypted.
 ///
 /// A 16-bit sample carries its bit in the high byte, which survives a reduction to 8 bits.
 ///
@@ -59,8 +61,8 @@ pub fn label(
     file: &[u8],
     label: &ImageLabel,
     limits: &ImageSizeLimits,
-    form: SealedImageEncoding,
-    scratch: &mut BufferPool,
+    encoding: SealedImageEncoding,
+    pool: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     // An encrypted image keeps its data in the low bits too, so a label would destroy it.
     let is_encrypted = SealedImageReader::parse_native(file, limits).is_some();
@@ -73,19 +75,20 @@ pub fn label(
     if size > limit {
         return Err(ImageError::LabelTooLong { have: size, limit });
     }
-    let probe = probe_still_image(file, limits)?;
+    let header = probe_still_image(file, limits)?;
 
-    // Fail before decoding if the label cannot fit even in a fully opaque image, or if the output would be too large to
-    // read back. The output's size is predictable only if it is uncompressed.
-    check_fits(&json, max_usable_samples(&probe))?;
-    if form == SealedImageEncoding::Stored {
-        limits.check_labeled(probe.decoded_bytes())?;
+    // Fail before decoding if the label cannot fit even in a fully opaque image.
+    check_fits(&json, max_usable_samples(&header))?;
+    // Uncompressed output is as large as the decoded samples, so its size can be checked before decoding too.
+    if encoding == SealedImageEncoding::Stored {
+        limits.check_labeled(header.decoded_bytes())?;
     }
 
-    let mut decoded = decode(file, &probe, limits, scratch)?;
+    let mut decoded = decode(file, &header, limits, pool)?;
     embed(&mut decoded, &json)?;
-    let output = encode_png(&decoded, form, scratch).map_err(|error| decode::corruption_error(probe.format, &error))?;
-    scratch.recycle(decoded.samples);
+    let output =
+        encode_png(&decoded, encoding, pool).map_err(|error| decode::corruption_error(header.format, &error))?;
+    pool.recycle(decoded.samples);
     limits.check_labeled(output.len() as u64)?;
     Ok(output)
 }
@@ -93,8 +96,8 @@ pub fn label(
 /// Encodes the image as a PNG.
 fn encode_png(
     decoded: &DecodedImage,
-    form: SealedImageEncoding,
-    scratch: &mut BufferPool,
+    encoding: SealedImageEncoding,
+    pool: &mut BufferPool,
 ) -> Result<Vec<u8>, EncodingError> {
     // Reserve enough for uncompressed output, which adds a filter byte to each row.
     let filter_bytes = decoded.info.height as usize;
@@ -103,15 +106,15 @@ fn encode_png(
     // This leaves room for an sRGB profile, which takes 3 KB.
     let file_header_bytes = 4096;
     let overhead = filter_bytes + block_header_bytes + file_header_bytes;
-    let mut file = scratch.take_empty(decoded.samples.len() + overhead);
+    let mut file = pool.take_empty(decoded.samples.len() + overhead);
 
     let mut encoder = Encoder::with_info(&mut file, decoded.info.clone())?;
-    encoder.set_compression(match form {
+    encoder.set_compression(match encoding {
         SealedImageEncoding::Compact => Compression::Fastest,
         SealedImageEncoding::Stored => Compression::NoCompression,
     });
-    // This filter predicts each pixel from its left neighbor instead of the row above, which is the default. It is
-    // equally fast, and makes photos one sixth smaller.
+    // This filter predicts each pixel from its left neighbor. It is as fast as the default filter, which uses the row
+    // above, and makes photos one sixth smaller.
     encoder.set_filter(Filter::Sub);
 
     let mut writer = encoder.write_header()?;
@@ -136,20 +139,20 @@ pub fn read_label(png: &[u8], limits: &ImageSizeLimits) -> Result<ImageLabel, Im
     if format != ImageFileFormat::Png {
         return Err(ImageError::NoLabel);
     }
-    let probe = probe(png, limits)?;
-    let mut samples = PngSampleReader::new(png, &probe, limits)?;
+    let header = probe(png, limits)?;
+    let mut reader = PngSampleReader::new(png, &header, limits)?;
 
     let mut length_prefix = [0; LENGTH_PREFIX_BYTES];
-    samples.read(&mut length_prefix)?;
+    reader.read_embedded_bytes(&mut length_prefix)?;
     let length = u32::from_be_bytes(length_prefix);
     // The length is untrusted, so validate it before allocating.
-    let capacity_bytes = max_usable_samples(&probe) / 8;
+    let capacity_bytes = max_usable_samples(&header) / 8;
     let needed_bytes = u64::from(length) + LENGTH_PREFIX_BYTES as u64;
     if length > limits.label_bytes || needed_bytes > capacity_bytes {
         return Err(ImageError::NoLabel);
     }
     let mut json = vec![0; length as usize];
-    samples.read(&mut json)?;
+    reader.read_embedded_bytes(&mut json)?;
     serde_json::from_slice(&json).map_err(|_| ImageError::NoLabel)
 }
 
@@ -175,12 +178,12 @@ pub struct LabelCapacity {
 /// # Errors
 /// Same as [`label()`].
 pub fn capacity(file: &[u8], limits: &ImageSizeLimits) -> Result<LabelCapacity, ImageError> {
-    let probe = probe_still_image(file, limits)?;
+    let header = probe_still_image(file, limits)?;
     let mut no_pooling = BufferPool::new(0);
-    let decoded = decode(file, &probe, limits, &mut no_pooling)?;
+    let decoded = decode(file, &header, limits, &mut no_pooling)?;
     Ok(LabelCapacity {
         label_bytes: max_json_bytes(usable_samples(&decoded)).min(u64::from(limits.label_bytes)),
-        format: probe.format,
+        format: header.format,
         width: decoded.info.width,
         height: decoded.info.height,
         colour: match decoded.channels() {
@@ -189,20 +192,20 @@ pub fn capacity(file: &[u8], limits: &ImageSizeLimits) -> Result<LabelCapacity, 
             3 => "rgb",
             _ => "rgb+alpha",
         },
-        changes: describe_changes(&probe, &decoded),
+        changes: describe_changes(&header, &decoded),
     })
 }
 
-fn describe_changes(probe: &ImageInfo, decoded: &DecodedImage) -> Vec<&'static str> {
+fn describe_changes(header: &ImageInfo, decoded: &DecodedImage) -> Vec<&'static str> {
     let mut changes = Vec::new();
-    if probe.palette {
+    if header.palette {
         changes.push("palette is expanded to RGB");
-    } else if probe.bit_depth < 8 {
+    } else if header.bit_depth < 8 {
         changes.push("bit depth is expanded to 8");
     }
-    if probe.format != ImageFileFormat::Png {
+    if header.format != ImageFileFormat::Png {
         changes.push("image is converted to PNG");
-    } else if probe.interlaced {
+    } else if header.interlaced {
         changes.push("interlacing is removed");
     }
     if decoded.is_reoriented {
@@ -217,8 +220,8 @@ fn describe_changes(probe: &ImageInfo, decoded: &DecodedImage) -> Vec<&'static s
 /// Probes an image, rejecting animations.
 fn probe_still_image(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
     limits.check_original(file.len())?;
-    let probe = probe(file, limits)?;
-    if probe.animated { Err(ImageError::Animated { format: probe.format }) } else { Ok(probe) }
+    let header = probe(file, limits)?;
+    if header.animated { Err(ImageError::Animated { format: header.format }) } else { Ok(header) }
 }
 
 /// Gray has one channel and RGB has three. Alpha adds one more, which comes last.
@@ -247,9 +250,9 @@ fn pixel_layout(decoded: &DecodedImage) -> PixelLayout {
 }
 
 /// Returns the number of samples that can carry data if every pixel is opaque.
-fn max_usable_samples(probe: &ImageInfo) -> u64 {
-    let pixels = u64::from(probe.width) * u64::from(probe.height);
-    pixels * color_channels(probe.channels.into()) as u64
+fn max_usable_samples(header: &ImageInfo) -> u64 {
+    let pixels = u64::from(header.width) * u64::from(header.height);
+    pixels * color_channels(header.channels.into()) as u64
 }
 
 /// Returns the number of samples that can carry data: the color samples of opaque pixels.
@@ -298,20 +301,20 @@ fn bits_msb_first(byte: u8) -> impl Iterator<Item = u8> {
     (0..8).rev().map(move |shift| (byte >> shift) & 1)
 }
 
-/// Reads the data-carrying samples of a PNG, decoding rows on demand.
+/// Reads the usable samples of a PNG, decoding rows on demand.
 struct PngSampleReader<'a> {
     reader: png::Reader<std::io::Cursor<&'a [u8]>>,
-    /// The data-carrying samples decoded so far.
+    /// The usable samples decoded so far.
     buffer: Vec<u8>,
     /// The index of the first unread sample in `buffer`.
     position: usize,
-    /// Whether the entire image was decoded up front.
+    /// Whether the entire image was decoded up front, so that `reader` is not used.
     is_fully_buffered: bool,
     channels: usize,
 }
 
 impl<'a> PngSampleReader<'a> {
-    fn new(png: &'a [u8], probe: &ImageInfo, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
+    fn new(png: &'a [u8], header: &ImageInfo, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         let mut decoder = png_decoder(png);
         decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
         decoder.set_ignore_iccp_chunk(true);
@@ -319,17 +322,17 @@ impl<'a> PngSampleReader<'a> {
         let (color_type, _) = reader.output_color_type();
         let channels = color_type.samples();
         let mut buffer = Vec::new();
-        if probe.interlaced {
+        if header.interlaced {
             // Interlaced rows arrive out of order, so decode the entire image.
             let mut no_pooling = BufferPool::new(0);
-            let decoded = decode(png, probe, limits, &mut no_pooling)?.into_8_bit();
+            let decoded = decode(png, header, limits, &mut no_pooling)?.into_8_bit();
             append_usable_samples(&mut buffer, &decoded.samples, channels);
         }
-        Ok(PngSampleReader { reader, buffer, position: 0, is_fully_buffered: probe.interlaced, channels })
+        Ok(PngSampleReader { reader, buffer, position: 0, is_fully_buffered: header.interlaced, channels })
     }
 
-    /// Fills `data` from the next samples.
-    fn read(&mut self, data: &mut [u8]) -> Result<(), ImageError> {
+    /// Fills `data` from the least significant bits of the next samples.
+    fn read_embedded_bytes(&mut self, data: &mut [u8]) -> Result<(), ImageError> {
         let needed_samples = 8 * data.len();
         while self.buffer.len() - self.position < needed_samples {
             if self.is_fully_buffered {
@@ -347,7 +350,7 @@ impl<'a> PngSampleReader<'a> {
     }
 }
 
-/// Appends a row's data-carrying samples: the color channels of opaque pixels.
+/// Appends a row's usable samples: the color channels of opaque pixels.
 fn append_usable_samples(buffer: &mut Vec<u8>, row: &[u8], channels: usize) {
     if has_alpha(channels) {
         let opaque_pixels = row.chunks_exact(channels).filter(|pixel| pixel[channels - 1] == OPAQUE);

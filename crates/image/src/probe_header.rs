@@ -97,7 +97,7 @@ pub fn detect_corruption(file: &[u8]) -> Option<ImageError> {
     }
 }
 
-/// Checks that an ISO base media file does not end in the middle of a box.
+/// Checks that an ISO base media file, which is a series of *boxes*, does not end in the middle of one.
 fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
     // A box starts with its 32-bit length and its type. Two lengths have a special meaning.
     const HEADER_BYTES: usize = 8;
@@ -106,16 +106,15 @@ fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
 
     let mut rest = file;
     while let Some(length_field) = rest.first_chunk() {
-        let mut declared_length = u64::from(u32::from_be_bytes(*length_field));
-        if declared_length == EXTENDS_TO_END {
-            return Ok(());
-        }
-        let after_header = rest.get(HEADER_BYTES..).unwrap_or_default();
-        if declared_length == HAS_64_BIT_LENGTH
-            && let Some(long_length_field) = after_header.first_chunk()
-        {
-            declared_length = u64::from_be_bytes(*long_length_field);
-        }
+        let short_length = u64::from(u32::from_be_bytes(*length_field));
+        let declared_length = match short_length {
+            EXTENDS_TO_END => return Ok(()),
+            HAS_64_BIT_LENGTH => {
+                let after_header = rest.get(HEADER_BYTES..).unwrap_or_default();
+                after_header.first_chunk::<8>().map_or(short_length, |field| u64::from_be_bytes(*field))
+            }
+            _ => short_length,
+        };
         // Skip at least the header, even if a malformed box declares a shorter length.
         let length = usize::try_from(declared_length).unwrap_or(usize::MAX).max(HEADER_BYTES);
         rest = rest.get(length..).ok_or(ImageError::Truncated { format })?;
@@ -138,19 +137,19 @@ fn corruption_error(format: ImageFileFormat, reason: &str) -> ImageError {
     ImageError::Damaged { format, reason: reason.to_owned() }
 }
 
-fn check_size(info: ImageInfo, limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+fn check_dimensions(info: &ImageInfo, limits: &ImageSizeLimits) -> Result<(), ImageError> {
     if info.width == 0 || info.height == 0 {
         return Err(corruption_error(info.format, "width or height is zero"));
     }
-    limits.check_pixels(info.width, info.height)?;
-    Ok(info)
+    limits.check_pixels(info.width, info.height)
 }
 
 fn probe_png(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
     let truncated = ImageError::Truncated { format: ImageFileFormat::Png };
     let mut chunks = PngChunkIter::new(file);
     let header = chunks.next().ok_or(truncated.clone())?;
-    let mut info = check_size(parse_png_header(&header)?, limits)?;
+    let mut info = parse_png_header(&header)?;
+    check_dimensions(&info, limits)?;
 
     let mut has_data = false;
     for chunk in chunks {
@@ -158,7 +157,7 @@ fn probe_png(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageEr
             b"IDAT" => has_data = true,
             // The animation control chunk is valid only before the pixel data.
             b"acTL" if !has_data => info.animated = true,
-            // Transparency without an alpha channel: decoding adds the channel.
+            // If a gray or RGB image has a transparency chunk, decoding adds an alpha channel.
             b"tRNS" if matches!(info.channels, 1 | 3) => info.channels += 1,
             b"IEND" if has_data => return Ok(info),
             _ => {}
@@ -261,7 +260,8 @@ impl JpegReader<'_> {
         }
     }
 
-    /// Fails on a file's second stray byte. Viewers skip any number of them, but this crate's decoder skips only one.
+    /// Skips a byte between segments. Viewers skip any number of such bytes, but this crate's decoder skips only one,
+    /// so a second one is an error.
     fn skip_stray_byte(&mut self) -> Result<(), ImageError> {
         if self.has_skipped_stray_byte {
             return Err(ImageError::UnusualJpeg);
@@ -298,7 +298,8 @@ fn parse_jpeg_frame(marker: u8, body: &[u8], limits: &ImageSizeLimits) -> Result
         interlaced: marker == PROGRESSIVE_FRAME,
         animated: false,
     };
-    Ok(JpegFrame { info: check_size(info, limits)?, components })
+    check_dimensions(&info, limits)?;
+    Ok(JpegFrame { info, components })
 }
 
 /// Checks that the first scan is supported and that the image has an end. `rest` is the file after the scan's marker.
@@ -310,7 +311,7 @@ fn check_first_scan(rest: &[u8], frame: &JpegFrame) -> Result<(), ImageError> {
     if has_separate_scans && !is_progressive {
         return Err(ImageError::UnusualJpeg);
     }
-    // In entropy-coded data 0xff is followed by 0x00, so this pair can only be the end marker.
+    // Compressed pixel data escapes each 0xff with a following 0x00, so this pair can only be the end marker.
     let has_end_marker = rest.windows(2).rev().any(|pair| pair == [0xff, END_OF_IMAGE]);
     if has_end_marker { Ok(()) } else { Err(TRUNCATED_JPEG) }
 }
@@ -357,7 +358,8 @@ fn probe_webp(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageE
         interlaced: false,
         animated: header.is_animated,
     };
-    check_size(info, limits)
+    check_dimensions(&info, limits)?;
+    Ok(info)
 }
 
 struct WebPHeader {

@@ -47,34 +47,35 @@ impl Raster {
         (self.width, self.height)
     }
 
-    /// Scales the centered region of size `crop` down to `size` by area averaging. Buffers only one row.
-    pub fn crop_and_shrink(&self, crop: (usize, usize), size: (usize, usize)) -> Raster {
+    /// Scales the centered region of `crop_size` down to `target_size` by area averaging. Buffers only one row.
+    pub fn crop_and_shrink(&self, crop_size: (usize, usize), target_size: (usize, usize)) -> Raster {
         let channels = self.channels;
-        let (crop_width, crop_height) = crop;
-        let (width, height) = size;
+        let (crop_width, crop_height) = crop_size;
+        let (width, height) = target_size;
         let left = (self.width - crop_width) / 2;
         let top = (self.height - crop_height) / 2;
 
-        let columns: Vec<Coverage> = (0..width).map(|x| coverage(x, crop_width, width)).collect();
-        let mut row = vec![0.0_f32; crop_width * channels];
+        let column_coverages: Vec<Coverage> = (0..width).map(|x| coverage(x, crop_width, width)).collect();
+        let mut merged_row = vec![0.0_f32; crop_width * channels];
         let mut samples = Vec::with_capacity(width * height * channels);
         for y in 0..height {
             // Average vertically: merge the source rows that this output row covers.
-            row.fill(0.0);
+            merged_row.fill(0.0);
             let source_rows = coverage(y, crop_height, height);
             for (source_y, weight) in source_rows.pixels.zip(source_rows.weights) {
                 let first_pixel = (top + source_y) * self.width + left;
                 let source = &self.samples[first_pixel * channels..];
-                for (sum, &sample) in row.iter_mut().zip(source) {
+                for (sum, &sample) in merged_row.iter_mut().zip(source) {
                     *sum += f32::from(sample) * weight;
                 }
             }
 
             // Average horizontally within the merged row.
-            for column in &columns {
+            for source_columns in &column_coverages {
                 for channel in 0..channels {
-                    let weighted_pixels = column.pixels.clone().zip(&column.weights);
-                    let average: f32 = weighted_pixels.map(|(x, weight)| row[x * channels + channel] * weight).sum();
+                    let weighted_pixels = source_columns.pixels.clone().zip(&source_columns.weights);
+                    let average: f32 =
+                        weighted_pixels.map(|(x, weight)| merged_row[x * channels + channel] * weight).sum();
                     let rounded = (average + 0.5) as u8;
                     samples.push(rounded);
                 }
@@ -121,8 +122,8 @@ struct Coverage {
 
 /// Returns what target pixel `index` covers when an axis shrinks from `source_len` to `target_len` pixels.
 fn coverage(index: usize, source_len: usize, target_len: usize) -> Coverage {
-    // Divide the axis into `source_len * target_len` units, so that every pixel boundary is an integer. Each of the
-    // `source_len` source pixels is then `target_len` units long, and vice versa.
+    // Divide the axis into `source_len * target_len` units, so that every pixel boundary is an integer. For example,
+    // shrinking 3 pixels to 2 gives 6 units: 2 for each source pixel, and 3 for each target pixel.
     let source_pixel_units = target_len;
     let target_pixel_units = source_len;
     let start = index * target_pixel_units;

@@ -97,7 +97,7 @@ fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<Downscal
 pub struct EncodedPhoto<'a> {
     file: &'a [u8],
     /// For a JPEG, a well-formed copy that is decoded instead of `file`.
-    jpeg: Option<JpegStream>,
+    repaired_jpeg: Option<JpegStream>,
     limits: &'a ImageSizeLimits,
     info: ImageInfo,
 }
@@ -109,10 +109,10 @@ impl<'a> EncodedPhoto<'a> {
     /// See [`probe`].
     pub fn parse(file: &'a [u8], limits: &'a ImageSizeLimits) -> Result<EncodedPhoto<'a>, ImageError> {
         let is_jpeg = ImageFileFormat::detect(file) == Some(ImageFileFormat::Jpeg);
-        let jpeg = if is_jpeg { JpegStream::extract(file) } else { None };
-        let bytes = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
+        let repaired_jpeg = if is_jpeg { JpegStream::extract(file) } else { None };
+        let bytes = repaired_jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
         let info = probe(bytes, limits)?;
-        Ok(EncodedPhoto { file, jpeg, limits, info })
+        Ok(EncodedPhoto { file, repaired_jpeg, limits, info })
     }
 
     /// The properties in the header.
@@ -125,9 +125,9 @@ impl<'a> EncodedPhoto<'a> {
     /// # Errors
     /// Fails if the image is corrupt or truncated.
     pub fn decode(self) -> Result<DownscaledImage, ImageError> {
-        let EncodedPhoto { file, jpeg, limits, info } = self;
-        let bytes = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
-        let lacks_end_marker = jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker);
+        let EncodedPhoto { file, repaired_jpeg, limits, info } = self;
+        let bytes = repaired_jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
+        let lacks_end_marker = repaired_jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker);
         let mut no_pooling = BufferPool::new(0);
         let (decoded, orientation) = match decode_unoriented(bytes, &info, limits, &mut no_pooling) {
             Ok(unoriented) => unoriented,
@@ -139,8 +139,9 @@ impl<'a> EncodedPhoto<'a> {
         let mut decoded = decoded.into_8_bit();
         let icc_profile = decoded.info.icc_profile.take().map(|profile| profile.into_owned());
         let full = Raster::flatten(info.width as usize, info.height as usize, decoded.channels(), decoded.samples);
-        let size = screen_size(full.size());
-        let raster = if size == full.size() { full } else { full.crop_and_shrink(full.size(), size) };
+        let full_size = full.size();
+        let target_size = screen_size(full_size);
+        let raster = if target_size == full_size { full } else { full.crop_and_shrink(full_size, target_size) };
 
         // The EXIF orientations 5 to 8 include a quarter turn, which swaps the width and the height.
         let is_transposed = orientation.to_exif() >= 5;
@@ -183,7 +184,8 @@ impl DownscaledImage {
             PreviewKind::Sharp => (SHARP_PREVIEW_SIDE, MAX_PREVIEW_PROFILE_BYTES),
         };
         let (width, height) = self.raster.size();
-        let size = scaled_size((width, height), max_side / width.max(height) as f64);
+        let long_side = width.max(height) as f64;
+        let size = scaled_size((width, height), max_side / long_side);
         let raster = self.raster.crop_and_shrink((width, height), size);
         self.encode(&raster, PREVIEW_QUALITY, max_profile_bytes)
     }
@@ -193,15 +195,15 @@ impl DownscaledImage {
         let (width, height) = self.raster.size();
         let short_side = width.min(height);
         let max_long_side = short_side * 3 / 2;
-        let crop = (width.min(max_long_side), height.min(max_long_side));
+        let crop_size = (width.min(max_long_side), height.min(max_long_side));
 
         // Scale the full image only once. Every step starts from this smaller copy.
-        let largest_size = scaled_size(crop, THUMBNAIL_STEPS[0].short_side / short_side as f64);
-        let largest = self.raster.crop_and_shrink(crop, largest_size);
+        let largest_size = scaled_size(crop_size, THUMBNAIL_STEPS[0].short_side / short_side as f64);
+        let largest = self.raster.crop_and_shrink(crop_size, largest_size);
 
         let mut jpeg = Vec::new();
         for step in THUMBNAIL_STEPS {
-            let size = scaled_size(crop, step.short_side / short_side as f64);
+            let size = scaled_size(crop_size, step.short_side / short_side as f64);
             let raster = largest.crop_and_shrink(largest.size(), size);
             jpeg = self.encode(&raster, step.quality, MAX_PREVIEW_PROFILE_BYTES);
             if jpeg.len() <= MAX_THUMBNAIL_BYTES {
@@ -233,10 +235,12 @@ fn screen_size((width, height): (usize, usize)) -> (usize, usize) {
     let short_side = width.min(height) as f64;
     let long_side = width.max(height) as f64;
 
+    // Shrink the long side to fit a screen, but stop early if the short side would become unreadable.
     let screen_scale = f64::from(MAX_SIDE) / long_side;
     let readable_scale = READABLE_SHORT_SIDE / short_side;
     let preferred_scale = screen_scale.max(readable_scale);
 
+    // Shrink further if a browser could not display the result.
     let max_scale_by_area = (BROWSER_MAX_PIXELS / (short_side * long_side)).sqrt();
     let max_scale_by_side = BROWSER_MAX_SIDE / long_side;
     let max_scale = max_scale_by_area.min(max_scale_by_side);

@@ -2,6 +2,9 @@
 //!
 //! Each original is encrypted with its own *data key*. That key and the access terms form the *wrap*, which is
 //! encrypted with the cluster key and stored in the header.
+//!
+//! The output is a PNG, the *carrier*. It shows the cover as a *banner*, above a *data area* whose pixels hold the
+//! header and the ciphertext.
 
 use aws_lc_rs::aead::Aad;
 use image_cloud_base::protocol::job::SealedImageEncoding;
@@ -64,7 +67,7 @@ pub fn seal(
     keys: &SealKeys,
     options: &SealOptions,
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     limits.check_original(original.len())?;
     let format = ImageFileFormat::detect(original).ok_or_else(|| ImageError::unrecognized_format(original))?;
@@ -81,7 +84,7 @@ pub fn seal(
     let payload_bytes = original.len() as u64;
     let header =
         SealedImageHeader::create(&wrap, &keys.cluster_key, keys.cluster_id, keys.image_nonce, payload_bytes, limits)?;
-    seal_with_header(original, &header, &keys.data_key, options, limits, scratch)
+    seal_with_header(original, &header, &keys.data_key, options, limits, pool)
 }
 
 /// Encrypts `original` under an existing header and writes the sealed image. This step needs no cluster key.
@@ -96,24 +99,23 @@ pub fn seal_with_header(
     data_key: &DataKey,
     options: &SealOptions,
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
 ) -> Result<Vec<u8>, ImageError> {
     limits.check_original(original.len())?;
     if header.public.payload_bytes != original.len() as u64 {
         return Err(ImageError::Tampered { part: "header" });
     }
-    let header_bytes = header.as_bytes();
-    let data_bytes = header_bytes.len() + original.len() + TAG_BYTES;
+    let data_bytes = header.as_bytes().len() + original.len() + TAG_BYTES;
     let (layout, banner) = plan_layout(data_bytes, &options.cover, limits)?;
     // The `Stored` encoding is uncompressed, so the file's size can be checked before encrypting.
     if options.form == SealedImageEncoding::Stored {
         limits.check_sealed(max_file_bytes(&layout, banner, options.form) as u64)?;
     }
 
-    let mut data = scratch.take(layout.data_bytes());
+    let mut data = pool.take(layout.data_bytes());
     fill_data_area(original, header, data_key, &mut data);
-    let file = write_carrier(&data, &layout, banner, options.form, scratch);
-    scratch.recycle(data);
+    let file = write_carrier(&data, &layout, banner, options.form, pool);
+    pool.recycle(data);
     limits.check_sealed(file.len() as u64)?;
     Ok(file)
 }
@@ -136,11 +138,12 @@ pub fn estimate_seal_memory(original_bytes: u64) -> u64 {
 
 /// Fills the data area with the header, ciphertext, tag and zero padding.
 fn fill_data_area(original: &[u8], header: &SealedImageHeader, data_key: &DataKey, data: &mut [u8]) {
-    let (header_bytes, rest) = data.split_at_mut(header.as_bytes().len());
+    let (encoded_header, rest) = data.split_at_mut(header.as_bytes().len());
     let (ciphertext, rest) = rest.split_at_mut(original.len());
     let (tag, padding) = rest.split_at_mut(TAG_BYTES);
-    header_bytes.copy_from_slice(header.as_bytes());
+    encoded_header.copy_from_slice(header.as_bytes());
     let (key, nonce) = header.derive_payload_key(data_key);
+    // This call encrypts `original` into `ciphertext`, and writes the authentication tag separately.
     let no_extra_plaintext = &[];
     key.seal_out_of_place_scatter(nonce, Aad::from(header.as_bytes()), original, ciphertext, no_extra_plaintext, tag)
         .expect("original is below the 64 GiB AES-GCM limit, and the buffer lengths match");

@@ -1,5 +1,6 @@
 //! The header of a sealed (encrypted) image: a public part, and a *wrap* that only the cluster can decrypt. The wrap
-//! holds the access terms and the *data key*, which encrypts the *payload*, the original file.
+//! holds the access terms and the *data key*, which encrypts the *payload*, the original file. A *right*
+//! allows one user a number of views.
 //!
 //! ```text
 //! public part (93 bytes, big-endian): offset, field, size
@@ -129,8 +130,8 @@ impl SealedImageHeader {
         payload_bytes: u64,
         limits: &ImageSizeLimits,
     ) -> Result<SealedImageHeader, ImageError> {
-        let mut wrap_bytes = wrap.to_bytes()?;
-        let header_bytes = (PUBLIC_HEADER_BYTES + wrap_bytes.len() + TAG_BYTES) as u32;
+        let mut encoded_wrap = wrap.to_bytes()?;
+        let header_bytes = (PUBLIC_HEADER_BYTES + encoded_wrap.len() + TAG_BYTES) as u32;
         if header_bytes > limits.header_bytes {
             return Err(ImageError::TooLarge {
                 what: "header",
@@ -144,9 +145,9 @@ impl SealedImageHeader {
             PublicSealHeader { version: FORMAT_VERSION, cluster_id, key_id, image_nonce, payload_bytes, header_bytes };
         let mut bytes = public.to_bytes().to_vec();
         let (key, nonce) = derive_wrap_key(cluster_key, &image_nonce);
-        key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut wrap_bytes)
+        key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut encoded_wrap)
             .expect("wrap is below the 64 GiB AES-GCM limit");
-        bytes.append(&mut wrap_bytes);
+        bytes.append(&mut encoded_wrap);
         Ok(SealedImageHeader { public, bytes })
     }
 
@@ -181,10 +182,12 @@ impl SealedImageHeader {
             return Err(ImageError::WrongKey { file: self.public.key_id, own: key_id });
         }
         let tampered = ImageError::Tampered { part: "header" };
-        let (public, wrap) = self.bytes.split_at_checked(PUBLIC_HEADER_BYTES).ok_or(tampered.clone())?;
+        let (encoded_public, encrypted_wrap) =
+            self.bytes.split_at_checked(PUBLIC_HEADER_BYTES).ok_or(tampered.clone())?;
         let (key, nonce) = derive_wrap_key(cluster_key, &self.public.image_nonce);
-        let mut wrap = wrap.to_vec();
-        let plaintext = key.open_in_place(nonce, Aad::from(public), &mut wrap).map_err(|_| tampered.clone())?;
+        let mut buffer = encrypted_wrap.to_vec();
+        let plaintext =
+            key.open_in_place(nonce, Aad::from(encoded_public), &mut buffer).map_err(|_| tampered.clone())?;
         ImageKeyWrap::from_bytes(plaintext).ok_or(tampered)
     }
 
@@ -308,9 +311,9 @@ impl ImageKeyWrap {
         let expires_at_ms = if flags & HAS_EXPIRY != 0 { Some(u64::from_be_bytes(reader.read_array()?)) } else { None };
         let leases_returnable = flags & LEASES_RETURNABLE != 0;
 
-        let [count] = reader.read_array()?;
+        let [right_count] = reader.read_array()?;
         let mut rights = BTreeMap::new();
-        for _ in 0..count {
+        for _ in 0..right_count {
             let user = UserId(reader.read_array()?);
             let views = u64::from_be_bytes(reader.read_array()?);
             rights.insert(user, views);
@@ -319,7 +322,7 @@ impl ImageKeyWrap {
         let name = reader.read_string()?;
 
         let has_trailing_bytes = !reader.unread.is_empty();
-        let has_duplicate_users = rights.len() != usize::from(count);
+        let has_duplicate_users = rights.len() != usize::from(right_count);
         if has_trailing_bytes || has_duplicate_users || rights.len() > MAX_RIGHTS {
             return None;
         }

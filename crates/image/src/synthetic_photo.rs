@@ -140,11 +140,13 @@ impl Scene {
         // The edge of a disc fades over 2% of the image height.
         let edge_width = self.height / 50.0;
         for disc in &self.discs {
-            if (y - disc.y).abs() > disc.radius || (x - disc.x).abs() > disc.radius {
+            let is_outside_bounding_box = (y - disc.y).abs() > disc.radius || (x - disc.x).abs() > disc.radius;
+            if is_outside_bounding_box {
                 continue;
             }
             let distance = ((x - disc.x).powi(2) + (y - disc.y).powi(2)).sqrt();
-            let opacity = ((disc.radius - distance) / edge_width).clamp(0.0, 1.0) * DISC_OPACITY;
+            let depth_inside_disc = disc.radius - distance;
+            let opacity = (depth_inside_disc / edge_width).clamp(0.0, 1.0) * DISC_OPACITY;
             if opacity > 0.0 {
                 for (value, disc_value) in color.iter_mut().zip(disc.color) {
                     *value = interpolate(*value, disc_value + texture, opacity);

@@ -71,23 +71,25 @@ pub fn unseal_with_key_ring(png: &[u8], keys: &KeyRing, limits: &ImageSizeLimits
     unseal_with(png, limits, &mut no_pooling, |header| keys.open(header))
 }
 
-/// Unseals an image into a buffer from `scratch`. `open_wrap` decrypts the wrap in the header.
+/// Unseals an image into a buffer from `pool`. `open_wrap` decrypts the wrap in the header.
 ///
 /// # Errors
 /// Same as [`unseal`].
 pub fn unseal_with(
     png: &[u8],
     limits: &ImageSizeLimits,
-    scratch: &mut BufferPool,
+    pool: &mut BufferPool,
     open_wrap: impl Fn(&SealedImageHeader) -> Result<ImageKeyWrap, ImageError>,
 ) -> Result<UnsealedImage, ImageError> {
     let sealed = ParsedSealedImage::parse(png, limits)?;
     let wrap = match open_wrap(&sealed.header) {
         Ok(wrap) => wrap,
-        Err(ImageError::Tampered { .. }) if sealed.has_bad_checksum() => return Err(checksum_error()),
+        Err(ImageError::Tampered { .. }) if has_bad_checksum(png, sealed.reader.is_native()) => {
+            return Err(checksum_error());
+        }
         Err(error) => return Err(error),
     };
-    let original = sealed.decrypt_payload(&wrap.data_key, limits, scratch)?;
+    let original = sealed.decrypt_payload(&wrap.data_key, limits, pool)?;
     Ok(UnsealedImage { original, name: sanitize_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
 }
 
@@ -144,12 +146,12 @@ pub fn may_be_reencoded(prefix: &[u8]) -> bool {
 /// Same as [`read_header`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
 pub fn check_integrity(png: &[u8], limits: &ImageSizeLimits) -> Result<(), ImageError> {
     let sealed = ParsedSealedImage::parse(png, limits)?;
-    if sealed.has_bad_checksum() {
+    if has_bad_checksum(png, sealed.reader.is_native()) {
         return Err(checksum_error());
     }
-    let ParsedSealedImage { container, header, .. } = sealed;
+    let ParsedSealedImage { reader, header, .. } = sealed;
     let data_bytes = header.as_bytes().len() + header.public.payload_bytes as usize + TAG_BYTES;
-    if data_bytes > container.layout.data_bytes() { Err(ImageError::Tampered { part: "length" }) } else { Ok(()) }
+    if data_bytes > reader.layout.data_bytes() { Err(ImageError::Tampered { part: "length" }) } else { Ok(()) }
 }
 
 /// Reads the public properties of a sealed file.
@@ -157,40 +159,41 @@ pub fn check_integrity(png: &[u8], limits: &ImageSizeLimits) -> Result<(), Image
 /// # Errors
 /// Same as [`read_header`].
 pub fn inspect(png: &[u8], limits: &ImageSizeLimits) -> Result<SealedImageInfo, ImageError> {
-    let ParsedSealedImage { container, header, .. } = ParsedSealedImage::parse(png, limits)?;
+    let ParsedSealedImage { reader, header, .. } = ParsedSealedImage::parse(png, limits)?;
     Ok(SealedImageInfo {
         public: header.public,
-        form: container.form,
-        width: container.layout.width,
-        height: container.layout.height(),
-        banner_rows: container.layout.banner_rows,
+        form: reader.encoding(),
+        width: reader.layout.width,
+        height: reader.layout.height(),
+        banner_rows: reader.layout.banner_rows,
     })
 }
 
 /// A sealed file with its header parsed.
 struct ParsedSealedImage<'a> {
     png: &'a [u8],
-    container: SealedImageReader<'a>,
+    reader: SealedImageReader<'a>,
     header: SealedImageHeader,
-    /// The data read so far: the header, and possibly the start of the payload.
-    prefix: Vec<u8>,
+    /// The header, and possibly the start of the payload.
+    data_read_so_far: Vec<u8>,
 }
 
 impl<'a> ParsedSealedImage<'a> {
     /// Parses the header, using the fast path for files from this crate's writer and a full decode otherwise.
     fn parse(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         limits.check_sealed(png.len() as u64)?;
-        if let Some(container) = SealedImageReader::parse_native(png, limits)
-            && let Ok(sealed) = ParsedSealedImage::read(png, container, limits)
-        {
-            return Ok(sealed);
+        if let Some(reader) = SealedImageReader::parse_native(png, limits) {
+            // An error on the fast path is ignored. The full decode either reads the header or reports its own error.
+            if let Ok(sealed) = ParsedSealedImage::read(png, reader, limits) {
+                return Ok(sealed);
+            }
         }
-        ParsedSealedImage::parse_reencoded(png, limits)
+        ParsedSealedImage::parse_by_full_decode(png, limits)
     }
 
-    fn parse_reencoded(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
+    fn parse_by_full_decode(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         let result = SealedImageReader::decode_reencoded(png, limits)
-            .and_then(|container| ParsedSealedImage::read(png, container, limits));
+            .and_then(|reader| ParsedSealedImage::read(png, reader, limits));
         match result {
             // An image that shows the Access Denied banner but has no data was sealed once, and then altered.
             Err(ImageError::NotSealed) if contains_banner(png, limits) => Err(ImageError::ChangedCopy),
@@ -198,41 +201,31 @@ impl<'a> ParsedSealedImage<'a> {
         }
     }
 
-    /// Reads the header from a container: first the public part, which has the header's length, and then the rest.
-    fn read(png: &'a [u8], mut container: SealedImageReader<'a>, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
-        let mut prefix = Vec::new();
-        container.read_prefix(&mut prefix, PUBLIC_HEADER_BYTES).ok_or(ImageError::NotSealed)?;
-        let header_bytes = PublicSealHeader::read(&prefix, limits)?.header_bytes as usize;
+    /// Reads the header in two steps: first the public part, which has the header's length, and then the rest.
+    fn read(png: &'a [u8], mut reader: SealedImageReader<'a>, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
+        let mut data_read_so_far = Vec::new();
+        reader.read_prefix(&mut data_read_so_far, PUBLIC_HEADER_BYTES).ok_or(ImageError::NotSealed)?;
+        let header_bytes = PublicSealHeader::read(&data_read_so_far, limits)?.header_bytes as usize;
 
-        container.read_prefix(&mut prefix, header_bytes).ok_or(ImageError::Tampered { part: "header" })?;
-        let header = SealedImageHeader::read(&prefix, limits)?;
-        Ok(ParsedSealedImage { png, container, header, prefix })
-    }
-
-    fn is_native(&self) -> bool {
-        self.container.form.is_some()
-    }
-
-    /// Whether a PNG checksum is wrong, which points to accidental corruption rather than tampering. A re-encoded file
-    /// has recomputed checksums, so they prove nothing.
-    fn has_bad_checksum(&self) -> bool {
-        self.is_native() && !has_valid_checksums(self.png)
+        reader.read_prefix(&mut data_read_so_far, header_bytes).ok_or(ImageError::Tampered { part: "header" })?;
+        let header = SealedImageHeader::read(&data_read_so_far, limits)?;
+        Ok(ParsedSealedImage { png, reader, header, data_read_so_far })
     }
 
     fn decrypt_payload(
         self,
         data_key: &DataKey,
         limits: &ImageSizeLimits,
-        scratch: &mut BufferPool,
+        pool: &mut BufferPool,
     ) -> Result<Vec<u8>, ImageError> {
-        let is_native = self.is_native();
-        let ParsedSealedImage { png, container, header, prefix } = self;
+        let is_native = self.reader.is_native();
+        let ParsedSealedImage { png, reader, header, data_read_so_far } = self;
         let length = header.public.payload_bytes as usize + TAG_BYTES;
         let offset = header.as_bytes().len();
-        let Some(mut payload) = container.read_payload(&prefix, offset, length, scratch) else {
+        let Some(mut payload) = reader.read_payload(&data_read_so_far, offset, length, pool) else {
             if is_native {
-                // The fast path failed. Fall back to the general decoder, which reads the data or reports the error.
-                return ParsedSealedImage::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits, scratch);
+                // The fast path failed. Fall back to a full decode, which reads the data or reports the error.
+                return ParsedSealedImage::parse_by_full_decode(png, limits)?.decrypt_payload(data_key, limits, pool);
             }
             return Err(ImageError::Tampered { part: "length" });
         };
@@ -245,11 +238,16 @@ impl<'a> ParsedSealedImage<'a> {
                 payload.truncate(original_bytes);
                 Ok(payload)
             }
-            // This is the test of `has_bad_checksum`, which cannot be called because `self` has been consumed.
-            Err(_) if is_native && !has_valid_checksums(png) => Err(checksum_error()),
+            Err(_) if has_bad_checksum(png, is_native) => Err(checksum_error()),
             Err(_) => Err(ImageError::Tampered { part: "payload" }),
         }
     }
+}
+
+/// Whether a PNG checksum is wrong, which points to accidental corruption rather than tampering. Only a native file is
+/// checked, because software that re-encodes a file computes new checksums.
+fn has_bad_checksum(png: &[u8], is_native: bool) -> bool {
+    is_native && !has_valid_checksums(png)
 }
 
 fn checksum_error() -> ImageError {

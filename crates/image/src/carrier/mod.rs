@@ -9,9 +9,11 @@
 //! IDAT       an empty final block and the checksum
 //! IEND
 //! ```
+//! The blocks are those of DEFLATE, in which *stored* means uncompressed.
+//!
 //! Segments are independent, so the reader decodes several at a time. To any PNG decoder, the file is an ordinary
 //! image. If other software re-encodes it losslessly, the chunk structure changes. The data is then found through the
-//! *locator*, stored in the low nibbles of the first 16 samples.
+//! *locator*, which repeats the banner height in the low nibbles of the first 16 samples.
 
 mod huffman;
 pub(crate) mod read;
@@ -26,8 +28,8 @@ use crate::limits::ImageSizeLimits;
 /// to ignore the chunk, and to drop it when re-encoding the image.
 pub(crate) const LAYOUT_CHUNK: [u8; 4] = *b"icLS";
 
-/// The trailing bytes of an empty stored block, which leaves the stream byte-aligned.
-pub(crate) const EMPTY_STORED_BLOCK: [u8; 4] = [0, 0, 0xff, 0xff];
+/// The end of an empty stored block: its 16-bit length, 0, followed by the same length inverted.
+pub(crate) const EMPTY_BLOCK_LENGTH_FIELDS: [u8; 4] = [0, 0, 0xff, 0xff];
 /// Maximum length of a stored deflate block.
 const MAX_STORED_BLOCK_BYTES: usize = 65_535;
 
@@ -46,13 +48,13 @@ impl SealedImageLayout {
     }
 
     /// Returns the size of a PNG scanline: one filter byte plus the samples.
-    pub const fn raw_row_bytes(&self) -> usize {
+    pub const fn scanline_bytes(&self) -> usize {
         self.width as usize * 3 + 1
     }
 
     /// Returns the number of rows per segment. The last segment may have fewer.
     pub const fn rows_per_segment(&self) -> usize {
-        MAX_STORED_BLOCK_BYTES / self.raw_row_bytes()
+        MAX_STORED_BLOCK_BYTES / self.scanline_bytes()
     }
 
     /// Returns the number of data bytes per segment. The last segment may have fewer.
@@ -79,16 +81,17 @@ pub(crate) fn plan_layout<'a>(
 ) -> Result<(SealedImageLayout, &'a CompressedBanner), ImageError> {
     let data_samples = data_bytes as u64 * 2;
     let data_pixels = data_samples.div_ceil(3);
-    // The built-in banner is half as high as it is wide, so it takes up at least a third of the height if the data
-    // area is no higher than it is wide.
+    // The built-in banner is half as high as it is wide. Above a square data area, it therefore takes up exactly a third
+    // of the height. So choose the first width at which the data fits in a square.
     let fits_in_square = |&width: &u32| u64::from(width).pow(2) >= data_pixels;
     let width_index = WIDTHS.iter().position(fits_in_square).unwrap_or(WIDTHS.len() - 1);
     let width = WIDTHS[width_index];
     let needed_rows = data_pixels.div_ceil(u64::from(width));
     let data_rows = u32::try_from(needed_rows).unwrap_or(u32::MAX).max(1);
 
-    // Check the limits before rendering the banner, whose height is at most half the image width.
-    limits.check_pixels(width, data_rows.saturating_add(width / 2))?;
+    // Check the limits before rendering the banner.
+    let max_banner_rows = width / 2;
+    limits.check_pixels(width, data_rows.saturating_add(max_banner_rows))?;
     let banner = cover.banner(width_index);
     Ok((SealedImageLayout { width, banner_rows: banner.rows, data_rows }, banner))
 }

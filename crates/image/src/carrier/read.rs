@@ -14,10 +14,10 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::huffman::{
-    BLOCK_HEADER, BLOCK_HEADER_BITS, BitReader, END_OF_BLOCK_CODE, EncodedRow, FILTER_BYTE_CODE, LANES,
-    STORED_BLOCK_BITS, decode_rows,
+    BitReader, END_OF_BLOCK_CODE, EncodedRow, FILTER_BYTE_CODE, HUFFMAN_HEADER, HUFFMAN_HEADER_TAIL,
+    MAX_PARALLEL_SEGMENTS, STORED_BLOCK_START_BITS, decode_rows,
 };
-use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, SealedImageLayout};
+use crate::carrier::{EMPTY_BLOCK_LENGTH_FIELDS, LAYOUT_CHUNK, SealedImageLayout};
 use crate::carrier_layout::{LOCATOR_MAGIC, WIDTHS};
 use crate::decode::decode;
 use crate::error::ImageError;
@@ -39,14 +39,13 @@ const FILTER_NONE: u8 = 0;
 pub(crate) struct SealedImageReader<'a> {
     file: &'a [u8],
     pub layout: SealedImageLayout,
-    /// The data encoding, or `None` if other software re-encoded the file.
-    pub form: Option<SealedImageEncoding>,
-    source: SealedPayloadSource,
+    source: DataSource,
 }
 
 #[derive(Debug)]
-enum SealedPayloadSource {
-    Segments(Vec<Segment>),
+enum DataSource {
+    /// The segments of a native file, which are decoded on demand.
+    Native { segments: Vec<Segment>, encoding: SealedImageEncoding },
     /// The data extracted from a fully decoded image.
     Decoded(Vec<u8>),
 }
@@ -61,7 +60,7 @@ struct Segment {
 }
 
 /// A segment, and the output rows to fill from it.
-struct ClaimedRows<'a> {
+struct RowAssignment<'a> {
     segment: &'a mut Segment,
     rows: ChunksExactMut<'a, u8>,
 }
@@ -77,17 +76,17 @@ impl<'a> SealedImageReader<'a> {
         let layout = read_native_layout(&mut chunks, limits)?;
         let ranges = find_segments(chunks, &layout)?;
         let first_byte = *file.get(ranges.first()?.start)?;
-        let form =
+        let encoding =
             if first_byte == STORED_BLOCK_START { SealedImageEncoding::Stored } else { SealedImageEncoding::Compact };
 
         let mut segments = Vec::with_capacity(ranges.len());
         let mut remaining_rows = layout.data_rows as usize;
         for range in ranges {
             let rows = remaining_rows.min(layout.rows_per_segment());
-            segments.push(Segment::open(file, range, rows, &layout, form)?);
+            segments.push(Segment::open(file, range, rows, &layout, encoding)?);
             remaining_rows -= rows;
         }
-        Some(SealedImageReader { file, layout, form: Some(form), source: SealedPayloadSource::Segments(segments) })
+        Some(SealedImageReader { file, layout, source: DataSource::Native { segments, encoding } })
     }
 
     /// Decodes a losslessly re-encoded file, and extracts its data area.
@@ -123,7 +122,19 @@ impl<'a> SealedImageReader<'a> {
         let mut data = vec![0; layout.data_bytes()];
         let data_area_start = samples.len() - 2 * data.len();
         read_nibbles(&samples[data_area_start..], &mut data);
-        Ok(SealedImageReader { file, layout, form: None, source: SealedPayloadSource::Decoded(data) })
+        Ok(SealedImageReader { file, layout, source: DataSource::Decoded(data) })
+    }
+
+    pub fn is_native(&self) -> bool {
+        matches!(self.source, DataSource::Native { .. })
+    }
+
+    /// Returns the encoding of the segments, or `None` if other software re-encoded the file.
+    pub fn encoding(&self) -> Option<SealedImageEncoding> {
+        match self.source {
+            DataSource::Native { encoding, .. } => Some(encoding),
+            DataSource::Decoded(_) => None,
+        }
     }
 
     /// Extends `prefix`, the data read so far, to at least `length` bytes. Returns `None` if a segment is not in the native
@@ -146,14 +157,15 @@ impl<'a> SealedImageReader<'a> {
         prefix: &[u8],
         start: usize,
         length: usize,
-        scratch: &mut BufferPool,
+        pool: &mut BufferPool,
     ) -> Option<Vec<u8>> {
         if start.checked_add(length)? > self.layout.data_bytes() {
             return None;
         }
         // The data area is padded to complete rows, so it may be longer than the payload.
-        let mut data = scratch.take(self.layout.data_bytes() - start);
-        let (already_read, unread) = data.split_at_mut(prefix.len() - start);
+        let mut data = pool.take(self.layout.data_bytes() - start);
+        let payload_bytes_in_prefix = prefix.len() - start;
+        let (already_read, unread) = data.split_at_mut(payload_bytes_in_prefix);
         already_read.copy_from_slice(&prefix[start..]);
         self.read_rows(prefix.len(), unread)?;
         data.truncate(length);
@@ -164,25 +176,24 @@ impl<'a> SealedImageReader<'a> {
     /// because segments track their own positions.
     fn read_rows(&mut self, offset: usize, data: &mut [u8]) -> Option<()> {
         let row_bytes = self.layout.row_bytes();
-        let segments = match &mut self.source {
-            SealedPayloadSource::Decoded(decoded) => {
+        match &mut self.source {
+            DataSource::Decoded(decoded) => {
                 let rows = decoded.get(offset..offset + data.len())?;
                 data.copy_from_slice(rows);
-                return Some(());
             }
-            SealedPayloadSource::Segments(segments) => segments,
-        };
-
-        let mut claims = claim_rows(segments, data, row_bytes)?;
-        if self.form == Some(SealedImageEncoding::Stored) {
-            for ClaimedRows { segment, rows } in claims {
-                for row in rows {
-                    segment.read_stored_row(self.file, row)?;
+            DataSource::Native { segments, encoding: SealedImageEncoding::Stored } => {
+                let assignments = assign_rows(segments, data, row_bytes)?;
+                for RowAssignment { segment, rows } in assignments {
+                    for row in rows {
+                        segment.read_stored_row(self.file, row)?;
+                    }
                 }
             }
-        } else {
-            for group in claims.chunks_mut(LANES) {
-                read_compact_rows(self.file, group)?;
+            DataSource::Native { segments, encoding: SealedImageEncoding::Compact } => {
+                let mut assignments = assign_rows(segments, data, row_bytes)?;
+                for group in assignments.chunks_mut(MAX_PARALLEL_SEGMENTS) {
+                    read_compact_rows(self.file, group)?;
+                }
             }
         }
         Some(())
@@ -196,29 +207,29 @@ impl Segment {
         range: Range<usize>,
         rows: usize,
         layout: &SealedImageLayout,
-        form: SealedImageEncoding,
+        encoding: SealedImageEncoding,
     ) -> Option<Segment> {
         let end = range.end;
         let bytes = file.get(range)?;
-        let body = match form {
+        let body = match encoding {
             SealedImageEncoding::Stored => {
-                let length = rows * layout.raw_row_bytes();
+                let length = rows * layout.scanline_bytes();
                 let [low, high] = (length as u16).to_le_bytes();
                 // A stored block declares its length twice, the second time inverted.
                 let block_header = [STORED_BLOCK_START, low, high, !low, !high];
                 bytes.strip_prefix(&block_header).filter(|body| body.len() == length)?
             }
             SealedImageEncoding::Compact => {
-                // The Huffman code always makes the data longer, so a body that is not longer cannot be complete.
+                // Every nibble has a code of at least four bits, so a complete body is longer than its data.
                 let decoded_length = rows * layout.row_bytes();
-                bytes.strip_prefix(&BLOCK_HEADER).filter(|body| body.len() > decoded_length)?
+                bytes.strip_prefix(&HUFFMAN_HEADER).filter(|body| body.len() > decoded_length)?
             }
         };
         let body_start = end - body.len();
         let mut reader = BitReader { position: 8 * body_start };
-        if form == SealedImageEncoding::Compact {
+        if encoding == SealedImageEncoding::Compact {
             // The header of a Huffman block ends in the middle of a byte.
-            reader.consume(file, BLOCK_HEADER_BITS)?;
+            reader.consume(file, HUFFMAN_HEADER_TAIL)?;
         }
         Some(Segment { reader, end, unread_rows: rows })
     }
@@ -235,10 +246,10 @@ impl Segment {
     /// Checks that the Huffman block ends after the last row, and that only an empty stored block follows.
     fn read_compact_trailer(&mut self, file: &[u8]) -> Option<()> {
         self.reader.consume(file, END_OF_BLOCK_CODE)?;
-        self.reader.consume(file, STORED_BLOCK_BITS)?;
+        self.reader.consume(file, STORED_BLOCK_START_BITS)?;
         let next_byte = self.reader.position.div_ceil(8);
         let rest = file.get(next_byte..self.end)?;
-        if rest == EMPTY_STORED_BLOCK { Some(()) } else { None }
+        if rest == EMPTY_BLOCK_LENGTH_FIELDS { Some(()) } else { None }
     }
 }
 
@@ -265,7 +276,7 @@ fn find_segments(mut chunks: PngChunkIter<'_>, layout: &SealedImageLayout) -> Op
     let mut idat_ranges = Vec::new();
     let mut chunk = chunks.next()?;
     while chunk.kind == *b"IDAT" {
-        idat_ranges.push(chunk.start..chunk.start + chunk.data.len());
+        idat_ranges.push(chunk.data_start..chunk.data_start + chunk.data.len());
         chunk = chunks.next()?;
     }
     let is_last_chunk = chunks.next().is_none();
@@ -289,12 +300,12 @@ fn read_locator(samples: &[u8]) -> Option<u32> {
 }
 
 /// Divides the output `data` among the segments that supply it, and deducts those rows from their `unread_rows`.
-fn claim_rows<'a>(
+fn assign_rows<'a>(
     segments: &'a mut [Segment],
     mut data: &'a mut [u8],
     row_bytes: usize,
-) -> Option<Vec<ClaimedRows<'a>>> {
-    let mut claims = Vec::new();
+) -> Option<Vec<RowAssignment<'a>>> {
+    let mut assignments = Vec::new();
     for segment in segments.iter_mut().filter(|segment| segment.unread_rows > 0) {
         let length = data.len().min(segment.unread_rows * row_bytes);
         if length == 0 {
@@ -302,16 +313,16 @@ fn claim_rows<'a>(
         }
         let output = data.split_off_mut(..length)?;
         segment.unread_rows -= length / row_bytes;
-        claims.push(ClaimedRows { segment, rows: output.chunks_exact_mut(row_bytes) });
+        assignments.push(RowAssignment { segment, rows: output.chunks_exact_mut(row_bytes) });
     }
-    Some(claims)
+    Some(assignments)
 }
 
 /// Decodes a group of segments together, one row of each at a time.
-fn read_compact_rows(file: &[u8], group: &mut [ClaimedRows<'_>]) -> Option<()> {
-    while group.iter().any(|claim| claim.rows.len() > 0) {
-        let mut next_rows = Vec::with_capacity(LANES);
-        for ClaimedRows { segment, rows } in group.iter_mut() {
+fn read_compact_rows(file: &[u8], group: &mut [RowAssignment<'_>]) -> Option<()> {
+    while group.iter().any(|assignment| assignment.rows.len() > 0) {
+        let mut next_rows = Vec::with_capacity(MAX_PARALLEL_SEGMENTS);
+        for RowAssignment { segment, rows } in group.iter_mut() {
             let Some(data) = rows.next() else { continue };
             segment.reader.consume(file, FILTER_BYTE_CODE)?;
             next_rows.push(EncodedRow { reader: &mut segment.reader, data });
@@ -319,9 +330,9 @@ fn read_compact_rows(file: &[u8], group: &mut [ClaimedRows<'_>]) -> Option<()> {
         decode_rows(file, &mut next_rows)?;
     }
 
-    for claim in group {
-        if claim.segment.unread_rows == 0 {
-            claim.segment.read_compact_trailer(file)?;
+    for assignment in group {
+        if assignment.segment.unread_rows == 0 {
+            assignment.segment.read_compact_trailer(file)?;
         }
     }
     Some(())

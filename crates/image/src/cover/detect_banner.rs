@@ -1,4 +1,5 @@
-//! Detects the banner in an image that has no sealed data, which indicates a copy that was altered in transit.
+//! Detects the Access Denied banner, which every sealed (encrypted) image shows by default. An image that has the banner
+//! but no sealed data is a copy that was altered in transit.
 //!
 //! The top 2:1 region of the image and a reference banner are each averaged over a 64 × 32 grid. Recompression, scaling
 //! and palette reduction barely affect the cell means. The image matches if its cells correlate with the reference and
@@ -41,16 +42,16 @@ struct BannerSimilarity {
 }
 
 fn measure_similarity(file: &[u8], limits: &ImageSizeLimits) -> Option<BannerSimilarity> {
-    let probe = probe(file, limits).ok()?;
-    // The banner spans the full width and is half as high, so the image's height limits its plausible width.
-    let max_banner_rows = u64::from(probe.height) + MAX_MISSING_ROWS;
+    let header = probe(file, limits).ok()?;
+    // The banner spans the full width and is half as high, so an image that shows it is at most twice as wide as high.
+    let max_banner_rows = u64::from(header.height) + MAX_MISSING_ROWS;
     let max_width = 2 * max_banner_rows;
-    let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.width) <= max_width;
-    if probe.animated || !has_plausible_size {
+    let has_plausible_size = header.width >= MIN_WIDTH && u64::from(header.width) <= max_width;
+    if header.animated || !has_plausible_size {
         return None;
     }
     let mut no_pooling = BufferPool::new(0);
-    let decoded = decode(file, &probe, limits, &mut no_pooling).ok()?.into_8_bit();
+    let decoded = decode(file, &header, limits, &mut no_pooling).ok()?.into_8_bit();
     // Check the width again, because decoding may have rotated the image.
     if decoded.info.width < MIN_WIDTH {
         return None;
@@ -81,7 +82,7 @@ fn reference_grid(width: u32) -> LumaGrid {
     let mut grid = LumaGrid::new(width as usize, height as usize);
     let mut row = vec![0; width as usize * CHANNELS];
     for y in 0..height {
-        renderer.row(y, &mut row);
+        renderer.render_row(y, &mut row);
         grid.add_row(y as usize, &row, CHANNELS);
     }
     grid
@@ -104,12 +105,13 @@ fn compare(actual_cells: &[f64], expected_cells: &[f64]) -> BannerSimilarity {
         expected_variance += expected_deviation * expected_deviation;
         total_difference += (actual - expected).abs();
     }
-    // A solid-color image has zero variance, so clamp the divisor.
-    let correlation = covariance / (actual_variance * expected_variance).sqrt().max(1.0);
+    // A solid-color image has zero variance, so the lower bound prevents a division by zero.
+    let divisor = (actual_variance * expected_variance).sqrt().max(1.0);
+    let correlation = covariance / divisor;
     BannerSimilarity { correlation, difference: total_difference / count }
 }
 
-/// Per-cell luma sums of an image.
+/// Per-cell luma (brightness) sums of an image.
 struct LumaGrid {
     width: usize,
     height: usize,
@@ -165,7 +167,7 @@ mod tests {
         let mut samples = vec![0; (width * width * 3) as usize];
         for (y, row) in samples.chunks_exact_mut(width as usize * 3).enumerate() {
             match u32::try_from(y).unwrap() {
-                y if y < width / 2 => renderer.row(y, row),
+                y if y < width / 2 => renderer.render_row(y, row),
                 y => row.iter_mut().zip(0u32..).for_each(|(sample, x)| *sample = 0x20 | (x * x + y * 7) as u8 & 15),
             }
         }

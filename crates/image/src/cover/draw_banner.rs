@@ -9,8 +9,8 @@ const RED: [u8; 3] = [0xe5, 0x48, 0x4d];
 const WHITE: [u8; 3] = [0xf2, 0xf2, 0xf3];
 const BORDER: [u8; 3] = [0x46, 0x46, 0x4a];
 
-/// Edges are antialiased in this many steps. The resulting seven levels look as smooth as 256, and compress to half the
-/// size.
+/// Edges are antialiased by the share of a pixel that a stroke covers, rounded to sixths. That looks as smooth as 256
+/// levels, and compresses to half the size.
 const COVERAGE_STEPS: f32 = 6.0;
 
 /// The banner at a specific size, with a 2:1 aspect ratio.
@@ -31,20 +31,20 @@ impl BannerRenderer {
         let no_offset = (0.0, 0.0);
         for stroke in &mut strokes {
             stroke.shape = stroke.shape.scaled_and_moved(pixels_per_unit, no_offset);
-            stroke.half_width *= pixels_per_unit;
+            stroke.pen_radius *= pixels_per_unit;
         }
         BannerRenderer { strokes }
     }
 
     /// Renders row `y` as RGB samples.
-    pub fn row(&self, y: u32, row: &mut [u8]) {
+    pub fn render_row(&self, y: u32, row: &mut [u8]) {
         let (pixels, _) = row.as_chunks_mut::<3>();
         pixels.fill(BACKGROUND);
         let center_y = y as f32 + 0.5;
         for stroke in &self.strokes {
             // Visit only the pixels near the stroke. The margin includes one pixel for the antialiased edge.
             let bounds = stroke.shape.bounds();
-            let margin = stroke.half_width + 1.0;
+            let margin = stroke.pen_radius + 1.0;
             if center_y < bounds.top - margin || center_y > bounds.bottom + margin {
                 continue;
             }
@@ -73,7 +73,7 @@ fn border_strokes() -> Vec<Stroke> {
         Shape::Arc { center: (right - radius, bottom - radius), radius, angles: (0.0, 90.0) },
         Shape::Arc { center: (left + radius, bottom - radius), radius, angles: (90.0, 180.0) },
     ];
-    shapes.map(|shape| Stroke { shape, half_width: 0.0045, color: BORDER }).to_vec()
+    shapes.map(|shape| Stroke { shape, pen_radius: 0.0045, color: BORDER }).to_vec()
 }
 
 fn padlock_strokes() -> Vec<Stroke> {
@@ -85,12 +85,12 @@ fn padlock_strokes() -> Vec<Stroke> {
     let keyhole_dot = Shape::Line((1.0, 0.435), (1.0, 0.4352));
     let keyhole_slot = Shape::Line((1.0, 0.435), (1.0, 0.505));
     vec![
-        Stroke { shape: shackle_top, half_width: 0.024, color: RED },
-        Stroke { shape: shackle_left, half_width: 0.024, color: RED },
-        Stroke { shape: shackle_right, half_width: 0.024, color: RED },
-        Stroke { shape: body, half_width: 0.0, color: RED },
-        Stroke { shape: keyhole_dot, half_width: 0.032, color: BACKGROUND },
-        Stroke { shape: keyhole_slot, half_width: 0.014, color: BACKGROUND },
+        Stroke { shape: shackle_top, pen_radius: 0.024, color: RED },
+        Stroke { shape: shackle_left, pen_radius: 0.024, color: RED },
+        Stroke { shape: shackle_right, pen_radius: 0.024, color: RED },
+        Stroke { shape: body, pen_radius: 0.0, color: RED },
+        Stroke { shape: keyhole_dot, pen_radius: 0.032, color: BACKGROUND },
+        Stroke { shape: keyhole_slot, pen_radius: 0.014, color: BACKGROUND },
     ]
 }
 
@@ -107,7 +107,7 @@ fn text_strokes() -> Vec<Stroke> {
     let mut strokes = Vec::new();
     for glyph in glyphs {
         for shape in glyph.shapes {
-            strokes.push(Stroke { shape: shape.scaled_and_moved(HEIGHT, (x, TOP)), half_width: 0.0115, color: WHITE });
+            strokes.push(Stroke { shape: shape.scaled_and_moved(HEIGHT, (x, TOP)), pen_radius: 0.0115, color: WHITE });
         }
         x += (glyph.width + GAP) * HEIGHT;
     }
@@ -185,7 +185,7 @@ fn glyph(character: char) -> Glyph {
 #[derive(Clone, Copy, Debug)]
 struct Stroke {
     shape: Shape,
-    half_width: f32,
+    pen_radius: f32,
     color: [u8; 3],
 }
 
@@ -193,7 +193,7 @@ impl Stroke {
     /// Blends the stroke's color into a pixel, in proportion to how much of the pixel the stroke covers.
     fn paint(&self, pixel: &mut [u8; 3], pixel_center: Point) {
         // A pixel whose center is exactly on the stroke's edge is half covered.
-        let exact_coverage = (self.half_width + 0.5 - self.shape.distance(pixel_center)).clamp(0.0, 1.0);
+        let exact_coverage = (self.pen_radius + 0.5 - self.shape.distance(pixel_center)).clamp(0.0, 1.0);
         let coverage = (exact_coverage * COVERAGE_STEPS).round() / COVERAGE_STEPS;
         if coverage > 0.0 {
             for (sample, color) in pixel.iter_mut().zip(self.color) {
@@ -306,6 +306,7 @@ fn rounded_rect_distance((x, y): Point, (half_width, half_height): (f32, f32), r
     // The shape is everything within `radius` of a smaller, sharp rectangle, so measure the distance to that one.
     let overshoot_x = x.abs() - half_width + radius;
     let overshoot_y = y.abs() - half_height + radius;
+    // The first distance is zero for a point inside that rectangle, and the second is zero for a point outside it.
     let distance_if_outside = f32::hypot(overshoot_x.max(0.0), overshoot_y.max(0.0));
     let distance_if_inside = overshoot_x.max(overshoot_y).min(0.0);
     distance_if_outside + distance_if_inside - radius

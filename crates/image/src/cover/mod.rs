@@ -32,9 +32,14 @@ pub struct CoverImage(Arc<CoverImageCache>);
 
 #[derive(Debug)]
 struct CoverImageCache {
-    /// The custom image, or `None` for the built-in banner.
-    custom_image: Option<RgbImage>,
+    artwork: Artwork,
     banners: [OnceLock<CompressedBanner>; WIDTHS.len()],
+}
+
+#[derive(Debug)]
+enum Artwork {
+    BuiltIn,
+    Custom(RgbImage),
 }
 
 /// A compressed banner, ready to be written to a file.
@@ -58,7 +63,7 @@ impl CoverImage {
     /// Returns the built-in cover: a padlock and the words ACCESS DENIED.
     pub fn access_denied() -> CoverImage {
         static DEFAULT_COVER: OnceLock<CoverImage> = OnceLock::new();
-        DEFAULT_COVER.get_or_init(|| CoverImage::new(None)).clone()
+        DEFAULT_COVER.get_or_init(|| CoverImage::new(Artwork::BuiltIn)).clone()
     }
 
     /// Creates a cover from a custom image, scaled to fit a 2:1 area and composited over the background color.
@@ -75,23 +80,23 @@ impl CoverImage {
             .expect("buffer has three samples per pixel");
         let longest_side = custom_image.width().max(custom_image.height());
         if longest_side <= MAX_COVER_SIDE {
-            return Ok(CoverImage::new(Some(custom_image)));
+            return Ok(CoverImage::new(Artwork::Custom(custom_image)));
         }
         let resized = DynamicImage::from(custom_image).resize(MAX_COVER_SIDE, MAX_COVER_SIDE, FilterType::Triangle);
-        Ok(CoverImage::new(Some(resized.into_rgb8())))
+        Ok(CoverImage::new(Artwork::Custom(resized.into_rgb8())))
     }
 
-    fn new(custom_image: Option<RgbImage>) -> CoverImage {
-        CoverImage(Arc::new(CoverImageCache { custom_image, banners: std::array::from_fn(|_| OnceLock::new()) }))
+    fn new(artwork: Artwork) -> CoverImage {
+        CoverImage(Arc::new(CoverImageCache { artwork, banners: std::array::from_fn(|_| OnceLock::new()) }))
     }
 
     /// Returns the banner for the width at this index in [`WIDTHS`].
     pub(crate) fn banner(&self, width_index: usize) -> &CompressedBanner {
         let CoverImage(cache) = self;
         let width = WIDTHS[width_index];
-        cache.banners[width_index].get_or_init(|| match &cache.custom_image {
-            None => built_in_banner(width),
-            Some(custom_image) => custom_banner(custom_image, width),
+        cache.banners[width_index].get_or_init(|| match &cache.artwork {
+            Artwork::BuiltIn => built_in_banner(width),
+            Artwork::Custom(custom_image) => custom_banner(custom_image, width),
         })
     }
 }
@@ -113,7 +118,7 @@ fn blend_with_background(pixel: &[u8]) -> [u8; 3] {
 
 fn built_in_banner(width: u32) -> CompressedBanner {
     let renderer = BannerRenderer::new(width);
-    compress_banner(width, width / 2, |y, row| renderer.row(y, row))
+    compress_banner(width, width / 2, |y, row| renderer.render_row(y, row))
 }
 
 fn custom_banner(custom_image: &RgbImage, width: u32) -> CompressedBanner {
@@ -143,7 +148,8 @@ fn fit_to_banner(source: &RgbImage, width: u32) -> RgbImage {
     let (source_width, source_height) = (u64::from(source.width()), u64::from(source.height()));
     let height_at_full_width = source_height * u64::from(width) / source_width;
     let height = height_at_full_width.clamp(MIN_BANNER_ROWS, u64::from(width) / 2);
-    let scaled_width = (source_width * height / source_height).clamp(1, u64::from(width));
+    let proportional_width = source_width * height / source_height;
+    let scaled_width = proportional_width.clamp(1, u64::from(width));
     let scaled = resize(source, scaled_width as u32, height as u32, FilterType::Triangle);
     let mut fitted = RgbImage::from_pixel(width, height as u32, image::Rgb(BACKGROUND));
     let left_margin = (i64::from(width) - scaled_width as i64) / 2;
@@ -179,7 +185,7 @@ fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> Comp
         std::mem::swap(&mut previous_row, &mut row);
     }
 
-    // Flushing aligns the stream to a byte boundary, so that data segments can follow.
+    // Flushing aligns the stream to a byte boundary, so that the rows of the data area can be appended to it.
     encoder.flush().expect(INFALLIBLE_WRITE);
     let data = encoder.get_ref();
     let mut writer = PngWriter::new(vec![0; data.len() + CHUNK_OVERHEAD_BYTES]);

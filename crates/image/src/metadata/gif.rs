@@ -23,7 +23,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let mut output = header.to_vec();
     // Browsers do not require the trailer, so the file may also just end.
     while !rest.is_empty() && rest[0] != TRAILER {
-        let (block, after) = rest.split_at(first_block_bytes(rest)?);
+        let (block, after) = rest.split_at(first_block_length(rest)?);
         if block[0] == IMAGE || RETAINED_EXTENSIONS.iter().any(|start| block.starts_with(start)) {
             output.extend_from_slice(block);
         }
@@ -34,7 +34,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the size of the first block, or `None` if it is truncated or of an unknown kind.
-fn first_block_bytes(blocks: &[u8]) -> Option<usize> {
+fn first_block_length(blocks: &[u8]) -> Option<usize> {
     let mut length = match *blocks.first()? {
         // The second byte is the type of the extension.
         EXTENSION => 2,

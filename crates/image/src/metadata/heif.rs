@@ -30,15 +30,14 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 
     // Cut off whatever follows the last needed box.
     let file = &file[..top_level.last()?.body.end];
-    let mut editor =
-        Editor { file, retained: Vec::new(), force_zeroed: Vec::new(), patches: Vec::new(), has_jpeg: false };
+    let mut editor = Editor { file, retained: Vec::new(), erased: Vec::new(), patches: Vec::new(), has_jpeg: false };
     for child in &top_level {
         match &child.kind {
             b"ftyp" => editor.retain(child),
             b"meta" => editor.strip_meta(child)?,
-            b"moov" => editor.strip_movie(child)?,
-            // The frames of a sequence are not items, so their extents are unknown here. Retain all data, and rely on
-            // erasing the metadata items.
+            b"moov" => editor.strip_sequence(child)?,
+            // The frames of a sequence are not items, so their extents are unknown here. Retain the whole box. The
+            // metadata items in it are still removed, because erasing a range overrides retaining it.
             b"mdat" if has_sequence => editor.retain(child),
             // For a still image, `strip_items` retains the parts of the body that hold pixels.
             b"mdat" => editor.retain_header(child),
@@ -64,13 +63,13 @@ fn top_level_boxes(file: &[u8]) -> Option<Vec<IsoBox>> {
     Some(top_level)
 }
 
-/// Collects the edits to a file. They are applied in the order of the fields: `retained`, `force_zeroed`, `patches`.
+/// Collects the edits to a file. [`Self::finish`] applies them in the order of these fields.
 struct Editor<'a> {
     file: &'a [u8],
     /// Everything outside these ranges is zeroed.
     retained: Vec<Range<usize>>,
     /// Ranges that are zeroed even inside a retained range.
-    force_zeroed: Vec<Range<usize>>,
+    erased: Vec<Range<usize>>,
     patches: Vec<Patch>,
     /// Whether an item is a JPEG, which may contain metadata of its own.
     has_jpeg: bool,
@@ -111,7 +110,7 @@ impl Editor<'_> {
         }
         // A `udes` property holds the user's title, description and tags.
         let descriptions = meta.properties(self.file).filter(|property| property.kind == *b"udes");
-        self.force_zeroed.extend(descriptions.map(|description| description.body));
+        self.erased.extend(descriptions.map(|description| description.body));
         self.strip_items(&meta)
     }
 
@@ -119,7 +118,7 @@ impl Editor<'_> {
     fn strip_items(&mut self, meta: &MetaBox) -> Option<()> {
         let image_ids: BTreeSet<usize> =
             meta.items.iter().filter(|item| IMAGE_TYPES.contains(&&item.kind)).map(|item| item.id).collect();
-        let would_erase_primary = meta.primary_item.is_some_and(|primary| !image_ids.contains(&primary));
+        let would_erase_primary = meta.primary_item_id.is_some_and(|primary| !image_ids.contains(&primary));
         if would_erase_primary {
             return None;
         }
@@ -135,37 +134,41 @@ impl Editor<'_> {
                 self.retained.push(extent);
             } else {
                 first_extents.entry(id).or_insert_with(|| extent.clone());
-                self.force_zeroed.push(extent);
+                self.erased.push(extent);
             }
         }
         self.has_jpeg = meta.items.iter().any(|item| item.kind == *b"jpeg");
 
         // An `Exif` item gets its orientation back if possible. Every other erased item gets a type that readers ignore.
         for item in meta.items.iter().filter(|item| !image_ids.contains(&item.id)) {
-            let first_extent = first_extents.remove(&item.id);
-            if item.kind == *b"Exif"
-                && let Some(extent) = first_extent
-                && let Some(reduced) = reduce_exif_item(&self.file[extent.clone()])
-            {
-                self.patches.push(Patch { offset: extent.start, bytes: reduced });
-            } else {
-                self.patches.push(Patch { offset: item.kind_offset, bytes: IGNORED_TYPE.to_vec() });
-            }
+            let exif_patch = match first_extents.remove(&item.id) {
+                Some(extent) if item.kind == *b"Exif" => self.orientation_patch(extent),
+                _ => None,
+            };
+            let patch = exif_patch.unwrap_or_else(|| Patch { offset: item.kind_offset, bytes: IGNORED_TYPE.to_vec() });
+            self.patches.push(patch);
         }
         Some(())
     }
 
-    /// Reduces a `moov` box to the movie header and the tracks.
-    fn strip_movie(&mut self, movie: &IsoBox) -> Option<()> {
-        if movie.body.len() > MAX_INDEX_BYTES {
+    /// Returns a patch that writes the orientation back to the erased `Exif` item in `extent`.
+    fn orientation_patch(&self, extent: Range<usize>) -> Option<Patch> {
+        let offset = extent.start;
+        let bytes = reduce_exif_item(&self.file[extent])?;
+        Some(Patch { offset, bytes })
+    }
+
+    /// Reduces a `moov` box to its header and the tracks.
+    fn strip_sequence(&mut self, moov: &IsoBox) -> Option<()> {
+        if moov.body.len() > MAX_INDEX_BYTES {
             return None;
         }
-        self.retain_header(movie);
-        for child in boxes(self.file, movie.body.clone()) {
+        self.retain_header(moov);
+        for child in boxes(self.file, moov.body.clone()) {
             match &child.kind {
                 b"mvhd" => self.retain(&child),
                 b"trak" => self.strip_track(&child)?,
-                _ => self.remove_from_movie(&child)?,
+                _ => self.remove_from_sequence(&child)?,
             }
         }
         Some(())
@@ -186,7 +189,7 @@ impl Editor<'_> {
             match &child.kind {
                 // The track's header, references, groups, edit list and media.
                 b"tkhd" | b"tref" | b"trgr" | b"edts" | b"mdia" => self.retain(&child),
-                _ => self.remove_from_movie(&child)?,
+                _ => self.remove_from_sequence(&child)?,
             }
         }
         Some(())
@@ -194,10 +197,10 @@ impl Editor<'_> {
 
     /// Turns a box inside `moov` into padding. If it is a `meta` box, also erases its EXIF and XMP items, whose data
     /// would otherwise remain in the retained `mdat` box.
-    fn remove_from_movie(&mut self, child: &IsoBox) -> Option<()> {
+    fn remove_from_sequence(&mut self, child: &IsoBox) -> Option<()> {
         if child.kind == *b"meta" {
             let extents = MetaBox::parse(self.file, child)?.extents(self.file)?;
-            self.force_zeroed.extend(extents.into_iter().map(|(_, extent)| extent));
+            self.erased.extend(extents.into_iter().map(|(_, extent)| extent));
         }
         self.turn_into_padding(child);
         Some(())
@@ -207,7 +210,7 @@ impl Editor<'_> {
     fn finish(self) -> Option<Vec<u8>> {
         let mut output = self.file.to_vec();
         zero_outside(&mut output, self.retained);
-        zero_inside(&mut output, self.force_zeroed);
+        zero_inside(&mut output, self.erased);
         for Patch { offset, bytes } in self.patches {
             output[offset..offset + bytes.len()].copy_from_slice(&bytes);
         }
@@ -223,14 +226,16 @@ fn zero_inside(file: &mut [u8], mut ranges: Vec<Range<usize>>) {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut zeroed_until = 0;
     for range in ranges {
+        if range.end <= zeroed_until {
+            continue;
+        }
         let start = range.start.max(zeroed_until);
-        let end = range.end.max(zeroed_until);
-        file[start..end].fill(0);
-        zeroed_until = end;
+        file[start..range.end].fill(0);
+        zeroed_until = range.end;
     }
 }
 
-/// Returns a replacement for an `Exif` item that has only the orientation, if there is one and it fits.
+/// Reduces an `Exif` item to its orientation. Returns `None` if there is none, or if the result is longer than `item`.
 fn reduce_exif_item(item: &[u8]) -> Option<Vec<u8>> {
     // The orientation is in the first EXIF directory, so only the start of the data is searched.
     const MAX_EXIF_BYTES: usize = 4 << 10;

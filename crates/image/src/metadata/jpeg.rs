@@ -2,6 +2,8 @@
 //!
 //! A *segment* consists of the byte 0xff, a *marker* that gives its type, a 16-bit length and a body. The pixels are in
 //! one or more *scans*, each a start-of-scan segment followed by entropy-coded data that runs up to the next marker.
+//! A *frame* segment precedes the scans. It declares the number of color components, and whether the image is
+//! *sequential* (each component is in one scan) or *progressive* (later scans refine earlier ones).
 
 use super::orientation_only;
 
@@ -31,7 +33,8 @@ const FRAME_COMPONENTS_OFFSET: usize = 5;
 #[derive(Debug)]
 pub(crate) struct JpegStream {
     pub bytes: Vec<u8>,
-    /// If false, only decoding can tell whether the image is complete, and the last scan may include trailing data.
+    /// Whether the original file had its end marker. Without it, only decoding can tell whether the image is complete,
+    /// and the last scan may include trailing data.
     pub had_end_marker: bool,
 }
 
@@ -43,8 +46,8 @@ impl JpegStream {
         let mut rest = skip_stray_bytes(file.get(SIGNATURE.len()..)?);
         let mut has_scan = false;
         let mut has_exif = false;
-        // The number of color components, if the image is sequential rather than progressive.
-        let mut sequential_components = None;
+        // This stays `None` for a progressive image.
+        let mut sequential_component_count = None;
 
         while let Some(Segment { marker, body, encoded }) = Segment::parse(rest) {
             let has_image_ended = has_scan && !may_follow_scan(marker);
@@ -62,16 +65,17 @@ impl JpegStream {
             }
 
             if matches!(marker, BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME) {
-                sequential_components = body.get(FRAME_COMPONENTS_OFFSET);
+                sequential_component_count = body.get(FRAME_COMPONENTS_OFFSET);
             }
             if marker == START_OF_SCAN {
                 has_scan = true;
                 let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
                 bytes.extend_from_slice(entropy_coded);
                 rest = after;
-                // A sequential image is complete after a scan that has all of its components.
-                let scan_components = body.first();
-                if scan_components == sequential_components {
+                // A sequential image is complete after a scan that has all of its components. The first byte of a
+                // scan's body is its number of components.
+                let scan_component_count = body.first();
+                if scan_component_count == sequential_component_count {
                     break;
                 }
             }

@@ -47,7 +47,7 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 
 /// Removes the metadata entries from each directory in `output`. Returns the byte ranges that the pages still need.
 fn rewrite_directories(tiff: &Tiff<'_>, output: &mut [u8]) -> Option<Vec<Range<usize>>> {
-    let header = tiff.range(0, 2 * tiff.word_bytes)?;
+    let header = tiff.checked_range(0, 2 * tiff.word_bytes)?;
     let mut retained_ranges = vec![header];
     let mut offset = tiff.first_directory_offset()?;
     for _ in 0..MAX_PAGES {
@@ -55,16 +55,16 @@ fn rewrite_directories(tiff: &Tiff<'_>, output: &mut [u8]) -> Option<Vec<Range<u
         if tiff.is_raw(&directory) {
             return None;
         }
-        directory.entries.retain(|&tag, _| describes_pixels(tag));
+        directory.entry_offsets.retain(|&tag, _| describes_pixels(tag));
 
         // The directory has only lost entries, so it fits in its old place.
         let rewritten = tiff.encode_directory(&directory);
         let directory_range = offset..offset + rewritten.len();
         output[directory_range.clone()].copy_from_slice(&rewritten);
 
-        retained_ranges.extend(tiff.external_values(&directory)?);
+        retained_ranges.extend(tiff.external_value_ranges(&directory)?);
         retained_ranges.push(directory_range);
-        retained_ranges.extend(tiff.pixel_data(&directory)?);
+        retained_ranges.extend(tiff.pixel_data_ranges(&directory)?);
         if retained_ranges.len() > MAX_RANGES {
             return None;
         }
@@ -105,13 +105,13 @@ struct Tiff<'a> {
 
 struct Directory {
     /// The file offset of each entry, by tag.
-    entries: BTreeMap<usize, usize>,
+    entry_offsets: BTreeMap<usize, usize>,
     /// The offset of the next page's directory, or 0 on the last page.
     next_offset: usize,
 }
 
 /// The location of an entry's values in the file.
-struct Values {
+struct ValueLocation {
     range: Range<usize>,
     bytes_per_value: usize,
 }
@@ -141,19 +141,19 @@ impl<'a> Tiff<'a> {
         if count > MAX_ENTRIES_PER_PAGE {
             return None;
         }
-        let mut entries = BTreeMap::new();
+        let mut entry_offsets = BTreeMap::new();
         let mut position = offset + self.directory_header_bytes();
         for _ in 0..count {
             let tag = self.uint_at(position, TAG_BYTES)?;
-            entries.insert(tag, position);
+            entry_offsets.insert(tag, position);
             position += self.entry_bytes();
         }
-        Some(Directory { entries, next_offset: self.word_at(position)? })
+        Some(Directory { entry_offsets, next_offset: self.word_at(position)? })
     }
 
     fn encode_directory(&self, directory: &Directory) -> Vec<u8> {
-        let mut bytes = self.encode_uint(directory.entries.len(), self.directory_header_bytes());
-        for &entry_offset in directory.entries.values() {
+        let mut bytes = self.encode_uint(directory.entry_offsets.len(), self.directory_header_bytes());
+        for &entry_offset in directory.entry_offsets.values() {
             bytes.extend_from_slice(&self.file[entry_offset..entry_offset + self.entry_bytes()]);
         }
         bytes.extend(self.encode_uint(directory.next_offset, self.word_bytes));
@@ -166,7 +166,8 @@ impl<'a> Tiff<'a> {
         const COLOR_FILTER_ARRAY: usize = 32_803;
         const LINEAR_RAW: usize = 34_892;
 
-        if directory.entries.contains_key(&DNG_VERSION) || directory.entries.contains_key(&SUB_DIRECTORIES) {
+        if directory.entry_offsets.contains_key(&DNG_VERSION) || directory.entry_offsets.contains_key(&SUB_DIRECTORIES)
+        {
             return true;
         }
         // The first page of a raw file may be only a preview, which cameras store with the obsolete JPEG compression.
@@ -177,9 +178,9 @@ impl<'a> Tiff<'a> {
     }
 
     /// Returns the locations of the values that are too large to be stored in their directory entries.
-    fn external_values(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
+    fn external_value_ranges(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
         let mut ranges = Vec::new();
-        for &entry_offset in directory.entries.values() {
+        for &entry_offset in directory.entry_offsets.values() {
             let values = self.locate_values(entry_offset)?;
             if values.range.len() > self.word_bytes {
                 ranges.push(values.range);
@@ -188,20 +189,20 @@ impl<'a> Tiff<'a> {
         Some(ranges)
     }
 
-    /// Returns the locations of a page's strips or tiles.
-    fn pixel_data(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
-        let has_strips =
-            directory.entries.contains_key(&STRIP_OFFSETS) && directory.entries.contains_key(&STRIP_LENGTHS);
+    /// Returns the locations of a page's pixels, which are stored either in strips of whole rows or in tiles.
+    fn pixel_data_ranges(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
+        let has_strips = directory.entry_offsets.contains_key(&STRIP_OFFSETS)
+            && directory.entry_offsets.contains_key(&STRIP_LENGTHS);
         let offsets_tag = if has_strips { STRIP_OFFSETS } else { TILE_OFFSETS };
         let lengths_tag = if has_strips { STRIP_LENGTHS } else { TILE_LENGTHS };
         let offsets = self.integers(directory, offsets_tag)?;
         let lengths = self.integers(directory, lengths_tag)?;
         let pieces = offsets.zip(lengths).take(MAX_RANGES);
-        pieces.map(|(offset, length)| self.range(offset, length)).collect()
+        pieces.map(|(offset, length)| self.checked_range(offset, length)).collect()
     }
 
     /// Locates the values of the entry at this offset.
-    fn locate_values(&self, entry_offset: usize) -> Option<Values> {
+    fn locate_values(&self, entry_offset: usize) -> Option<ValueLocation> {
         let type_field = entry_offset + TAG_BYTES;
         let count_field = type_field + TYPE_BYTES;
         let value_field = count_field + self.word_bytes;
@@ -215,13 +216,13 @@ impl<'a> Tiff<'a> {
         let length = self.word_at(count_field)?.checked_mul(bytes_per_value)?;
         // Values that fit in a word are stored in the entry itself.
         let offset = if length <= self.word_bytes { value_field } else { self.word_at(value_field)? };
-        Some(Values { range: self.range(offset, length)?, bytes_per_value })
+        Some(ValueLocation { range: self.checked_range(offset, length)?, bytes_per_value })
     }
 
     /// Reads the values of the entry with this tag as integers.
     fn integers(&self, directory: &Directory, tag: usize) -> Option<impl Iterator<Item = usize>> {
-        let entry_offset = *directory.entries.get(&tag)?;
-        let Values { range, bytes_per_value } = self.locate_values(entry_offset)?;
+        let entry_offset = *directory.entry_offsets.get(&tag)?;
+        let ValueLocation { range, bytes_per_value } = self.locate_values(entry_offset)?;
         let offsets = range.step_by(bytes_per_value);
         Some(offsets.map_while(move |offset| self.uint_at(offset, bytes_per_value)))
     }
@@ -241,7 +242,7 @@ impl<'a> Tiff<'a> {
     }
 
     /// Returns the range of `length` bytes at `offset`, if it lies within the file.
-    fn range(&self, offset: usize, length: usize) -> Option<Range<usize>> {
+    fn checked_range(&self, offset: usize, length: usize) -> Option<Range<usize>> {
         let end = offset.checked_add(length)?;
         if end <= self.file.len() { Some(offset..end) } else { None }
     }
@@ -252,7 +253,7 @@ impl<'a> Tiff<'a> {
 
     /// Reads an unsigned integer of `length` bytes in the file's byte order.
     fn uint_at(&self, offset: usize, length: usize) -> Option<usize> {
-        let bytes = &self.file[self.range(offset, length)?];
+        let bytes = &self.file[self.checked_range(offset, length)?];
         let mut value: usize = 0;
         for index in 0..length {
             let byte = if self.is_big_endian { bytes[index] } else { bytes[length - 1 - index] };

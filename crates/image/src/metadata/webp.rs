@@ -19,26 +19,27 @@ const FRAME_HEADER_BYTES: usize = 16;
 /// Returns the file without metadata, or `None` if it is malformed.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let mut unread_file = file;
-    let (_, riff_body) = next_chunk(&mut unread_file)?;
+    let (_, riff_body) = take_chunk(&mut unread_file)?;
     let mut rest = riff_body.get(SIGNATURE.len()..)?;
     let mut body = SIGNATURE.to_vec();
-    let mut exif = None;
+    let mut orientation_exif = None;
     while !rest.is_empty() {
-        let (kind, data) = next_chunk(&mut rest)?;
+        let (kind, data) = take_chunk(&mut rest)?;
         match kind {
             // The extended header, color profile, animation settings, alpha, and lossy or lossless pixels.
             b"VP8X" | b"ICCP" | b"ANIM" | b"ALPH" | b"VP8 " | b"VP8L" => push_chunk(&mut body, kind, data),
             b"ANMF" => push_chunk(&mut body, kind, &strip_frame(data)?),
-            b"EXIF" => exif = orientation_only(data),
+            b"EXIF" => orientation_exif = orientation_only(data),
             _ => {}
         }
     }
 
     // Only a file with the extended header can have metadata, and its flags must match the chunks that remain.
-    if body.starts_with(b"WEBPVP8X") {
+    let has_extended_header = body.starts_with(b"WEBPVP8X");
+    if has_extended_header {
         let flags = body.get_mut(FLAGS_OFFSET)?;
         *flags &= !(EXIF_FLAG | XMP_FLAG);
-        if let Some(exif) = exif {
+        if let Some(exif) = orientation_exif {
             *flags |= EXIF_FLAG;
             push_chunk(&mut body, b"EXIF", &exif);
         }
@@ -53,7 +54,7 @@ fn strip_frame(frame: &[u8]) -> Option<Vec<u8>> {
     let (header, mut rest) = frame.split_at_checked(FRAME_HEADER_BYTES)?;
     let mut output = header.to_vec();
     while !rest.is_empty() {
-        let (kind, data) = next_chunk(&mut rest)?;
+        let (kind, data) = take_chunk(&mut rest)?;
         if matches!(kind, b"ALPH" | b"VP8 " | b"VP8L") {
             push_chunk(&mut output, kind, data);
         }
@@ -62,7 +63,7 @@ fn strip_frame(frame: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Consumes a chunk and its padding. Returns its type and data.
-fn next_chunk<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8; 4], &'a [u8])> {
+fn take_chunk<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8; 4], &'a [u8])> {
     let (kind, after) = rest.split_first_chunk()?;
     let (length, after) = after.split_first_chunk()?;
     let (data, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;

@@ -14,7 +14,7 @@ pub(crate) struct PngChunk<'a> {
     pub kind: [u8; 4],
     pub data: &'a [u8],
     /// Offset of the chunk data in the file.
-    pub start: usize,
+    pub data_start: usize,
     crc: [u8; 4],
 }
 
@@ -25,8 +25,8 @@ impl PngChunk<'_> {
     }
 }
 
-/// An iterator over the chunks of a file that starts with [`SIGNATURE`]. Stops at the first incomplete chunk, and reads
-/// only chunk headers.
+/// An iterator over the chunks of a file that starts with [`SIGNATURE`]. Stops at the first incomplete chunk. It does not
+/// check CRCs.
 #[derive(Clone, Debug)]
 pub(crate) struct PngChunkIter<'a> {
     file: &'a [u8],
@@ -45,11 +45,12 @@ impl<'a> Iterator for PngChunkIter<'a> {
     fn next(&mut self) -> Option<PngChunk<'a>> {
         let (header, rest) = self.file.get(self.offset..)?.split_first_chunk::<8>()?;
         let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
+        let kind = [header[4], header[5], header[6], header[7]];
         let (data, rest) = rest.split_at_checked(length)?;
         let crc = *rest.first_chunk::<4>()?;
-        let start = self.offset + header.len();
-        self.offset = start + length + crc.len();
-        Some(PngChunk { kind: [header[4], header[5], header[6], header[7]], data, start, crc })
+        let data_start = self.offset + header.len();
+        self.offset = data_start + length + crc.len();
+        Some(PngChunk { kind, data, data_start, crc })
     }
 }
 

@@ -9,10 +9,10 @@ const TYPE_BYTES: usize = 4;
 /// The end of the `IHDR` chunk: 8 bits per sample, RGB, standard compression and filters, no interlacing.
 const PIXEL_FORMAT: [u8; 5] = [8, 2, 0, 0, 0];
 
-/// A writer over a buffer that may hold stale bytes.
+/// A writer over a buffer that may have been used before. Only the bytes before `position` belong to the file.
 #[derive(Debug)]
 pub(crate) struct PngWriter {
-    bytes: Vec<u8>,
+    buffer: Vec<u8>,
     position: usize,
 }
 
@@ -24,13 +24,13 @@ pub(crate) struct UnfinishedPngChunk(usize);
 impl PngWriter {
     /// Creates a writer at the start of `buffer`, which grows if the output does not fit.
     pub fn new(buffer: Vec<u8>) -> Self {
-        PngWriter { bytes: buffer, position: 0 }
+        PngWriter { buffer, position: 0 }
     }
 
     /// Returns the written file.
     pub fn finish(mut self) -> Vec<u8> {
-        self.bytes.truncate(self.position);
-        self.bytes
+        self.buffer.truncate(self.position);
+        self.buffer
     }
 
     pub fn put(&mut self, bytes: &[u8]) {
@@ -41,10 +41,10 @@ impl PngWriter {
     pub fn next_slice(&mut self, length: usize) -> &mut [u8] {
         let start = self.position;
         self.position += length;
-        if self.bytes.len() < self.position {
-            self.bytes.resize(self.position, 0);
+        if self.buffer.len() < self.position {
+            self.buffer.resize(self.position, 0);
         }
-        &mut self.bytes[start..start + length]
+        &mut self.buffer[start..start + length]
     }
 
     /// Lets `fill` write up to `max_length` bytes, and advances by the length that it returns.
@@ -77,8 +77,8 @@ impl PngWriter {
         let type_start = start + LENGTH_BYTES;
         let data_start = type_start + TYPE_BYTES;
         let length = (self.position - data_start) as u32;
-        self.bytes[start..type_start].copy_from_slice(&length.to_be_bytes());
-        let crc = crc32fast::hash(&self.bytes[type_start..self.position]);
+        self.buffer[start..type_start].copy_from_slice(&length.to_be_bytes());
+        let crc = crc32fast::hash(&self.buffer[type_start..self.position]);
         self.put(&crc.to_be_bytes());
     }
 

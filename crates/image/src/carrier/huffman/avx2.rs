@@ -28,7 +28,8 @@ const GROUPS_PER_BLOCK: usize = 4;
 const BLOCKS_PER_BATCH: usize = 16;
 /// The top bit of each nibble in a lane's data.
 const TOP_BITS: i64 = 0x8888_8888_8888;
-/// These rounds always run. They suffice for 99.5% of random lanes, so the branch after them is predictable.
+/// This many rounds always run, which is harmless because a round does not change a finished lane. They suffice for
+/// 99.5% of random lanes, so the processor can predict when the loop ends.
 const MIN_ROUNDS: usize = 3;
 /// A lane's 64 bits must hold its 48 data bits, its stuffed bits, and up to 7 bits of the preceding incomplete byte.
 /// One in 400 million random lanes needs more rounds than this, and its row falls back to `table.rs`.
@@ -70,7 +71,8 @@ fn encode_block(block: &[u8; BLOCK_BYTES]) -> Option<EncodedBlock> {
     let mut lengths = splat(DATA_BITS);
     repeat_until_done(|| {
         let above_fifteen = above_lowest_bit(fifteens);
-        // Adding the bits above the fifteen to themselves shifts them left by one, which inserts a zero.
+        // Adding the bits above the fifteen to themselves doubles them. That is a left shift of only those bits, which
+        // leaves a zero after the fifteen.
         bits = add(bits, and(bits, above_fifteen));
         lengths = add(lengths, one_if_found(above_fifteen));
         // The remaining fifteens have moved with those bits.
@@ -168,18 +170,19 @@ fn read_six_bytes<const N: usize>(file: &[u8], positions: &mut [Lanes; N]) -> Op
     }
 
     // The top bits of the nibbles that may still be followed by a stuffed bit.
-    let mut unchecked = [splat(TOP_BITS); N];
+    let mut candidates = [splat(TOP_BITS); N];
     repeat_until_done(|| {
         let mut remaining_fifteens = splat(0);
         for vector in 0..N {
-            let above_fifteen = above_lowest_bit(find_fifteens(bits[vector], unchecked[vector]));
+            let above_fifteen = above_lowest_bit(find_fifteens(bits[vector], candidates[vector]));
             // Subtracting half the value of the bits above the fifteen shifts them right by one, over the stuffed bit.
-            // If a corrupt file has a 1 there, this also changes the fifteen, so that authentication fails later.
+            // The stuffed bit is not validated. If a corrupt file has a 1 there, the subtraction also changes the
+            // fifteen, and decryption later rejects the wrong data.
             let upper_bits = and(bits[vector], above_fifteen);
             bits[vector] = subtract(bits[vector], shift_right::<1>(upper_bits));
             positions[vector] = add(positions[vector], one_if_found(above_fifteen));
-            unchecked[vector] = and(unchecked[vector], above_fifteen);
-            remaining_fifteens = or(remaining_fifteens, find_fifteens(bits[vector], unchecked[vector]));
+            candidates[vector] = and(candidates[vector], above_fifteen);
+            remaining_fifteens = or(remaining_fifteens, find_fifteens(bits[vector], candidates[vector]));
         }
         is_zero(remaining_fifteens)
     })?;

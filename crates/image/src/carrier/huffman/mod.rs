@@ -3,8 +3,9 @@
 //! Each nibble of data becomes one *sample* (color value) of the image, and each row starts with PNG's *filter byte*.
 //! The rows are grouped into *segments*, which are separate DEFLATE blocks that all use this code.
 //!
-//! Samples range from 0x20 to 0x2f and are equally frequent. Fifteen of them use 4 bits, so that each nibble is its own
-//! code. 0x2f uses 5 bits, and the filter byte (0) and the end-of-block symbol use 6 each:
+//! The nibble `n` becomes the sample `0x20 + n`, and all 16 samples are equally frequent. Ideally, each would have its
+//! nibble as a 4-bit code. But the filter byte (0) and the end-of-block symbol need codes too, so they share the prefix
+//! 1111 with the last sample:
 //!
 //! ```text
 //! 0x20 … 0x2e   0000 … 1110
@@ -27,7 +28,7 @@ use multiversion::target::match_target;
 
 /// Number of segments that are decoded together. Within a segment, each code's position depends on the previous code,
 /// so the processor can work in parallel only across segments.
-pub(crate) const LANES: usize = 8;
+pub(crate) const MAX_PARALLEL_SEGMENTS: usize = 8;
 
 /// A code, with its bits reversed from the table above, because DEFLATE fills each byte from its lowest bit.
 #[derive(Clone, Copy, Debug)]
@@ -38,16 +39,16 @@ pub(crate) struct HuffmanCode {
 }
 
 /// The header of a stored (uncompressed) block that is not the last one.
-pub(crate) const STORED_BLOCK_BITS: HuffmanCode = HuffmanCode { bits: 0, length: 3 };
+pub(crate) const STORED_BLOCK_START_BITS: HuffmanCode = HuffmanCode { bits: 0, length: 3 };
 /// The code of the filter byte, LSB first.
 pub(crate) const FILTER_BYTE_CODE: HuffmanCode = HuffmanCode { bits: 0b01_1111, length: 6 };
 /// The code of the end-of-block symbol.
 pub(crate) const END_OF_BLOCK_CODE: HuffmanCode = HuffmanCode { bits: 0b11_1111, length: 6 };
 
 /// The header of every Huffman block: the code lengths in DEFLATE encoding (RFC 1951, 3.2.7). It never varies.
-pub(crate) const BLOCK_HEADER: [u8; 13] = *b"\x04\x00\x07\x0d\xc0\x30\x68\x52\xf8\x7c\xea\xdf\xdd";
+pub(crate) const HUFFMAN_HEADER: [u8; 13] = *b"\x04\x00\x07\x0d\xc0\x30\x68\x52\xf8\x7c\xea\xdf\xdd";
 /// The bits of the block header that follow its last full byte.
-pub(crate) const BLOCK_HEADER_BITS: HuffmanCode = HuffmanCode { bits: 0b0010, length: 4 };
+pub(crate) const HUFFMAN_HEADER_TAIL: HuffmanCode = HuffmanCode { bits: 0b0010, length: 4 };
 
 /// An LSB-first bit reader. It stores only its position, so that many readers fit in registers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,7 +108,7 @@ impl BitWriter {
     }
 }
 
-/// A row to decode, and the position of its first code.
+/// A row to decode: `reader` is at its first code, and `data` receives the decoded bytes.
 #[derive(Debug)]
 pub(crate) struct EncodedRow<'a> {
     pub reader: &'a mut BitReader,
@@ -117,6 +118,7 @@ pub(crate) struct EncodedRow<'a> {
 /// Encodes a row. The length of every row is a multiple of 24 bytes.
 #[multiversion(targets("x86_64+avx2+bmi2"))]
 pub(crate) fn encode_row(row: &[u8], writer: &mut BitWriter, output: &mut [u8]) {
+    // This is the advanced writer, or `None` if AVX2 is unavailable or cannot handle the row.
     let avx2_result: Option<BitWriter> = match_target! {
         "x86_64+avx2+bmi2" => avx2::encode_row(row, *writer, output),
         _ => None,
@@ -124,10 +126,11 @@ pub(crate) fn encode_row(row: &[u8], writer: &mut BitWriter, output: &mut [u8]) 
     *writer = avx2_result.unwrap_or_else(|| table::encode_row(row, *writer, output));
 }
 
-/// Decodes up to [`LANES`] rows of equal length. Returns `None` at the end of the file. Invalid codes yield wrong bytes,
-/// which later fail authentication.
+/// Decodes up to [`MAX_PARALLEL_SEGMENTS`] rows of equal length. Returns `None` at the end of the file. Invalid codes
+/// yield wrong bytes, which later fail authentication.
 #[multiversion(targets("x86_64+avx2+bmi2"))]
 pub(crate) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
+    // This is `None` if AVX2 is unavailable or cannot handle the rows.
     let avx2_result: Option<()> = match_target! {
         "x86_64+avx2+bmi2" => avx2::decode_rows(file, rows),
         _ => None,

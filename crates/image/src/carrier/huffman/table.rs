@@ -24,7 +24,7 @@ static ENCODE_TABLE: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
 /// The inverse of [`ENCODE_TABLE`], indexed by the next ten input bits. An entry's low byte is the number of bits
 /// consumed, and its high byte is the decoded value.
 static DECODE_TABLE: LazyLock<[u16; 1 << MAX_BYTE_CODE_BITS]> = LazyLock::new(|| {
-    // Invalid input consumes ten bits and decodes to zero.
+    // The entry for invalid input has the value 0 in its high byte, and the maximum length in its low byte.
     let invalid_entry = MAX_BYTE_CODE_BITS;
     let mut table = [invalid_entry; 1 << MAX_BYTE_CODE_BITS];
     for (byte, code) in (0..).zip(*ENCODE_TABLE) {

@@ -30,7 +30,7 @@ fn pack(bits: &[u8]) -> Vec<u8> {
 /// The share of the nibble 15 ranges from none to all.
 fn random_rows(rng: &mut SmallRng) -> Vec<Vec<u8>> {
     let (count, length, share) =
-        (rng.random_range(1..=LANES), 24 * rng.random_range(1..20), rng.random::<f64>().powi(2));
+        (rng.random_range(1..=MAX_PARALLEL_SEGMENTS), 24 * rng.random_range(1..20), rng.random::<f64>().powi(2));
     let mut nibble = || if rng.random_bool(share) { 15 } else { rng.random_range(0..15) };
     (0..count).map(|_| (0..length).map(|_| nibble() << 4 | nibble()).collect()).collect()
 }
