@@ -1,8 +1,8 @@
 //! Keeps the leader from filling its followers' disks.
 //!
 //! A follower must append whatever the leader sends, and stops if its disk is full. So each node reports its
-//! *headroom*, the free space above its reserve, and the leader rejects a growing write unless a majority has room for
-//! it. A single full disk therefore does not block writes, and a majority can always still commit deletions.
+//! *headroom*: its free space, less a reserve. The leader rejects a write that adds data unless a majority has room for
+//! it. A single full disk therefore does not block writes, and a majority always has its reserve left for deletions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct PeerDiskHeadroom {
 #[derive(Clone, Copy, Debug)]
 struct HeadroomReport {
     /// The reported headroom, less the writes admitted since.
-    bytes: u64,
+    headroom_bytes: u64,
     received_at: MonotonicTime,
 }
 
@@ -31,12 +31,11 @@ impl PeerDiskHeadroom {
     /// Records a member's report.
     pub fn observe(&mut self, now: MonotonicTime, member: MemberId, bytes: u64) {
         self.reports.retain(|_, report| now.since(report.received_at) < REPORT_TTL);
-        self.reports.insert(member, HeadroomReport { bytes, received_at: now });
+        self.reports.insert(member, HeadroomReport { headroom_bytes: bytes, received_at: now });
     }
 
     /// Returns whether the leader may propose a write of `bytes`, and if so, deducts them from each member's headroom.
-    /// The caller checks the leader's own disk. A write is rejected only if a voter has reported too little space, so
-    /// nodes of an older release, which send no reports, never block writes by themselves.
+    /// The caller checks the leader's own disk.
     pub fn admit(&mut self, now: MonotonicTime, voters: &BTreeSet<MemberId>, bytes: u64) -> bool {
         let mut followers_with_room = 0;
         let mut is_any_follower_full = false;
@@ -44,7 +43,7 @@ impl PeerDiskHeadroom {
             if now.since(report.received_at) >= REPORT_TTL {
                 continue;
             }
-            if report.bytes > bytes {
+            if report.headroom_bytes > bytes {
                 followers_with_room += 1;
             } else {
                 is_any_follower_full = true;
@@ -53,10 +52,12 @@ impl PeerDiskHeadroom {
 
         let with_room_including_leader = followers_with_room + 1;
         let has_majority_with_room = with_room_including_leader >= majority(voters.len());
+        // Nodes of an older release send no reports, so they never count as having room. To keep them from blocking
+        // writes, a rejection also requires a follower that has reported too little space.
         let is_admitted = has_majority_with_room || !is_any_follower_full;
         if is_admitted {
             for report in self.reports.values_mut() {
-                report.bytes = report.bytes.saturating_sub(bytes);
+                report.headroom_bytes = report.headroom_bytes.saturating_sub(bytes);
             }
         }
         is_admitted

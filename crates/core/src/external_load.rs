@@ -3,9 +3,9 @@
 //! Starvation is measured as the fraction of time by which the node's timer fires late. This works on every platform
 //! and covers every cause: other processes, CPU quotas, stolen time and swapping.
 //!
-//! The load grows linearly with that fraction. Dividing the late time by the punctual time would instead estimate the
-//! number of competing processes. However, that ratio amplifies small differences between nodes that are all starved,
-//! so leadership would move back and forth.
+//! The load grows linearly with that fraction. A steeper formula, such as late time divided by punctual time, would
+//! amplify small differences between nodes that are all starved. Leadership moves to a much less loaded node, so it
+//! would then move back and forth.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use image_cloud_base::time::MonotonicTime;
 /// A tick that is late by less than this counts as punctual. An ordinary scheduler causes such delays.
 const MIN_LATENESS: Duration = Duration::from_millis(10);
 
-/// A longer delay counts as this long, so that a single pause, such as a suspend, stays below [`TOLERATED_FRACTION`].
+/// The most lateness that one tick can add. A single pause, such as a suspend, therefore cannot raise the average
+/// from zero to [`TOLERATED_FRACTION`].
 const MAX_LATENESS: Duration = Duration::from_secs(1);
 
 /// A tick that is this late means that the whole process was paused.
@@ -25,7 +26,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 /// Time constant of the moving average.
 const SMOOTHING_WINDOW: Duration = Duration::from_secs(5);
 
-/// A node that is late for up to this fraction of the time has no starvation load, so that idle nodes still tie.
+/// A node that is late for up to this fraction of the time has no starvation load. Timer noise therefore does not make
+/// the loads of idle nodes differ.
 const TOLERATED_FRACTION: f64 = 0.2;
 
 /// The load of a node that is always late.
@@ -58,13 +60,20 @@ impl ExternalLoad {
         let delay = elapsed.saturating_sub(interval);
         let lateness = if delay >= MIN_LATENESS { delay } else { Duration::ZERO };
 
-        // The late and punctual fractions add up to 1. Punctual time decays the late fraction, and late time decays the
-        // punctual fraction.
         let punctual_time = elapsed - lateness;
-        let late_time = lateness.min(MAX_LATENESS);
-        self.late_fraction *= decay_factor(punctual_time);
-        let punctual_fraction = (1.0 - self.late_fraction) * decay_factor(late_time);
-        self.late_fraction = 1.0 - punctual_fraction;
+        self.record_punctual_time(punctual_time);
+        self.record_late_time(lateness.min(MAX_LATENESS));
+    }
+
+    /// Moves the average toward 0.
+    fn record_punctual_time(&mut self, time: Duration) {
+        self.late_fraction *= decay_factor(time);
+    }
+
+    /// Moves the average toward 1.
+    fn record_late_time(&mut self, time: Duration) {
+        let distance_to_one = 1.0 - self.late_fraction;
+        self.late_fraction = 1.0 - distance_to_one * decay_factor(time);
     }
 
     /// Whether the process has been paused since `start`, e.g. by a suspend or a virtual machine migration.

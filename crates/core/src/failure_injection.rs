@@ -46,15 +46,15 @@ pub enum FailureInjectorEffect {
 pub struct FailureInjector {
     settings: FailureInjectorSettings,
     rng: SmallRng,
-    next_trial: MonotonicTime,
+    next_trial_at: MonotonicTime,
     failed_until: Option<MonotonicTime>,
 }
 
 impl FailureInjector {
     /// Creates the injector. The first trial runs after one full interval.
     pub fn new(settings: FailureInjectorSettings, seed: u64, now: MonotonicTime) -> Self {
-        let next_trial = now + settings.every;
-        FailureInjector { settings, rng: SmallRng::seed_from_u64(seed), next_trial, failed_until: None }
+        let next_trial_at = now + settings.every;
+        FailureInjector { settings, rng: SmallRng::seed_from_u64(seed), next_trial_at, failed_until: None }
     }
 
     /// Processes one input and returns the resulting effects.
@@ -63,12 +63,12 @@ impl FailureInjector {
             FailureInjectorInput::Command(duration) => self.fail(now, duration),
             FailureInjectorInput::End => match self.failed_until {
                 Some(_) => self.recover(now),
-                None => self.maybe_fail(now),
+                None => self.run_trial_if_due(now),
             },
             FailureInjectorInput::Tick => match self.failed_until {
                 Some(end) if now < end => Vec::new(),
                 Some(_) => self.recover(now),
-                None => self.maybe_fail(now),
+                None => self.run_trial_if_due(now),
             },
         }
     }
@@ -77,16 +77,16 @@ impl FailureInjector {
     pub fn deadline(&self) -> Option<MonotonicTime> {
         match self.failed_until {
             Some(end) => Some(end),
-            None if self.settings.random => Some(self.next_trial),
+            None if self.settings.random => Some(self.next_trial_at),
             None => None,
         }
     }
 
-    fn maybe_fail(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
-        if !self.settings.random || now < self.next_trial {
+    fn run_trial_if_due(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
+        if !self.settings.random || now < self.next_trial_at {
             return Vec::new();
         }
-        self.next_trial = now + self.settings.every;
+        self.next_trial_at = now + self.settings.every;
         if !self.rng.random_bool(self.settings.probability) {
             return Vec::new();
         }
@@ -102,7 +102,7 @@ impl FailureInjector {
 
     fn recover(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
         self.failed_until = None;
-        self.next_trial = now + self.settings.every;
+        self.next_trial_at = now + self.settings.every;
         vec![FailureInjectorEffect::Recover]
     }
 }

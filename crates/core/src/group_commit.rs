@@ -14,9 +14,10 @@
 //! Only one entry is in flight at a time. Pipelining two half-sized entries is no faster, even with hundreds of
 //! clients.
 //!
-//! The policy assumes closed-loop clients, which write again after each response. The leader cannot distinguish them
-//! from open-loop clients, which write at their own rate. Under heavy open-loop load, the wait makes batches three
-//! times as large, and write latency is up to four times the entry latency instead of twice.
+//! The policy assumes closed-loop clients, which write again after each response. Open-loop clients write at their own
+//! rate, but the leader cannot tell the two apart. Under heavy open-loop load, a write takes up to four entry
+//! latencies: one for the entry in flight, two for the wait, and one for its own entry. Batches are then three times
+//! as large as without the wait.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The expected size of the next batch and the time to wait for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupCommitPolicy {
-    expected: usize,
+    expected_writes: usize,
     max_wait: Duration,
 }
 
@@ -40,8 +41,8 @@ impl GroupCommitPolicy {
     /// Returns how much longer to wait for more writes, or `None` to propose immediately. `batched` is the current
     /// batch size and `elapsed` is the time spent waiting so far.
     pub fn wait(&self, batched: usize, elapsed: Duration) -> Option<Duration> {
-        let is_worth_waiting = self.expected >= MIN_EXPECTED_WRITES && self.max_wait >= MIN_BATCH_DELAY;
-        let is_batch_complete = batched >= self.expected;
+        let is_worth_waiting = self.expected_writes >= MIN_EXPECTED_WRITES && self.max_wait >= MIN_BATCH_DELAY;
+        let is_batch_complete = batched >= self.expected_writes;
         if !is_worth_waiting || is_batch_complete || elapsed >= self.max_wait {
             return None;
         }
@@ -50,7 +51,7 @@ impl GroupCommitPolicy {
 
     /// Records a completed entry: its batch size, its latency and the number of writes already queued behind it.
     pub fn entry_done(&mut self, writes: usize, latency: Duration, queued: usize) {
-        self.expected = writes + queued;
+        self.expected_writes = writes + queued;
         self.max_wait = (2 * latency).min(MAX_BATCH_DELAY);
     }
 }

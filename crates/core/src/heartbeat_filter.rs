@@ -1,12 +1,12 @@
 //! Decides which peers get the heartbeat that is due, because heartbeats are most of an idle node's work.
 //!
-//! - The coordinator sends every heartbeat, so that its link can stall for as long as possible without causing an
-//!   election.
+//! - The coordinator sends every heartbeat. Followers start an election when its heartbeats stop for too long, so
+//!   omitting one would leave less of that timeout for network delays.
 //! - A follower omits every second heartbeat while the contents stay the same. That does not delay the detection of a
-//!   failure, because the timeout runs from the last heartbeat.
+//!   failure, because the timeout runs from the last heartbeat. This still counts as the *full rate*.
 //! - From cluster version 12, two followers of the same coordinator exchange only *sparse* heartbeats, about four per
 //!   second. Followers do not depend on each other until one of them loses the coordinator. A change that the next
-//!   election will need (`SparseNews`) is still sent immediately.
+//!   election will need (`ElectionFacts`) is still sent immediately.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,31 +19,32 @@ use image_cloud_base::protocol::status::NodeState;
 /// A follower omits repeated heartbeats only if the timeout after which peers suspect it spans this many intervals.
 const MIN_HEARTBEATS_PER_TIMEOUT: u32 = 7;
 
-/// The longest interval between sparse heartbeats. It stays below 300 ms, after which released clients consider two
-/// nodes to have lost contact.
+/// The longest interval between sparse heartbeats. It stays below 300 ms, because released clients take a longer gap
+/// to mean that two nodes have lost contact.
 const MAX_SPARSE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// An fsync that has been pending this long is reported immediately. Elections start to allow for a disk at twice this
-/// time (`election/slow_disks.rs`).
-const NOTABLE_SYNC_MS: u32 = 50;
+/// An fsync that has been pending this long is reported immediately. At twice this time, it can start to extend the
+/// election timeouts (`election/slow_disks.rs`).
+const MIN_LONG_FSYNC_MS: u32 = 50;
 
 #[derive(Debug)]
 pub struct HeartbeatFilter {
     interval: Duration,
-    may_omit: bool,
-    /// The previous heartbeat without its timestamp and sequence number, or `None` if it was omitted.
+    may_omit_repeats: bool,
+    /// The previous heartbeat, without its timestamp and sequence number.
     previous: Option<Heartbeat>,
-    /// The news in the last sparse heartbeat.
-    last_sparse_news: Option<SparseNews>,
+    was_previous_omitted: bool,
+    /// The facts in the last sparse heartbeat.
+    last_sent_facts: Option<ElectionFacts>,
     heartbeats_since_sparse: u32,
 }
 
-/// A change to any of these is sent to the other followers immediately.
+/// What the other followers need to know for the next election. Any change is sent to them immediately.
 #[derive(Debug, PartialEq, Eq)]
-struct SparseNews {
+struct ElectionFacts {
     recipients: BTreeSet<NodeId>,
     state: NodeState,
-    notable_sync_ms: Option<u32>,
+    long_fsync_ms: Option<u32>,
     /// Each acknowledged peer, and whether it is reachable.
     reachable: Vec<(MemberId, bool)>,
 }
@@ -84,9 +85,16 @@ impl HeartbeatPlan {
 }
 
 impl HeartbeatFilter {
-    pub fn new(interval: Duration, suspicion: Duration) -> HeartbeatFilter {
-        let may_omit = suspicion >= MIN_HEARTBEATS_PER_TIMEOUT * interval;
-        HeartbeatFilter { interval, may_omit, previous: None, last_sparse_news: None, heartbeats_since_sparse: 0 }
+    pub fn new(interval: Duration, suspicion_timeout: Duration) -> HeartbeatFilter {
+        let may_omit_repeats = suspicion_timeout >= MIN_HEARTBEATS_PER_TIMEOUT * interval;
+        HeartbeatFilter {
+            interval,
+            may_omit_repeats,
+            previous: None,
+            was_previous_omitted: false,
+            last_sent_facts: None,
+            heartbeats_since_sparse: 0,
+        }
     }
 
     /// Plans the heartbeat that is due. `followers` are the peers that follow this node's coordinator, and understand
@@ -97,45 +105,46 @@ impl HeartbeatFilter {
 
         let is_full_rate_due = self.advance_full_rate(heartbeat, is_follower);
 
-        // The other followers get one in every `period` heartbeats. The coordinator stays at the full rate.
-        let period = MAX_SPARSE_INTERVAL.div_duration_f64(self.interval) as u32;
-        let mut sparse_peers = if is_follower && period > 1 { followers } else { BTreeSet::new() };
+        // The other followers get one heartbeat per sparse period. The coordinator stays at the full rate.
+        let heartbeats_per_period = MAX_SPARSE_INTERVAL.div_duration_f64(self.interval) as u32;
+        let mut sparse_peers = if is_follower && heartbeats_per_period > 1 { followers } else { BTreeSet::new() };
         if let Some(coordinator) = coordinator {
             sparse_peers.remove(&coordinator);
         }
 
-        let is_sync_notable = heartbeat.disk_waits_ms >= NOTABLE_SYNC_MS;
-        let news = SparseNews {
+        let is_fsync_long = heartbeat.disk_waits_ms >= MIN_LONG_FSYNC_MS;
+        let facts = ElectionFacts {
             recipients: sparse_peers.clone(),
             state: heartbeat.state,
-            notable_sync_ms: is_sync_notable.then_some(heartbeat.disk_waits_ms),
+            long_fsync_ms: is_fsync_long.then_some(heartbeat.disk_waits_ms),
             reachable: acks.peers.iter().map(|ack| (ack.member, ack.is_reachable)).collect(),
         };
-        let starts_period = self.advance_sparse_period(news, period);
+        let starts_period = self.advance_sparse_period(facts, heartbeats_per_period);
         let is_sparse_due = starts_period && !sparse_peers.is_empty();
-        HeartbeatPlan { is_full_rate_due, sparse_peers, is_sparse_due, sparse_interval: period * self.interval }
+        HeartbeatPlan {
+            is_full_rate_due,
+            sparse_peers,
+            is_sparse_due,
+            sparse_interval: heartbeats_per_period * self.interval,
+        }
     }
 
     /// Records a heartbeat, and returns whether the peers at the full rate get it.
     fn advance_full_rate(&mut self, heartbeat: &Heartbeat, is_follower: bool) -> bool {
         let contents = Heartbeat { unix_ms: 0, sequence: 0, ..heartbeat.clone() };
         let is_repeat = self.previous.as_ref() == Some(&contents);
-        if self.may_omit && is_follower && is_repeat {
-            // The next heartbeat will not count as a repeat, so two in a row are never omitted.
-            self.previous = None;
-            return false;
-        }
+        let should_omit = self.may_omit_repeats && is_follower && is_repeat && !self.was_previous_omitted;
         self.previous = Some(contents);
-        true
+        self.was_previous_omitted = should_omit;
+        !should_omit
     }
 
-    /// Counts a heartbeat, and returns whether it starts a new sparse period. A period ends after `period` heartbeats,
-    /// or earlier if the news has changed.
-    fn advance_sparse_period(&mut self, news: SparseNews, period: u32) -> bool {
-        let has_news = self.last_sparse_news.as_ref() != Some(&news);
-        self.last_sparse_news = Some(news);
+    /// Counts a heartbeat, and returns whether it starts a new sparse period. Changed facts end a period early.
+    fn advance_sparse_period(&mut self, facts: ElectionFacts, heartbeats_per_period: u32) -> bool {
+        let have_facts_changed = self.last_sent_facts.as_ref() != Some(&facts);
+        self.last_sent_facts = Some(facts);
         self.heartbeats_since_sparse += 1;
-        let starts_period = has_news || self.heartbeats_since_sparse >= period;
+        let starts_period = have_facts_changed || self.heartbeats_since_sparse >= heartbeats_per_period;
         if starts_period {
             self.heartbeats_since_sparse = 0;
         }

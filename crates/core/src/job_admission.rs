@@ -1,5 +1,8 @@
 //! Admission control for image jobs: queue and memory limits, retry delays for rejected clients, and a response cache
 //! that deduplicates retried requests.
+//!
+//! The controller also measures how busy the node is. The *pressure* is the current number of jobs per worker, and the
+//! *load* is the moving average of the pressure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,7 +17,7 @@ const INITIAL_JOB_TIME: Duration = Duration::from_millis(10);
 /// The moving average of the job time spans about this many jobs.
 const JOB_TIME_WINDOW: u32 = 16;
 
-/// Lower bound of the smoothed load's time constant, which avoids a division by zero.
+/// Lower bound of the load's time constant, which avoids a division by zero.
 const MIN_SMOOTHING_SECS: f64 = 1e-6;
 
 /// A completed job.
@@ -40,7 +43,7 @@ pub struct JobAdmissionSettings {
     pub repeat_bytes: u64,
     /// Load added to the real load, in jobs per worker, to simulate I/O.
     pub simulated_load: f64,
-    /// Time constant of the smoothed load.
+    /// Time constant of the load's moving average.
     pub smoothing: Duration,
 }
 
@@ -70,23 +73,24 @@ pub enum JobAdmissionDecision<A> {
 #[derive(Debug)]
 pub struct AdmissionController<A> {
     settings: JobAdmissionSettings,
-    queued: u32,
-    running: u32,
+    counters: JobCounters,
     /// The part of the memory budget (`transfer_bytes`) that is in use.
     reserved_bytes: u64,
-    accepted: u64,
-    completed: u64,
-    rejected: u64,
-    cache_hits: u64,
-    smoothed_load: f64,
-    smoothed_at: MonotonicTime,
+    load: f64,
+    load_updated_at: MonotonicTime,
     mean_job_time: Duration,
     in_progress: BTreeSet<RequestId>,
-    /// The responses of completed jobs, each with its size in bytes.
-    cache: BTreeMap<RequestId, (A, u64)>,
+    /// The responses of completed jobs.
+    cache: BTreeMap<RequestId, CachedResponse<A>>,
     /// The keys of `cache`, oldest first.
     eviction_queue: VecDeque<RequestId>,
     cached_bytes: u64,
+}
+
+#[derive(Debug)]
+struct CachedResponse<A> {
+    response: A,
+    bytes: u64,
 }
 
 /// Job counters for status reports.
@@ -110,16 +114,11 @@ impl<A: Clone> AdmissionController<A> {
     /// Creates a controller with no jobs.
     pub fn new(settings: JobAdmissionSettings, now: MonotonicTime) -> Self {
         AdmissionController {
-            smoothed_load: settings.simulated_load,
+            load: settings.simulated_load,
             settings,
-            queued: 0,
-            running: 0,
+            counters: JobCounters::default(),
             reserved_bytes: 0,
-            accepted: 0,
-            completed: 0,
-            rejected: 0,
-            cache_hits: 0,
-            smoothed_at: now,
+            load_updated_at: now,
             mean_job_time: INITIAL_JOB_TIME,
             in_progress: BTreeSet::new(),
             cache: BTreeMap::new(),
@@ -131,17 +130,17 @@ impl<A: Clone> AdmissionController<A> {
     /// Tries to admit a job with an image of `bytes` bytes. Each admitted job must end with exactly one call to
     /// [`AdmissionController::finish`].
     pub fn try_admit(&mut self, now: MonotonicTime, id: RequestId, bytes: u64) -> JobAdmissionDecision<A> {
-        if let Some((response, _)) = self.cache.get(&id) {
-            self.cache_hits += 1;
-            return JobAdmissionDecision::Repeated(response.clone());
+        if let Some(cached) = self.cache.get(&id) {
+            self.counters.repeated += 1;
+            return JobAdmissionDecision::Repeated(cached.response.clone());
         }
         if self.in_progress.contains(&id) {
             return JobAdmissionDecision::InProgress;
         }
         // Each worker has one running job in addition to its waiting ones.
         let max_jobs = self.settings.workers * (1 + self.settings.waiting_per_worker);
-        let is_queue_full = self.queued + self.running >= max_jobs;
-        // A sole job is always admitted regardless of size. The per-image size limit is enforced elsewhere.
+        let is_queue_full = self.unfinished_jobs() >= max_jobs;
+        // While no memory is reserved, a job of any size fits. The per-image size limit is enforced elsewhere.
         let is_over_memory_limit =
             self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;
         if is_queue_full || is_over_memory_limit {
@@ -149,10 +148,10 @@ impl<A: Clone> AdmissionController<A> {
             let retry_after = self.record_rejection();
             return JobAdmissionDecision::Busy(OverloadRejection { retry_after, bound });
         }
-        self.update_smoothed_load(now);
+        self.update_load(now);
         self.in_progress.insert(id);
-        self.queued += 1;
-        self.accepted += 1;
+        self.counters.queued += 1;
+        self.counters.accepted += 1;
         self.reserved_bytes += bytes;
         JobAdmissionDecision::Admitted
     }
@@ -160,21 +159,21 @@ impl<A: Clone> AdmissionController<A> {
     /// Returns how much memory must be released before an image of `bytes` bytes fits.
     pub fn missing_bytes(&self, bytes: u64) -> u64 {
         let excess = (self.reserved_bytes + bytes).saturating_sub(self.settings.transfer_bytes);
-        // Releasing everything is always enough, because a sole job is admitted regardless of its size.
+        // Releasing everything is always enough, because a job of any size is admitted then.
         excess.min(self.reserved_bytes)
     }
 
     /// Counts a rejected job, and returns how long its client should wait before the next attempt.
     pub fn record_rejection(&mut self) -> Duration {
-        self.rejected += 1;
+        self.counters.refused += 1;
         self.retry_delay()
     }
 
     /// Records that a worker started a queued job.
     pub fn start(&mut self, now: MonotonicTime) {
-        self.update_smoothed_load(now);
-        self.queued = self.queued.saturating_sub(1);
-        self.running += 1;
+        self.update_load(now);
+        self.counters.queued = self.counters.queued.saturating_sub(1);
+        self.counters.running += 1;
     }
 
     /// Ends an admitted job and releases its `bytes`. `phase` is the phase that the job reached. `response` holds the
@@ -187,19 +186,19 @@ impl<A: Clone> AdmissionController<A> {
         phase: JobPhase,
         response: Option<(A, u64)>,
     ) {
-        self.update_smoothed_load(now);
+        self.update_load(now);
         self.in_progress.remove(&id);
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes);
         match phase {
-            JobPhase::Queued => self.queued = self.queued.saturating_sub(1),
+            JobPhase::Queued => self.counters.queued = self.counters.queued.saturating_sub(1),
             JobPhase::Running { took } => {
-                self.running = self.running.saturating_sub(1);
+                self.counters.running = self.counters.running.saturating_sub(1);
                 self.mean_job_time = (self.mean_job_time * (JOB_TIME_WINDOW - 1) + took) / JOB_TIME_WINDOW;
             }
         }
-        if let Some((response, size)) = response {
-            self.completed += 1;
-            self.cache_response(id, response, size);
+        if let Some((response, response_bytes)) = response {
+            self.counters.done += 1;
+            self.cache_response(id, response, response_bytes);
         }
     }
 
@@ -214,60 +213,59 @@ impl<A: Clone> AdmissionController<A> {
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes);
     }
 
-    /// The instantaneous load, in jobs per worker.
+    /// Returns the current number of jobs per worker, including the simulated load.
     pub fn pressure(&self) -> NodeLoad {
-        NodeLoad::from(self.instant_load())
+        NodeLoad::from(self.unrounded_pressure())
     }
 
-    /// The smoothed load, in jobs per worker.
+    /// Updates and returns the moving average of the [`pressure`](Self::pressure).
     pub fn load(&mut self, now: MonotonicTime) -> NodeLoad {
-        self.update_smoothed_load(now);
-        NodeLoad::from(self.smoothed_load)
+        self.update_load(now);
+        NodeLoad::from(self.load)
     }
 
     pub fn counters(&self) -> JobCounters {
-        JobCounters {
-            queued: self.queued,
-            running: self.running,
-            accepted: self.accepted,
-            done: self.completed,
-            refused: self.rejected,
-            repeated: self.cache_hits,
-        }
+        self.counters
     }
 
-    fn instant_load(&self) -> f64 {
-        let jobs_per_worker = f64::from(self.queued + self.running) / f64::from(self.settings.workers.max(1));
+    fn unfinished_jobs(&self) -> u32 {
+        self.counters.queued + self.counters.running
+    }
+
+    fn unrounded_pressure(&self) -> f64 {
+        let jobs_per_worker = f64::from(self.unfinished_jobs()) / f64::from(self.settings.workers.max(1));
         jobs_per_worker + self.settings.simulated_load
     }
 
-    /// Updates the moving average, weighting the instantaneous load by the time since the last update.
-    fn update_smoothed_load(&mut self, now: MonotonicTime) {
-        let elapsed = now.since(self.smoothed_at).as_secs_f64();
+    /// Moves the load toward the pressure, by 63% (1 - 1/e) of the difference per time constant. Call it before the
+    /// number of jobs changes, so that the elapsed time counts at the old pressure.
+    fn update_load(&mut self, now: MonotonicTime) {
+        let elapsed = now.since(self.load_updated_at).as_secs_f64();
         let time_constant = self.settings.smoothing.as_secs_f64().max(MIN_SMOOTHING_SECS);
         let weight = 1.0 - (-elapsed / time_constant).exp();
-        self.smoothed_load += (self.instant_load() - self.smoothed_load) * weight;
-        self.smoothed_at = now;
+        self.load += (self.unrounded_pressure() - self.load) * weight;
+        self.load_updated_at = now;
     }
 
     /// Retry delay for a rejected client: half the estimated time to drain the current jobs, clamped to between 10 ms
     /// and 1 s.
     fn retry_delay(&self) -> Duration {
-        let backlog = self.mean_job_time * (self.queued + self.running) / self.settings.workers.max(1);
-        (backlog / 2).clamp(Duration::from_millis(10), Duration::from_secs(1))
+        let drain_time = self.mean_job_time * self.unfinished_jobs() / self.settings.workers.max(1);
+        (drain_time / 2).clamp(Duration::from_millis(10), Duration::from_secs(1))
     }
 
-    fn cache_response(&mut self, id: RequestId, response: A, size: u64) {
-        if size > self.settings.repeat_bytes {
+    /// Caches a response, and evicts the oldest ones until the cache fits into `repeat_bytes`.
+    fn cache_response(&mut self, id: RequestId, response: A, response_bytes: u64) {
+        if response_bytes > self.settings.repeat_bytes {
             return;
         }
-        self.cache.insert(id, (response, size));
+        self.cache.insert(id, CachedResponse { response, bytes: response_bytes });
         self.eviction_queue.push_back(id);
-        self.cached_bytes += size;
+        self.cached_bytes += response_bytes;
         while self.cached_bytes > self.settings.repeat_bytes {
             let Some(oldest) = self.eviction_queue.pop_front() else { break };
-            if let Some((_, size)) = self.cache.remove(&oldest) {
-                self.cached_bytes -= size;
+            if let Some(evicted) = self.cache.remove(&oldest) {
+                self.cached_bytes -= evicted.bytes;
             }
         }
     }

@@ -42,7 +42,7 @@ use self::pending::PendingPlacements;
 const CONGESTED_JOBS_PER_WORKER: u32 = 2;
 
 /// A congested cluster needs the capacity of its slow nodes, so they get trials sooner: after being idle for this
-/// multiple of their mean job time. A slow node then spends about a third of its time on trials.
+/// multiple of their mean job time. A slow node then alternates between one job and a pause as long as two.
 const CONGESTED_IDLE_FACTOR: f64 = 2.0;
 
 const SECONDS_PER_MICROSECOND: f64 = 1e-6;
@@ -134,7 +134,7 @@ impl NodeLoadTable {
             }
             JobPlacementInput::Adopt(entries) => self.adopt(now, entries),
             JobPlacementInput::Place => {
-                let work = self.model().mean_work();
+                let work = self.completion_model().mean_work();
                 return vec![self.place_without_hints(now, work)];
             }
             JobPlacementInput::PlaceWork(work) => return vec![self.place_without_hints(now, work)],
@@ -156,16 +156,17 @@ impl NodeLoadTable {
         job: JobSize,
         hints: &mut PlacementHints,
     ) -> Option<Choice<NodeId>> {
-        let model = self.model();
+        let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = self.settings;
+        let model = self.completion_model();
         for (node, entry) in &mut self.nodes {
-            entry.pending.remove_older_than(now - self.settings.arrival_limit);
+            entry.pending.remove_older_than(now - pending_ttl);
             entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
         }
 
         let choice = self.choose(now, &model, job, hints)?;
 
         let entry = self.nodes.entry(choice.node).or_default();
-        entry.record_placement(now, job.work, self.settings.uncovered_limit);
+        entry.record_placement(now, job.work, max_pending);
         if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == choice.node) {
             hint.open_jobs = hint.open_jobs.saturating_add(1);
             hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
@@ -174,8 +175,8 @@ impl NodeLoadTable {
     }
 
     fn place_without_hints(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
-        // The size in bytes serves to predict the transfer time, which is unknown without hints about the client's
-        // links.
+        // `bytes` serves only to predict the transfer time. Without hints, the speed of the client's links is unknown,
+        // so the value does not matter.
         let job = JobSize { work, bytes: 0 };
         match self.place(now, job, &mut PlacementHints::default()) {
             Some(node) => JobPlacementEffect::Placed(node),
@@ -238,7 +239,7 @@ impl NodeLoadTable {
 
     /// Imports an exported table. The export lacks the sizes of the pending jobs, so each gets the mean size.
     fn adopt(&mut self, now: MonotonicTime, exported_entries: Vec<PlacementLoadEntry>) {
-        let mean_work = self.model().mean_work();
+        let mean_work = self.completion_model().mean_work();
         for exported in exported_entries {
             let entry = self.nodes.entry(exported.node).or_default();
             entry.load = exported.load;
@@ -254,7 +255,7 @@ impl NodeLoadTable {
         self.nodes.iter().filter(|(_, entry)| entry.is_active)
     }
 
-    fn model(&self) -> CompletionModel {
+    fn completion_model(&self) -> CompletionModel {
         CompletionModel::new(self.active_nodes().filter_map(|(_, entry)| entry.service_time()))
     }
 }
@@ -291,7 +292,7 @@ impl NodeLoadEntry {
         self.load = load;
         self.workers = workers;
         self.jobs_accepted = jobs_accepted;
-        // A node that reports its backlog sends a new `Work` input after each report.
+        // The old backlog is outdated now. If the node reports backlogs, a `Work` input with the new one follows.
         self.work_report = None;
         self.ended_since_report = 0;
     }

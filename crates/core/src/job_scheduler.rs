@@ -6,6 +6,8 @@
 //! **Deadlines.** Without them, an overloaded node runs only jobs that are about to time out. A job that cannot finish
 //! in time is therefore rejected, at admission and again before it starts. Estimates can be wrong, so a worker runs such
 //! a job if it would otherwise be idle.
+//!
+//! A job's size is called its *work*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +17,7 @@ use image_cloud_base::time::MonotonicTime;
 
 /// A job whose upload has taken longer than this does not count toward the backlog, because it may not need a worker
 /// for a long time.
-const SLOW_UPLOAD: Duration = Duration::from_secs(1);
+const SLOW_UPLOAD_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// A job starts only if this multiple of its predicted time remains.
 const DEADLINE_MARGIN: f64 = 1.25;
@@ -52,7 +54,7 @@ pub enum SchedulerEffect {
 enum Phase {
     Uploading { since: MonotonicTime },
     Waiting { round: u64 },
-    Running,
+    Started,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,13 +64,14 @@ struct ScheduledJob {
     phase: Phase,
 }
 
-/// The admitted jobs of one node. Admission control bounds their number. Where a method takes `job_time`, that function
-/// predicts a job's time on a worker, or returns zero if it cannot.
+/// The admitted jobs of one node. Admission control bounds their number.
+///
+/// Several methods take a `predict_time` function. It returns a job's time on a worker, or zero if that is unknown.
 #[derive(Debug)]
 pub struct JobScheduler {
     workers: u32,
-    /// The number of started jobs. It can exceed `workers`, because short jobs start early ([`LOOKAHEAD_JOBS`]).
-    running: u32,
+    /// This can exceed `workers`, because short jobs start early ([`LOOKAHEAD_JOBS`]).
+    started_jobs: u32,
     jobs: BTreeMap<Ticket, ScheduledJob>,
     /// The round and ticket of each waiting job. Jobs start in this order: by round, then by ticket.
     waiting: BTreeSet<(u64, Ticket)>,
@@ -81,7 +84,7 @@ impl JobScheduler {
     pub fn new(workers: u32) -> Self {
         JobScheduler {
             workers: workers.max(1),
-            running: 0,
+            started_jobs: 0,
             jobs: BTreeMap::new(),
             waiting: BTreeSet::new(),
             current_round: 0,
@@ -95,17 +98,18 @@ impl JobScheduler {
         now: MonotonicTime,
         terms: JobTerms,
         work: JobWork,
-        job_time: impl Fn(JobWork) -> Duration,
+        predict_time: impl Fn(JobWork) -> Duration,
     ) -> bool {
-        let has_idle_worker = self.running < self.workers;
+        let has_idle_worker = self.started_jobs < self.workers;
         if has_idle_worker || terms.deadline.is_none() {
             return false;
         }
         let round = self.next_round(terms.client);
-        let ahead = self.jobs.values().filter(|job| job.waiting_round().is_some_and(|other| other <= round));
-        let wait = ahead.map(|job| job_time(job.work)).sum::<Duration>() / self.workers;
+        let jobs_ahead =
+            self.jobs.values().filter(|job| job.waiting_round().is_some_and(|job_round| job_round <= round));
+        let wait = jobs_ahead.map(|job| predict_time(job.work)).sum::<Duration>() / self.workers;
         let new_job = ScheduledJob { terms, work, phase: Phase::Waiting { round } };
-        new_job.would_miss_deadline(now + wait, job_time)
+        new_job.would_miss_deadline(now + wait, predict_time)
     }
 
     /// Returns the jobs that may be evicted to make room for a new job of `client`, newest first. They all belong to
@@ -123,7 +127,7 @@ impl JobScheduler {
 
         let newest_first = self.jobs.iter().rev();
         newest_first
-            .filter(|(_, job)| job.terms.client == heaviest_client && job.phase != Phase::Running)
+            .filter(|(_, job)| job.terms.client == heaviest_client && job.phase != Phase::Started)
             .map(|(ticket, _)| *ticket)
             .take(surplus)
             .collect()
@@ -162,27 +166,27 @@ impl JobScheduler {
             Phase::Waiting { round } => {
                 self.waiting.remove(&(round, ticket));
             }
-            Phase::Running => self.running -= 1,
+            Phase::Started => self.started_jobs -= 1,
         }
     }
 
     /// Assigns waiting jobs to the free workers. Call it after [`JobScheduler::enqueue`] and [`JobScheduler::remove`].
-    pub fn dispatch(&mut self, now: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> Vec<SchedulerEffect> {
+    pub fn dispatch(&mut self, now: MonotonicTime, predict_time: impl Fn(JobWork) -> Duration) -> Vec<SchedulerEffect> {
         let mut effects = Vec::new();
-        while !self.waiting.is_empty() && self.can_start_another_job(&job_time) {
+        while !self.waiting.is_empty() && self.can_start_another_job(&predict_time) {
             let Some((round, ticket)) = self.waiting.pop_first() else { break };
             let Some(job) = self.jobs.get_mut(&ticket) else { break };
 
             // A late job is rejected only if the other waiting jobs can occupy all idle workers.
-            let idle_workers = self.workers.saturating_sub(self.running) as usize;
+            let idle_workers = self.workers.saturating_sub(self.started_jobs) as usize;
             let can_others_fill_workers = self.waiting.len() >= idle_workers;
-            if can_others_fill_workers && job.would_miss_deadline(now, &job_time) {
+            if can_others_fill_workers && job.would_miss_deadline(now, &predict_time) {
                 self.jobs.remove(&ticket);
                 effects.push(SchedulerEffect::Reject(ticket));
             } else {
-                job.phase = Phase::Running;
+                job.phase = Phase::Started;
                 self.current_round = round;
-                self.running += 1;
+                self.started_jobs += 1;
                 effects.push(SchedulerEffect::Start(ticket));
             }
         }
@@ -206,29 +210,30 @@ impl JobScheduler {
     pub fn jobs_ahead_of(&self, process: u64) -> u32 {
         let is_own = |ticket: &Ticket| self.jobs.get(ticket).is_some_and(|job| job.terms.process == process);
         let Some(waiting_ahead) = self.waiting.iter().position(|(_, ticket)| is_own(ticket)) else { return 0 };
-        let running = self.jobs.values().filter(|job| job.phase == Phase::Running && job.terms.process != process);
-        (waiting_ahead + running.count()) as u32
+        let started_ahead =
+            self.jobs.values().filter(|job| job.phase == Phase::Started && job.terms.process != process);
+        (waiting_ahead + started_ahead.count()) as u32
     }
 
     /// Whether a worker is idle, or will be soon because the started jobs are short.
-    fn can_start_another_job(&self, job_time: impl Fn(JobWork) -> Duration) -> bool {
-        if self.running < self.workers {
+    fn can_start_another_job(&self, predict_time: impl Fn(JobWork) -> Duration) -> bool {
+        if self.started_jobs < self.workers {
             return true;
         }
-        if self.running >= LOOKAHEAD_JOBS * self.workers {
+        if self.started_jobs >= LOOKAHEAD_JOBS * self.workers {
             return false;
         }
-        let started = self.jobs.values().filter(|job| job.phase == Phase::Running);
-        let total_time: Duration = started.map(|job| job_time(job.work)).sum();
+        let started = self.jobs.values().filter(|job| job.phase == Phase::Started);
+        let total_time: Duration = started.map(|job| predict_time(job.work)).sum();
         let is_time_known = !total_time.is_zero();
         is_time_known && total_time < LOOKAHEAD_TIME * self.workers
     }
 
     /// Returns the round for a client's new job: the first after both the current round and the client's waiting jobs.
     fn next_round(&self, client: u64) -> u64 {
-        let rounds =
+        let waiting_rounds =
             self.jobs.values().filter(|job| job.terms.client == client).filter_map(ScheduledJob::waiting_round);
-        let latest_round = rounds.fold(self.current_round, u64::max);
+        let latest_round = waiting_rounds.fold(self.current_round, u64::max);
         latest_round + 1
     }
 }
@@ -239,12 +244,12 @@ impl ScheduledJob {
     }
 
     fn is_slow_upload(&self, now: MonotonicTime) -> bool {
-        matches!(self.phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD)
+        matches!(self.phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD_THRESHOLD)
     }
 
-    fn would_miss_deadline(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
+    fn would_miss_deadline(&self, starts_at: MonotonicTime, predict_time: impl Fn(JobWork) -> Duration) -> bool {
         let Some(deadline) = self.terms.deadline else { return false };
-        let time_needed = job_time(self.work).mul_f64(DEADLINE_MARGIN);
+        let time_needed = predict_time(self.work).mul_f64(DEADLINE_MARGIN);
         starts_at + time_needed > deadline
     }
 }
@@ -353,7 +358,7 @@ mod tests {
         assert_eq!(scheduler.backlog(NOW, None).jobs, 2);
         assert_eq!(scheduler.backlog(NOW, Some(8)).jobs, 1);
         assert_eq!(
-            scheduler.backlog(NOW + 2 * SLOW_UPLOAD, None),
+            scheduler.backlog(NOW + 2 * SLOW_UPLOAD_THRESHOLD, None),
             WorkReport { jobs: 1, work: WORK, service_time: None }
         );
     }

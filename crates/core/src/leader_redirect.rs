@@ -1,8 +1,10 @@
 //! Chooses the redirect target for a request that only the leader can serve.
 //!
-//! During a leader change, the node holds such requests, because the election finishes sooner than a client could
-//! retry. The election and Raft may learn of the new leader in either order. This module is the single place that
-//! reconciles them: the source with the later term wins.
+//! A node learns of the leader from two sources: from Raft, and from the cluster's own election protocol, which calls
+//! the leader the *coordinator*. Either may learn of a new leader first, so the source with the later term wins.
+//!
+//! During a leader change there may be no target. The node then holds the request, because the election finishes sooner
+//! than a client could retry.
 
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::status::ElectedCoordinator;
@@ -27,9 +29,13 @@ impl KnownLeader {
         // Without a coordinator, Raft's leader may be gone: Raft keeps reporting an unreachable leader until a new one
         // is elected.
         let coordinator = self.coordinator?;
-        // Use the hint rather than `self.leader`. A leader that is transferring leadership rejects requests before its
-        // successor is known, and those requests must not be redirected back to it.
-        let target = if self.is_election_ahead(coordinator) { Some(coordinator.node) } else { leader_hint };
+        let target = if self.is_election_ahead(coordinator) {
+            Some(coordinator.node)
+        } else {
+            // During a leadership transfer, `self.leader` still names the old leader, which already rejects requests.
+            // Its rejections carry no hint until the successor is known, so the hint is the safer source.
+            leader_hint
+        };
         target.filter(|leader| *leader != self.me)
     }
 

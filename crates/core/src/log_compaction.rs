@@ -10,8 +10,8 @@ const MAX_LOG_ENTRIES: u64 = 1_000_000;
 
 /// Interval at which a snapshot request is repeated until a new snapshot appears in [`LogCompactionStats`].
 ///
-/// Raft silently ignores a request while it is building a snapshot. If the leader has installed a newer snapshot in the
-/// meantime, the one being built never appears in the stats. Without a repeat, the scheduler would wait forever.
+/// A request can remain without a result. Raft ignores it while building an earlier snapshot, and that snapshot never
+/// appears in the stats if the leader has installed a newer one. Without a repeat, the scheduler would wait forever.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
@@ -33,7 +33,7 @@ pub struct LogCompactionStats {
     pub held: u64,
     /// Total bytes ever written to the log.
     pub written: u64,
-    /// Size of the ledger, in bytes.
+    /// Size of the replicated state, in bytes.
     pub state: u64,
     /// Number of applied entries.
     pub applied: u64,
@@ -48,26 +48,31 @@ pub struct SnapshotScheduler {
     /// Number of entries covered by the last snapshot.
     snapshot_entries: u64,
     /// Total bytes written to the log when the last snapshot was requested or installed.
-    written_at_snapshot: u64,
+    bytes_written_at_snapshot: u64,
     /// When the last snapshot completed.
     last_snapshot_at: MonotonicTime,
-    /// Total bytes written when the in-progress snapshot was requested, or `None` if there is none.
-    written_at_request: Option<u64>,
-    /// When a snapshot was last requested.
-    requested_at: MonotonicTime,
+    pending_request: Option<SnapshotRequest>,
+}
+
+/// A request for a snapshot that has not appeared in the stats yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SnapshotRequest {
+    /// Total bytes written to the log when the request was first sent.
+    bytes_written: u64,
+    last_sent_at: MonotonicTime,
 }
 
 impl SnapshotScheduler {
     /// Creates the policy. Bytes already in the log count as written since the last snapshot.
     pub fn new(limits: SnapshotThresholds, now: MonotonicTime, stats: LogCompactionStats) -> Self {
-        let written_at_snapshot = stats.written - stats.held;
+        let LogCompactionStats { written: bytes_written, held: bytes_in_log, .. } = stats;
+        let bytes_written_at_snapshot = bytes_written - bytes_in_log;
         SnapshotScheduler {
             limits,
             snapshot_entries: stats.snapshot,
-            written_at_snapshot,
+            bytes_written_at_snapshot,
             last_snapshot_at: now,
-            written_at_request: None,
-            requested_at: now,
+            pending_request: None,
         }
     }
 
@@ -75,32 +80,39 @@ impl SnapshotScheduler {
     pub fn step(&mut self, now: MonotonicTime, stats: LogCompactionStats) -> bool {
         let has_new_snapshot = stats.snapshot > self.snapshot_entries;
         if has_new_snapshot {
-            self.snapshot_entries = stats.snapshot;
-            // A requested snapshot covers the log up to the request. Any other, e.g. one that the leader installed, is
-            // assumed to cover the whole log.
-            self.written_at_snapshot = self.written_at_request.unwrap_or(stats.written);
-            self.written_at_request = None;
-            self.last_snapshot_at = now;
+            self.record_snapshot(now, stats);
         }
-
-        let has_pending_request = self.written_at_request.is_some();
-        let is_too_soon_to_repeat = has_pending_request && now.since(self.requested_at) < REQUEST_RETRY_INTERVAL;
-        if !self.needs_snapshot(now, stats) || is_too_soon_to_repeat {
+        if !self.needs_snapshot(now, stats) {
             return false;
         }
 
-        // A repeated request keeps the first request's position, because that snapshot may still be in progress.
-        if !has_pending_request {
-            self.written_at_request = Some(stats.written);
+        let Some(request) = &mut self.pending_request else {
+            self.pending_request = Some(SnapshotRequest { bytes_written: stats.written, last_sent_at: now });
+            return true;
+        };
+        let is_retry_due = now.since(request.last_sent_at) >= REQUEST_RETRY_INTERVAL;
+        if is_retry_due {
+            // `bytes_written` stays, because the snapshot for the first request may still be in progress.
+            request.last_sent_at = now;
         }
-        self.requested_at = now;
-        true
+        is_retry_due
+    }
+
+    fn record_snapshot(&mut self, now: MonotonicTime, stats: LogCompactionStats) {
+        self.snapshot_entries = stats.snapshot;
+        self.bytes_written_at_snapshot = match self.pending_request {
+            Some(request) => request.bytes_written,
+            // An unrequested snapshot, e.g. one that the leader installed, is assumed to cover the whole log.
+            None => stats.written,
+        };
+        self.pending_request = None;
+        self.last_snapshot_at = now;
     }
 
     /// Whether the log has grown too much since the last snapshot, or that snapshot is too old.
     fn needs_snapshot(&self, now: MonotonicTime, stats: LogCompactionStats) -> bool {
         let new_entries = stats.applied.saturating_sub(stats.snapshot);
-        let new_bytes = stats.written - self.written_at_snapshot;
+        let new_bytes = stats.written - self.bytes_written_at_snapshot;
         if new_entries == 0 {
             return false;
         }

@@ -61,12 +61,12 @@ impl NodeAbsenceTracker {
                 continue;
             }
             let absence = self.absences.entry(*member).or_insert(NodeAbsence { since: now, is_reported: false });
-            let elapsed = now.since(absence.since);
-            if elapsed >= UNREACHABLE_DELAY && !absence.is_reported {
+            let absent_for = now.since(absence.since);
+            if absent_for >= UNREACHABLE_DELAY && !absence.is_reported {
                 absence.is_reported = true;
-                // The absence began one presence window after the last heartbeat.
-                let silence = elapsed + PRESENCE_WINDOW;
-                events.push(NodeEventKind::PeerSilent { peer, for_ms: silence.as_millis() as u64 });
+                // The member still counted as present for one window after its last heartbeat.
+                let since_last_heartbeat = absent_for + PRESENCE_WINDOW;
+                events.push(NodeEventKind::PeerSilent { peer, for_ms: since_last_heartbeat.as_millis() as u64 });
             }
         }
     }

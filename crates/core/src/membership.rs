@@ -5,9 +5,11 @@
 //! particular data directory. A node that is being replaced has two members at the same time, so each rule states which
 //! one it applies to. In field names, a *place* is a member's addresses, and *leaves* are the members to remove.
 //!
-//! A replacement is a single joint consensus change. Adding the new member and then removing the old one would
-//! temporarily give a three-node cluster four voters, one of them dead. A new member that does not catch up in time
-//! remains a learner, so that the next attempt need not copy everything again.
+//! A new member first copies the log as a *learner*, which has no vote. If it does not catch up in time, it remains a
+//! learner, so that the next attempt need not copy everything again.
+//!
+//! A replacement swaps the old and the new voter in one change (Raft's *joint consensus*). Adding the new voter and
+//! then removing the old one would temporarily give a three-node cluster four voters, one of them dead.
 
 pub mod connection_policy;
 
@@ -60,7 +62,7 @@ impl Membership {
         }
     }
 
-    /// Resolves a node ID to a member: the node's voter (the incoming one during joint consensus), or else its learner.
+    /// Resolves a node ID to one of the node's members. Prefers a next voter, then a current voter, then a learner.
     /// If several of the node's members have the same role, the one with the highest ID is chosen.
     pub fn resolve_member(&self, node: NodeId) -> Option<MemberId> {
         if let Some(next_voter) = self.next_voters.iter().rfind(|member| member.node == node) {
@@ -338,18 +340,18 @@ pub fn plan_removal(
     })
 }
 
-/// Plans adding the node at `addresses`, or moving its member there. `introduction` is what the node at that address
-/// reported about itself in a handshake.
+/// Plans adding the node at `addresses`, or moving its member there. `handshake` is what the node at that address
+/// reported about itself.
 pub fn plan_admission(
     context: MembershipContext<'_>,
     change: MembershipChangeKind,
     node: NodeId,
     addresses: MemberAddresses,
-    introduction: &HandshakeNodeStatus,
+    handshake: &HandshakeNodeStatus,
 ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
     precheck(context, change, node, Some(&addresses))?;
     let membership = context.membership;
-    let member = introduction.member;
+    let member = handshake.member;
     if member.node != node {
         return Err(MembershipChangeRejectedError::WrongNode { wanted: node, found: member.node });
     }
@@ -362,8 +364,8 @@ pub fn plan_admission(
         // Resume an interrupted change that left this learner behind.
         Some(MemberRole::Learner) => {}
         None => {
-            if introduction.last_log.length > 0 {
-                return Err(MembershipChangeRejectedError::NotEmpty { member, entries: introduction.last_log.length });
+            if handshake.last_log.length > 0 {
+                return Err(MembershipChangeRejectedError::NotEmpty { member, entries: handshake.last_log.length });
             }
             if membership.places.len() >= MAX_MEMBERS {
                 return Err(MembershipChangeRejectedError::TooMany);
@@ -406,15 +408,15 @@ fn check_quorum(
     let new_voters: BTreeSet<MemberId> =
         context.membership.voters.difference(outgoing).copied().chain(joining).collect();
     let is_live = |member: &MemberId| context.live.contains(member) || joining == Some(*member);
-    let live = new_voters.iter().filter(|member| is_live(member)).count();
+    let live_count = new_voters.iter().filter(|member| is_live(member)).count();
     let quorum = majority(new_voters.len());
-    if live >= quorum {
+    if live_count >= quorum {
         return Ok(());
     }
     let missing = format_node_ids(new_voters.iter().filter(|member| !is_live(member)).map(|member| member.node));
     Err(MembershipChangeRejectedError::LosesQuorum {
         voters: new_voters.len(),
-        live,
+        live: live_count,
         needed: quorum,
         missing: format!("node {missing}"),
     })
@@ -470,10 +472,10 @@ mod tests {
         change: MembershipChangeKind,
         node: u16,
         port: u16,
-        introduction: HandshakeNodeStatus,
+        handshake: HandshakeNodeStatus,
     ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
         let context = MembershipContext { membership, me: member(1, 1), live: &live(reachable) };
-        plan_admission(context, change, NodeId(node), addresses_at(port), &introduction)
+        plan_admission(context, change, NodeId(node), addresses_at(port), &handshake)
     }
 
     fn remove(

@@ -60,13 +60,13 @@ impl LinkFaultTable {
     /// # Errors
     /// Returns [`InvalidLinkFaultError`] and changes nothing if any fault is invalid.
     pub fn replace(&mut self, faults: &[NetworkLinkFault]) -> Result<(), InvalidLinkFaultError> {
-        let mut links: BTreeMap<NodeId, Option<NetworkLinkFault>> =
+        let mut new_links: BTreeMap<NodeId, Option<NetworkLinkFault>> =
             self.links.keys().map(|peer| (*peer, None)).collect();
         let mut listed_peers = BTreeSet::new();
         for fault in faults {
             fault.check()?;
             let peer = fault.peer;
-            let Some(link) = links.get_mut(&peer) else {
+            let Some(link) = new_links.get_mut(&peer) else {
                 let known_peers: Vec<String> = self.links.keys().map(NodeId::to_string).collect();
                 return Err(InvalidLinkFaultError::UnknownPeer { peer, known: known_peers.join(", ") });
             };
@@ -80,7 +80,7 @@ impl LinkFaultTable {
                 *link = Some(*fault);
             }
         }
-        self.links = links;
+        self.links = new_links;
         Ok(())
     }
 

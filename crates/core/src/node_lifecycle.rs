@@ -34,10 +34,9 @@ pub struct NodeRecovery {
     settings: NodeRecoverySettings,
     state: NodeState,
     sync: StateSyncProgress,
-    /// When the last recovery started.
-    started_at: MonotonicTime,
-    /// The time from which the reported duration of the recovery is measured. It is later than `started_at` if the
-    /// node had to wait for a cluster to sync with.
+    recovery_started_at: MonotonicTime,
+    /// The start of the duration in the `Recovered` effect. It is later than `recovery_started_at` if the node
+    /// had to wait for a cluster to sync with.
     duration_measured_from: MonotonicTime,
     /// Number of applied entries when the last recovery started.
     applied_at_start: u64,
@@ -46,7 +45,7 @@ pub struct NodeRecovery {
     has_own_term_entry: bool,
     coordinator: Option<ElectedCoordinator>,
     /// When the node accepts jobs even if it is not in sync.
-    jobs_deadline: MonotonicTime,
+    accept_jobs_at: MonotonicTime,
     log: Option<LogCounts>,
     /// The log when the last recovery started.
     log_at_start: Option<LogCounts>,
@@ -168,7 +167,7 @@ struct PeerSearch {
     /// The peers that timed out or were not Active.
     tried: BTreeSet<NodeId>,
     /// The earliest time for the next request.
-    not_before: MonotonicTime,
+    next_request_at: MonotonicTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,11 +189,11 @@ impl NodeRecovery {
     /// Creates the state of a freshly started node, which is Recovering.
     pub fn new(settings: NodeRecoverySettings, now: MonotonicTime) -> Self {
         NodeRecovery {
-            jobs_deadline: now + settings.jobs_only_after,
+            accept_jobs_at: now + settings.jobs_only_after,
             settings,
             state: NodeState::Recovering,
             sync: StateSyncProgress::Requesting(PeerSearch::new(now)),
-            started_at: now,
+            recovery_started_at: now,
             duration_measured_from: now,
             applied_at_start: 0,
             applied: 0,
@@ -237,11 +236,11 @@ impl NodeRecovery {
             StateSyncProgress::Done => return None,
             StateSyncProgress::Requesting(search) => match search.in_flight {
                 Some(request) => request.sent_at + self.settings.answer_limit,
-                None => search.not_before,
+                None => search.next_request_at,
             },
-            StateSyncProgress::CatchingUp { .. } => self.started_at + self.settings.warm_up,
+            StateSyncProgress::CatchingUp { .. } => self.recovery_started_at + self.settings.warm_up,
         };
-        [sync_deadline, self.jobs_deadline].into_iter().filter(|deadline| *deadline > now).min()
+        [sync_deadline, self.accept_jobs_at].into_iter().filter(|deadline| *deadline > now).min()
     }
 
     /// Processes one input and returns the resulting effects.
@@ -256,18 +255,18 @@ impl NodeRecovery {
         effects
     }
 
-    /// Moves `jobs_deadline` and `duration_measured_from` forward while there is no cluster to sync with, so that this
-    /// time does not count as time spent syncing.
+    /// Restarts the timers while there is no cluster to sync with, so that the wait does not count as syncing.
     fn postpone_timers_without_cluster(&mut self, now: MonotonicTime) {
         // A node with an empty log cannot accept jobs: encryption needs the cluster's ID, which is in the first entry.
         let is_log_empty = self.log.is_some_and(|log| log.length == 0);
         if is_log_empty {
-            self.jobs_deadline = now + self.settings.jobs_only_after;
+            self.accept_jobs_at = now + self.settings.jobs_only_after;
         }
 
-        // The reported duration of the recovery excludes the wait for bootstrap, and a long wait for a coordinator.
+        // A short election counts toward the reported duration of the recovery. The wait for a coordinator does not
+        // count if the log is still empty, as in a new cluster, or once the wait has outlasted `accept_jobs_at`.
         let awaits_coordinator = self.coordinator.is_none() && matches!(self.sync, StateSyncProgress::Requesting(_));
-        let has_waited_long = now >= self.jobs_deadline;
+        let has_waited_long = now >= self.accept_jobs_at;
         if awaits_coordinator && (is_log_empty || has_waited_long) {
             self.duration_measured_from = now;
         }
@@ -324,7 +323,7 @@ impl NodeRecovery {
         self.is_excluded = is_excluded;
         if was_excluded {
             // The node could not sync while it was excluded, so the time allowed for the sync starts again.
-            self.jobs_deadline = now + self.settings.jobs_only_after;
+            self.accept_jobs_at = now + self.settings.jobs_only_after;
         } else if is_excluded && self.state == NodeState::Active {
             self.start_recovery(now);
             self.transition_to(NodeState::Recovering, "excluded from the cluster".into(), effects);
@@ -333,11 +332,11 @@ impl NodeRecovery {
 
     fn start_recovery(&mut self, now: MonotonicTime) {
         self.sync = StateSyncProgress::Requesting(PeerSearch::new(now));
-        self.started_at = now;
+        self.recovery_started_at = now;
         self.duration_measured_from = now;
         self.applied_at_start = self.applied;
         self.log_at_start = self.log;
-        self.jobs_deadline = now + self.settings.jobs_only_after;
+        self.accept_jobs_at = now + self.settings.jobs_only_after;
     }
 
     fn handle_sync_response(
@@ -355,7 +354,8 @@ impl NodeRecovery {
         if !response.active {
             search.tried.insert(response.node);
             search.in_flight = None;
-            search.not_before = now + self.settings.pause;
+            let retry_delay = self.settings.pause;
+            search.next_request_at = now + retry_delay;
             return;
         }
         effects.push(NodeRecoveryEffect::Adopt(response.clone()));
@@ -378,7 +378,7 @@ impl NodeRecovery {
             StateSyncProgress::Done => {}
             StateSyncProgress::CatchingUp { response } => {
                 let is_caught_up = self.applied >= response.commit;
-                let is_warmed_up = now.since(self.started_at) >= self.settings.warm_up;
+                let is_warmed_up = now.since(self.recovery_started_at) >= self.settings.warm_up;
                 if is_caught_up && is_warmed_up {
                     let from = response.node;
                     self.finish_sync(now, from, &format!("in sync with node {from}"), effects);
@@ -390,7 +390,7 @@ impl NodeRecovery {
 
     /// Makes the node Active without being in sync, if the sync is taking too long.
     fn accept_jobs_if_overdue(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
-        if self.state == NodeState::Recovering && now >= self.jobs_deadline {
+        if self.state == NodeState::Recovering && now >= self.accept_jobs_at {
             let seconds = self.settings.jobs_only_after.as_secs_f64();
             let reason = match self.coordinator {
                 None => {
@@ -406,25 +406,24 @@ impl NodeRecovery {
     /// the others.
     fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
         let StateSyncProgress::Requesting(search) = &mut self.sync else { return };
-        if now < search.not_before {
+        if now < search.next_request_at {
             return;
         }
-        let has_timed_out = match search.in_flight {
-            None => false,
-            Some(request) => {
-                if now.since(request.sent_at) < self.settings.answer_limit {
-                    return;
-                }
-                search.tried.insert(request.peer);
-                true
+        let response_timeout = self.settings.answer_limit;
+        let mut has_timed_out = false;
+        if let Some(request) = search.in_flight {
+            has_timed_out = now.since(request.sent_at) >= response_timeout;
+            if !has_timed_out {
+                return;
             }
-        };
+            search.tried.insert(request.peer);
+        }
 
         let local_id = self.settings.me;
         let coordinator = self.coordinator.map(|coordinator| coordinator.node);
         let mut candidates: Vec<NodeId> = coordinator.iter().chain(&self.active_peers).copied().collect();
         candidates.retain(|node| *node != local_id);
-        let next_peer = search.pick_peer(&candidates);
+        let next_peer = search.advance_to_next_peer(&candidates);
 
         if coordinator == Some(local_id) {
             // The coordinator does not query peers. It waits for an entry to commit, which confirms its leadership.
@@ -436,9 +435,9 @@ impl NodeRecovery {
             }
             search.in_flight = Some(InFlightRequest { peer: local_id, sent_at: now });
         } else if let Some(peer) = next_peer {
-            // The request stays open for two timeouts. If there is only one peer, it is queried again after the first
-            // timeout, and its late response to this request is still accepted.
-            let limit = 2 * self.settings.answer_limit;
+            // If this is the only peer, it is queried again after the timeout. A late response to the first request is
+            // then still accepted, so keep the request open for twice as long.
+            let limit = 2 * response_timeout;
             effects.push(NodeRecoveryEffect::AskStateSync { peer, applied: self.applied, limit });
             search.in_flight = Some(InFlightRequest { peer, sent_at: now });
         } else {
@@ -482,11 +481,11 @@ impl NodeRecovery {
 
 impl PeerSearch {
     fn new(now: MonotonicTime) -> Self {
-        PeerSearch { in_flight: None, tried: BTreeSet::new(), not_before: now }
+        PeerSearch { in_flight: None, tried: BTreeSet::new(), next_request_at: now }
     }
 
     /// Picks the first candidate that has not been tried. Starts over once all have been.
-    fn pick_peer(&mut self, candidates: &[NodeId]) -> Option<NodeId> {
+    fn advance_to_next_peer(&mut self, candidates: &[NodeId]) -> Option<NodeId> {
         if let Some(untried) = candidates.iter().find(|node| !self.tried.contains(node)) {
             return Some(*untried);
         }

@@ -8,8 +8,8 @@
 //! requests inherit that:
 //!
 //! ```text
-//!                   running │ paused │ draining │ running
-//! accepted here:     stale              stale     fresh
+//! process:                     running │ paused │ draining │ running
+//! connection accepted then:    stale   │        │ stale    │ fresh
 //! ```
 //!
 //! The kernel queues new connections during the pause. The process takes them from that queue in the first second after
@@ -20,12 +20,14 @@ use std::time::Duration;
 
 use image_cloud_base::time::ClockReading;
 
-/// A gap this long between two observations is a pause. It equals a node's request timeout, so a write that is rejected
-/// as stale would have timed out anyway. After a shorter gap, the ledger still recognizes a duplicate: clients retry
-/// for 30 s, and the ledger remembers a write for 60 s.
+/// A gap this long between two observations is a pause. It equals a node's request timeout, so a write that has waited
+/// through a pause would have timed out anyway.
+///
+/// A shorter gap is harmless. Clients retry for 30 s, so even a delayed copy of the last retry is executed within the
+/// 60 s for which the ledger remembers a write.
 pub const MIN_PAUSE: Duration = Duration::from_secs(5);
 
-/// How often a running process calls [`PauseDetector::observe`], at least. A pause's length is known to this precision.
+/// A running process calls [`PauseDetector::observe`] at least this often. A pause's length is known to this precision.
 pub const OBSERVATION_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long draining lasts, counting only the time during which the process runs. It allows 1 ms for each of the 1,024
@@ -55,7 +57,8 @@ pub struct Arrival {
 pub enum PauseEvent {
     /// The process has resumed after a pause of this length.
     Resumed(Duration),
-    /// Only the wall clock has jumped. That counts as a pause, because it is all that a paused virtual machine sees.
+    /// Only the wall clock has jumped. That counts as a pause, because the uptime of a paused virtual machine stops, so
+    /// the jump is the only sign of its pause.
     ClockJumped(Duration),
     /// New connections are fresh from now on, so any that are still in an accept queue must be closed.
     Drained,

@@ -4,7 +4,8 @@
 //! therefore compare two nodes that happened to receive different jobs. The estimate is a line through the recent jobs
 //! (an exponentially weighted linear regression), which is valid for any mix of sizes.
 //!
-//! A job's size is called its *work*.
+//! A job's size is called its *work*. The *variable share* is the fraction of an average job's time that is
+//! proportional to its size.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,13 +26,12 @@ const MUCH_FASTER_RATIO: f64 = 0.5;
 const MAX_EXTRAPOLATION: f64 = 2.0;
 
 /// The mean time is raised to at least this many seconds before dividing by it, to avoid a division by zero.
-const MIN_MEAN_TIME: f64 = 1e-6;
+const MIN_MEAN_TIME_SECS: f64 = 1e-6;
 
 /// The share of a job's time that is assumed to depend on its size, until the node has run jobs of different sizes.
 const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
 
-/// The weight of [`DEFAULT_VARIABLE_SHARE`] when it is averaged with the measured share. The weight of the measured
-/// share is the relative variance of the job sizes, so the two count equally if the sizes vary by 10%.
+/// The weight of [`DEFAULT_VARIABLE_SHARE`] in [`JobTimeRegression::variable_share`].
 const DEFAULT_SHARE_WEIGHT: f64 = 0.01;
 
 /// The estimate expires once the node has been idle for this long, which is about the time that the averages span.
@@ -40,6 +40,7 @@ const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Measures the jobs that one node's workers run.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceTimeEstimator {
+    /// The running jobs, by ID.
     running: BTreeMap<u64, RunningJob>,
     completed: JobTimeRegression,
     last_completed_at: MonotonicTime,
@@ -52,7 +53,8 @@ impl ServiceTimeEstimator {
         self.running.insert(id, RunningJob { work, started_at: now, idle_time });
     }
 
-    /// Ends a job, and measures it if its time `is_representative` of the node's speed.
+    /// Ends a job and adds its time to the estimate. For a failed or canceled job, set `is_representative` to false.
+    /// Its time says nothing about the node's speed, and is ignored.
     pub fn finish(&mut self, now: MonotonicTime, id: u64, is_representative: bool) {
         let Some(job) = self.running.remove(&id) else { return };
         if !is_representative {
@@ -60,11 +62,13 @@ impl ServiceTimeEstimator {
         }
         let time = now.since(job.started_at);
 
-        // Before the first measurement, the prediction is zero. The ratio is then infinite or NaN, and the job does not
-        // count as a recovery.
-        let ratio_to_prediction = time.as_secs_f64() / self.completed.predict(job.work);
-        if self.shows_recovery(ratio_to_prediction, job.idle_time) {
-            self.completed.rescale(ratio_to_prediction);
+        let predicted_secs = self.completed.predict(job.work);
+        let has_prediction = predicted_secs > 0.0;
+        if has_prediction {
+            let ratio_to_prediction = time.as_secs_f64() / predicted_secs;
+            if self.shows_recovery(ratio_to_prediction, job.idle_time) {
+                self.completed.rescale(ratio_to_prediction);
+            }
         }
 
         self.completed.add(job.work, time);
@@ -110,7 +114,7 @@ impl ServiceTimeEstimator {
         Some(ServiceTime {
             mean_micros: (estimate.mean_time * 1e6).round() as u64,
             mean_work: JobWork(estimate.mean_work.round() as u64),
-            // Only the means are adjusted. The slope comes from the completed jobs, whose final times are known.
+            // Only the means are adjusted. The share comes from the completed jobs, whose final times are known.
             variable_percent: (self.completed.variable_share() * 100.0).round() as u8,
             // Without a completed job, the means cover only running jobs, which will take longer still.
             is_lower_bound: self.completed.samples == 0,
@@ -136,7 +140,9 @@ impl JobTimeRegression {
     /// Returns how many jobs the averages should span: about one second's worth. Short jobs, whose times are noisy,
     /// are therefore averaged over more samples.
     fn window_jobs(&self) -> u32 {
-        // Before the first job, the mean time is zero. The quotient is then infinite, and the cast saturates.
+        if self.mean_time == 0.0 {
+            return MAX_WINDOW_JOBS;
+        }
         let jobs_per_second = (1.0 / self.mean_time) as u32;
         jobs_per_second.clamp(MIN_WINDOW_JOBS, MAX_WINDOW_JOBS)
     }
@@ -153,26 +159,40 @@ impl JobTimeRegression {
         }
 
         // These are the standard updates of an exponentially weighted mean, variance and covariance.
-        let work_error = work.0 as f64 - self.mean_work;
-        let time_error = time.as_secs_f64() - self.mean_time;
-        self.mean_work += weight * work_error;
-        self.mean_time += weight * time_error;
-        self.work_variance = (1.0 - weight) * (self.work_variance + weight * work_error * work_error);
-        self.covariance = (1.0 - weight) * (self.covariance + weight * work_error * time_error);
+        let work_deviation = work.0 as f64 - self.mean_work;
+        let time_deviation = time.as_secs_f64() - self.mean_time;
+        self.mean_work += weight * work_deviation;
+        self.mean_time += weight * time_deviation;
+        self.work_variance = (1.0 - weight) * (self.work_variance + weight * work_deviation * work_deviation);
+        self.covariance = (1.0 - weight) * (self.covariance + weight * work_deviation * time_deviation);
     }
 
-    /// The share of the mean time that is proportional to size: the slope of the line, relative to the means.
+    /// Returns the variable share, as a weighted average of the measured share and the default:
+    ///
+    /// ```text
+    /// measured share  = relative_covariance / relative_variance
+    /// measured weight = relative_variance = (standard deviation of the sizes / mean size)²
+    ///
+    ///         measured weight × measured share + default weight × default share
+    /// share = -----------------------------------------------------------------
+    ///                        measured weight + default weight
+    /// ```
+    ///
+    /// The more the job sizes vary, the more the measured share counts. If they vary by 10%, its weight is 0.1² = 0.01,
+    /// the same as the default's.
     fn variable_share(&self) -> f64 {
         let mean_work = self.mean_work.max(1.0);
-        let relative_covariance = self.covariance / (mean_work * self.mean_time.max(MIN_MEAN_TIME));
+        let relative_covariance = self.covariance / (mean_work * self.mean_time.max(MIN_MEAN_TIME_SECS));
         let relative_variance = self.work_variance / (mean_work * mean_work);
-        // The slope is covariance / variance. The added terms pull it toward the default while the sizes hardly vary.
-        let blended_covariance = relative_covariance + DEFAULT_SHARE_WEIGHT * DEFAULT_VARIABLE_SHARE;
-        let blended_variance = relative_variance + DEFAULT_SHARE_WEIGHT;
-        (blended_covariance / blended_variance).clamp(0.0, 1.0)
+        // Measured weight × measured share simplifies to `relative_covariance`.
+        let weighted_sum = relative_covariance + DEFAULT_SHARE_WEIGHT * DEFAULT_VARIABLE_SHARE;
+        let total_weight = relative_variance + DEFAULT_SHARE_WEIGHT;
+        (weighted_sum / total_weight).clamp(0.0, 1.0)
     }
 
-    /// Predicts the time of a job of size `work`, in seconds.
+    /// Predicts the time of a job of size `work`, in seconds. Returns zero before the first measurement.
+    ///
+    /// With a variable share of 0.25, a job of 3 times the mean size takes 0.75 + 0.25 × 3 = 1.5 times the mean time.
     fn predict(&self, work: JobWork) -> f64 {
         let variable_share = self.variable_share();
         let fixed_part = 1.0 - variable_share;

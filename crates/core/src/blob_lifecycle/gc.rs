@@ -75,19 +75,21 @@ pub struct BlobInventory {
     pub timers: Option<BlobQuarantineTracker>,
 }
 
-/// What the ledger says about the blobs of an inventory.
+/// The ledger's *claims* on the blobs of an inventory: its reasons to keep or to delete them.
 #[derive(Clone, Debug, Default)]
 pub struct BlobClaims {
     pub referenced: BTreeSet<FileHash>,
-    /// The blobs with an upload reservation.
+    /// The blobs for which a user has reserved quota in order to upload them.
     pub reserved: BTreeSet<FileHash>,
     pub withdrawn: BTreeMap<FileHash, UnixMillis>,
 }
 
 impl BlobClaims {
-    /// Returns when the blob was withdrawn, unless it is reserved for a new upload. The file's modification time also
-    /// reveals a new upload, but it depends on a clock, and does not show an upload that is still in progress.
-    fn withdrawal(&self, hash: FileHash) -> Option<UnixMillis> {
+    /// Returns when the blob was withdrawn, or `None` if it was not or is being uploaded again.
+    ///
+    /// `BlobQuarantineTracker::step` also detects a new upload, from the file's modification time. That is not enough,
+    /// because it depends on a clock, and misses an upload that is still in progress.
+    fn withdrawn_at(&self, hash: FileHash) -> Option<UnixMillis> {
         if self.reserved.contains(&hash) {
             return None;
         }
@@ -100,7 +102,7 @@ impl BlobClaims {
             return false;
         }
         match action {
-            BlobGcAction::DeleteWithdrawn => self.withdrawal(blob.hash) == blob.withdrawn,
+            BlobGcAction::DeleteWithdrawn => self.withdrawn_at(blob.hash) == blob.withdrawn,
             BlobGcAction::Quarantine | BlobGcAction::DeleteAfterQuarantine => true,
         }
     }
@@ -110,23 +112,23 @@ impl BlobClaims {
 #[derive(Clone, Debug, Default)]
 pub struct BlobCollector {
     last_collection: Option<MonotonicTime>,
-    /// The running time since the timers last advanced.
-    time_since_advance: Duration,
+    /// The running time that has not been added to the quarantine timers yet.
+    uncounted_running_time: Duration,
 }
 
 impl BlobCollector {
     /// Starts a collection. Returns whether it is time to advance the quarantine timers.
     pub fn start(&mut self, now: MonotonicTime) -> bool {
         if let Some(previous) = self.last_collection {
-            self.time_since_advance += now.since(previous).min(MAX_COLLECTION_GAP);
+            self.uncounted_running_time += now.since(previous).min(MAX_COLLECTION_GAP);
         }
         self.last_collection = Some(now);
 
-        // While the directory or bucket is unavailable, `plan` does not run to reset this time. Nobody can
-        // recover a blob during such an outage, so the time is capped to keep the outage from using up the quarantine.
+        // `plan` adds this time to the timers, but does not run while the directory or bucket is unavailable. Without a
+        // cap, a long outage would use up the quarantine period while nobody is able to recover a blob.
         let max_advance = TIMER_INTERVAL + MAX_COLLECTION_GAP;
-        self.time_since_advance = self.time_since_advance.min(max_advance);
-        self.time_since_advance >= TIMER_INTERVAL
+        self.uncounted_running_time = self.uncounted_running_time.min(max_advance);
+        self.uncounted_running_time >= TIMER_INTERVAL
     }
 
     /// Returns at most one action per hash, and advances the inventory's timers.
@@ -139,10 +141,11 @@ impl BlobCollector {
         let candidates = unreferenced_blobs(inventory, claims);
         match &mut inventory.timers {
             Some(timers) => {
-                let elapsed = std::mem::take(&mut self.time_since_advance);
+                let elapsed = std::mem::take(&mut self.uncounted_running_time);
                 timers.step(wall_time, elapsed, &candidates)
             }
-            // A new tracker starts every timer at zero, so no quarantine ends in this collection.
+            // This collection does not advance the timers. A temporary tracker plans the other actions. Its timers are
+            // all zero, so it ends no quarantine.
             None => BlobQuarantineTracker::default().step(wall_time, Duration::ZERO, &candidates),
         }
     }
@@ -156,7 +159,7 @@ fn unreferenced_blobs(inventory: &BlobInventory, claims: &BlobClaims) -> Vec<Unr
         // A copy that was set aside as corrupt is treated like a quarantined one.
         let is_quarantined = copy.location != CopyLocation::Live;
         let blob =
-            UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawal(hash), is_quarantined };
+            UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawn_at(hash), is_quarantined };
         if blobs.get(&hash).is_none_or(|other| blob.takes_precedence_over(other)) {
             blobs.insert(hash, blob);
         }
@@ -190,20 +193,22 @@ impl BlobQuarantineTracker {
         let previous_timers = std::mem::take(&mut self.timers);
         let mut actions = Vec::new();
         for &blob in blobs {
-            // An upload after the withdrawal belongs to a newer offer, which this ledger may not know.
-            let is_withdrawn = blob.withdrawn.is_some_and(|withdrawn| blob.modified <= withdrawn);
+            // An upload after the withdrawal belongs to a newer offer, which this ledger may not know. The withdrawal
+            // therefore applies only if the file has not been modified since.
+            let is_withdrawn = blob.withdrawn.is_some_and(|withdrawn_at| blob.modified <= withdrawn_at);
             if is_withdrawn {
                 actions.push((blob, BlobGcAction::DeleteWithdrawn));
             } else if blob.is_quarantined {
-                let elapsed_ms = match previous_timers.get(&blob.hash) {
+                let quarantined_ms = match previous_timers.get(&blob.hash) {
                     Some(timer) if timer.modified == blob.modified => {
                         timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64)
                     }
                     // The blob is new in quarantine, or has been restored and quarantined again.
                     _ => 0,
                 };
-                self.timers.insert(blob.hash, BlobQuarantineTimer { modified: blob.modified, elapsed_ms });
-                if Duration::from_millis(elapsed_ms) >= QUARANTINE_PERIOD {
+                self.timers
+                    .insert(blob.hash, BlobQuarantineTimer { modified: blob.modified, elapsed_ms: quarantined_ms });
+                if Duration::from_millis(quarantined_ms) >= QUARANTINE_PERIOD {
                     actions.push((blob, BlobGcAction::DeleteAfterQuarantine));
                 }
             } else {

@@ -89,13 +89,12 @@ pub type RepairBatch = Vec<BlobRef>;
 #[derive(Clone, Debug, Default)]
 pub struct BlobLifecycle {
     members: BTreeSet<MemberId>,
-    /// The number of references to each blob.
-    referenced: BTreeMap<BlobRef, u32>,
+    /// Has an entry for every referenced blob.
+    reference_counts: BTreeMap<BlobRef, u32>,
     referenced_bytes: u64,
     repairs: RepairQueue,
     scrub: ScrubSchedule,
-    /// The files that had no reference during the last scan.
-    unreferenced: Vec<BlobCopy>,
+    unreferenced_at_last_scan: Vec<BlobCopy>,
 }
 
 impl BlobLifecycle {
@@ -114,13 +113,7 @@ impl BlobLifecycle {
         match input {
             BlobInput::Tick => return self.repairs.tick(now),
             BlobInput::Repaired(outcomes) => return self.repairs.finish(now, outcomes, &self.members),
-            BlobInput::Members(members) => {
-                if members != self.members {
-                    let has_new_member = !members.is_subset(&self.members);
-                    self.repairs.restart(has_new_member);
-                    self.members = members;
-                }
-            }
+            BlobInput::Members(members) => self.set_members(members),
             BlobInput::References { added, removed } => {
                 for blob in added {
                     self.add_reference(blob);
@@ -140,15 +133,7 @@ impl BlobLifecycle {
                 }
             }
             BlobInput::Scanned(copies) => self.record_scan(copies),
-            BlobInput::Damaged(blob) => {
-                if self.referenced.contains_key(&blob) {
-                    // Only newly discovered damage may trigger a scrub.
-                    if self.is_stored(blob) {
-                        self.scrub.record_damage(blob);
-                    }
-                    self.repairs.record_damaged(blob);
-                }
-            }
+            BlobInput::Damaged(blob) => self.record_damage(blob),
         }
         Vec::new()
     }
@@ -156,14 +141,14 @@ impl BlobLifecycle {
     /// Returns the next blobs to verify, if the scrub is due. `progress` is shared by the nodes of one directory.
     pub fn next_scrub(&mut self, wall_time: UnixMillis, progress: ScrubProgress) -> Option<ScrubBatch> {
         let start = progress.cursor().map_or(Bound::Unbounded, Bound::Excluded);
-        let remaining = self.referenced.range((start, Bound::Unbounded)).map(|(blob, _)| *blob);
+        let remaining = self.reference_counts.range((start, Bound::Unbounded)).map(|(blob, _)| *blob);
         self.scrub.next_batch(wall_time, progress, remaining.filter(|blob| !self.repairs.contains(*blob)))
     }
 
     /// Counts the blobs in each state. The caller sets `is_current`, since it knows whether the inputs are up to date.
     pub fn status(&self) -> BlobStatus {
         let mut status = BlobStatus::default();
-        status.referenced = self.referenced.len() as u64;
+        status.referenced = self.reference_counts.len() as u64;
         status.referenced_bytes = self.referenced_bytes;
         status.missing = self.repairs.missing_count();
         status.missing_bytes = self.repairs.missing_bytes();
@@ -179,30 +164,51 @@ impl BlobLifecycle {
 
     /// Whether the blob is referenced and believed to be intact on this node.
     pub fn is_stored(&self, blob: BlobRef) -> bool {
-        self.referenced.contains_key(&blob) && !self.repairs.contains(blob)
+        self.reference_counts.contains_key(&blob) && !self.repairs.contains(blob)
     }
 
     /// Whether any reference has this hash. The size is ignored, because a damaged file may have the wrong size.
     fn is_referenced(&self, hash: FileHash) -> bool {
         let any_size = BlobRef { hash, bytes: 0 }..=BlobRef { hash, bytes: u64::MAX };
-        self.referenced.range(any_size).next().is_some()
+        self.reference_counts.range(any_size).next().is_some()
     }
 
-    /// Returns the stored blobs among the `count` referenced ones that follow `start`, wrapping around at the end.
+    /// Takes `count` referenced blobs in hash order from `start`, wrapping around at the end. Returns those that this
+    /// node has stored.
     pub fn sample_stored(&self, start: FileHash, count: usize) -> impl Iterator<Item = BlobRef> {
         let start = BlobRef { hash: start, bytes: 0 };
-        let blobs = self.referenced.range(start..).chain(self.referenced.range(..start));
+        let blobs = self.reference_counts.range(start..).chain(self.reference_counts.range(..start));
         blobs.map(|(blob, _)| *blob).take(count).filter(|blob| !self.repairs.contains(*blob))
     }
 
     /// Returns the candidates for garbage collection: the files that had no reference during the last scan, and still
     /// have none.
     pub fn unreferenced(&self) -> Vec<BlobCopy> {
-        self.unreferenced.iter().copied().filter(|copy| !self.is_referenced(copy.blob.hash)).collect()
+        self.unreferenced_at_last_scan.iter().copied().filter(|copy| !self.is_referenced(copy.blob.hash)).collect()
+    }
+
+    fn set_members(&mut self, members: BTreeSet<MemberId>) {
+        if members != self.members {
+            let has_new_member = !members.is_subset(&self.members);
+            self.repairs.restart(has_new_member);
+            self.members = members;
+        }
+    }
+
+    fn record_damage(&mut self, blob: BlobRef) {
+        if !self.reference_counts.contains_key(&blob) {
+            return;
+        }
+        // Only newly discovered damage may trigger a scrub.
+        let was_believed_intact = self.is_stored(blob);
+        if was_believed_intact {
+            self.scrub.record_damage(blob);
+        }
+        self.repairs.record_damaged(blob);
     }
 
     fn add_reference(&mut self, blob: BlobRef) {
-        let count = self.referenced.entry(blob).or_default();
+        let count = self.reference_counts.entry(blob).or_default();
         *count += 1;
         if *count == 1 {
             self.referenced_bytes = self.referenced_bytes.wrapping_add(blob.bytes);
@@ -211,10 +217,10 @@ impl BlobLifecycle {
     }
 
     fn remove_reference(&mut self, blob: BlobRef) {
-        let Some(count) = self.referenced.get_mut(&blob) else { return };
+        let Some(count) = self.reference_counts.get_mut(&blob) else { return };
         *count -= 1;
         if *count == 0 {
-            self.referenced.remove(&blob);
+            self.reference_counts.remove(&blob);
             self.referenced_bytes = self.referenced_bytes.wrapping_sub(blob.bytes);
             self.repairs.remove(blob);
         }
@@ -240,8 +246,8 @@ impl BlobLifecycle {
             }
         }
         live.sort_unstable();
-        self.unreferenced = unreferenced;
-        for &blob in self.referenced.keys() {
+        self.unreferenced_at_last_scan = unreferenced;
+        for &blob in self.reference_counts.keys() {
             // A set-aside copy marks the blob as damaged. Even if there is a live file too, a repair must verify it.
             if set_aside.contains(&blob.hash) {
                 self.repairs.record_damaged(blob);

@@ -2,8 +2,8 @@
 //!
 //! A repair obtains a copy of a missing blob. The blob is *lost* once every member has confirmed that it has no copy.
 //!
-//! Repairs run in batches. First attempts have priority and run at full speed, with up to [`MAX_REPAIRS`] batches at a
-//! time. Retries start at one batch per second, so neither a bad blob nor an outage costs much. When a retry makes
+//! Repairs run in batches. First attempts have priority and run at *full speed*, with up to [`MAX_RUNNING_BATCHES`] at
+//! a time. Retries start at one batch per second, so neither a bad blob nor an outage costs much. When a retry makes
 //! progress, more retries start immediately, up to full speed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +13,7 @@ use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash, MAX_BATCH_BLOBS};
 use image_cloud_base::time::MonotonicTime;
 
-/// Maximum number of batches in progress.
-pub(super) const MAX_REPAIRS: usize = 16;
+pub(super) const MAX_RUNNING_BATCHES: usize = 16;
 
 /// Interval between retried batches while no retry makes progress.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,7 +53,7 @@ struct Repair {
     due: MonotonicTime,
     /// Whether the local copy was found corrupt. If so, finding a file is not enough: a repair must verify it.
     is_damaged: bool,
-    /// Whether a file was present when last checked.
+    /// Whether a file was present when last checked. It tells a newly appeared file from the known corrupt one.
     has_file: bool,
 }
 
@@ -156,7 +155,8 @@ impl RepairQueue {
         }
     }
 
-    /// Retries at full speed after a membership change. A new member may have a copy of a lost blob.
+    /// Turns failed repairs back into first attempts after a membership change. Lost blobs are included only if there
+    /// is a new member, which may have a copy.
     pub fn restart(&mut self, has_new_member: bool) {
         for (blob, repair) in self.repairs.clone() {
             let should_restart = match repair.stage {
@@ -172,7 +172,7 @@ impl RepairQueue {
 
     /// Returns the batches to start.
     pub fn tick(&mut self, now: MonotonicTime) -> Vec<Vec<BlobRef>> {
-        let mut batches = self.start_batches(now, Stage::New, MAX_REPAIRS);
+        let mut batches = self.start_batches(now, Stage::New, MAX_RUNNING_BATCHES);
         if now >= self.next_retry {
             self.next_retry = now + RETRY_INTERVAL;
             batches.extend(self.start_batches(now, Stage::Failed, BATCHES_PER_RETRY));
@@ -189,7 +189,8 @@ impl RepairQueue {
         members: &BTreeSet<MemberId>,
     ) -> Vec<Vec<BlobRef>> {
         self.running_batches = self.running_batches.saturating_sub(1);
-        // First attempts always run at full speed. Any other stage does so if this batch moved a blob out of it.
+        // First attempts always run at full speed. If a retry has moved a blob out of its stage, the other blobs in
+        // that stage may make progress too, so they are also retried at full speed.
         let mut full_speed_stages = BTreeSet::from([Stage::New]);
         for (blob, outcome) in outcomes {
             let Some(repair) = self.repairs.get(&blob).copied() else { continue };
@@ -200,7 +201,7 @@ impl RepairQueue {
                     continue;
                 }
                 RepairOutcome::Exists => Stage::Failed,
-                RepairOutcome::AbsentOn(confirmed) => stage_without_copy(repair.stage, &confirmed, members),
+                RepairOutcome::AbsentOn(absent_on) => stage_without_copy(repair.stage, &absent_on, members),
             };
             if next_stage != repair.stage {
                 full_speed_stages.insert(repair.stage);
@@ -211,7 +212,7 @@ impl RepairQueue {
 
         let mut batches = Vec::new();
         for stage in full_speed_stages {
-            batches.extend(self.start_batches(now, stage, MAX_REPAIRS));
+            batches.extend(self.start_batches(now, stage, MAX_RUNNING_BATCHES));
         }
         batches
     }
@@ -224,7 +225,8 @@ impl RepairQueue {
     }
 
     fn start_batches(&mut self, now: MonotonicTime, stage: Stage, max_batches: usize) -> Vec<Vec<BlobRef>> {
-        let limit = max_batches.min(MAX_REPAIRS - self.running_batches);
+        let free_slots = MAX_RUNNING_BATCHES - self.running_batches;
+        let limit = max_batches.min(free_slots);
         let mut batches = Vec::new();
         for _ in 0..limit {
             let Some(batch) = self.take_batch(now, stage) else { break };

@@ -60,17 +60,27 @@ impl ScrubBatch {
 /// Decides when this node scrubs its next batch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ScrubSchedule {
-    /// The node's start time, while the scrub that follows a start is still outstanding. It is cleared once this node,
-    /// or one that shares its directory, has scrubbed a batch since then.
-    startup_scrub_due_since: Option<UnixMillis>,
+    startup_scrub: StartupScrub,
     /// Whether a read found a damaged blob. That triggers a new pass, because the disk may have damaged others too.
     is_disk_suspect: bool,
     last_batch: Vec<BlobRef>,
 }
 
+/// The scrub that follows a node's start.
+#[derive(Clone, Copy, Debug, Default)]
+enum StartupScrub {
+    Due {
+        node_started_at: UnixMillis,
+    },
+    /// This node, or one that shares its directory, has taken a batch since this node started.
+    #[default]
+    Started,
+}
+
 impl ScrubSchedule {
     pub fn new(wall_time: UnixMillis) -> ScrubSchedule {
-        ScrubSchedule { startup_scrub_due_since: Some(wall_time), ..ScrubSchedule::default() }
+        let startup_scrub = StartupScrub::Due { node_started_at: wall_time };
+        ScrubSchedule { startup_scrub, ..ScrubSchedule::default() }
     }
 
     pub fn record_damage(&mut self, blob: BlobRef) {
@@ -91,13 +101,13 @@ impl ScrubSchedule {
         // If the clock has gone back, the stored times mean nothing, and the batch runs immediately.
         let are_stored_times_valid = progress.updated_at <= wall_time;
         if are_stored_times_valid {
-            self.cancel_startup_scrub_if_done(progress);
+            self.update_startup_scrub(progress);
             if !self.is_batch_due(wall_time, progress) {
                 return None;
             }
         }
 
-        self.startup_scrub_due_since = None;
+        self.startup_scrub = StartupScrub::Started;
         let starts_new_pass = progress.cursor.is_none();
         if starts_new_pass {
             self.is_disk_suspect = false;
@@ -113,10 +123,11 @@ impl ScrubSchedule {
         Some(ScrubBatch { blobs: self.last_batch.clone(), ends_pass: remaining.peek().is_none() })
     }
 
-    /// Cancels the startup scrub if any node that uses this directory has scrubbed since this node started.
-    fn cancel_startup_scrub_if_done(&mut self, progress: ScrubProgress) {
-        if self.startup_scrub_due_since.is_some_and(|started_at| progress.updated_at >= started_at) {
-            self.startup_scrub_due_since = None;
+    /// Counts a batch that any node has scrubbed in this directory since this node started as the startup scrub.
+    fn update_startup_scrub(&mut self, progress: ScrubProgress) {
+        let StartupScrub::Due { node_started_at } = self.startup_scrub else { return };
+        if progress.updated_at >= node_started_at {
+            self.startup_scrub = StartupScrub::Started;
         }
     }
 
@@ -127,8 +138,8 @@ impl ScrubSchedule {
         }
         let is_pass_in_progress = progress.cursor.is_some();
         let idle_time = Duration::from_millis(wall_time.0 - progress.updated_at.0);
-        let is_new_pass_due =
-            self.startup_scrub_due_since.is_some() || self.is_disk_suspect || idle_time >= PASS_INTERVAL;
+        let is_startup_scrub_due = matches!(self.startup_scrub, StartupScrub::Due { .. });
+        let is_new_pass_due = is_startup_scrub_due || self.is_disk_suspect || idle_time >= PASS_INTERVAL;
         is_pass_in_progress || is_new_pass_due
     }
 }

@@ -11,6 +11,8 @@
 //! - `PreVote`: voters refuse until the old leader's lease has expired, so the nominee keeps retrying.
 //! - `Initialise`: the node bootstraps a new cluster.
 //!
+//! The *lease* is the time after their last contact with a leader during which voters reject other candidates.
+//!
 //! Labels such as E3 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in mutation
 //! tests, which disable a rule to check that the violation is detected.
 
@@ -73,8 +75,8 @@ enum CandidacyStage {
     /// A campaign was started from `term`. A pre-vote is retried at `retry_at`, because voters reject it until the
     /// leader lease expires.
     Requested { term: Term, retry_at: Option<MonotonicTime> },
-    /// Raft rejected the campaign from `term`. The node backs off until `until`.
-    Rejected { term: Term, until: MonotonicTime },
+    /// Raft rejected the campaign from `term`. The node backs off until `retry_at`.
+    Rejected { term: Term, retry_at: MonotonicTime },
 }
 
 impl Candidacy {
@@ -128,7 +130,7 @@ impl Election {
         if !is_from_initiator || !self.can_fill(vacancy, &standings) {
             return;
         }
-        let Some(campaign) = self.permitted_campaign(requested, vacancy, verdict, &standings) else { return };
+        let Some(campaign) = self.choose_campaign(requested, vacancy, verdict, &standings) else { return };
         self.send(now, round.caller, ElectionMessage::Ok { round }, effects);
         self.become_candidate(now, round, vacancy, cause, standings, campaign, effects);
     }
@@ -146,8 +148,9 @@ impl Election {
         local_standing.is_some_and(|local| is_electable(local, standings, &self.raft.voters))
     }
 
-    /// Returns the campaign type that the local verdict and the nomination's standings permit (E3).
-    fn permitted_campaign(
+    /// Returns the `requested` campaign type, or a pre-vote if the local verdict and the nomination's standings permit
+    /// only that. Returns `None` if they permit no campaign (E3).
+    fn choose_campaign(
         &self,
         requested: CampaignKind,
         vacancy: Option<ElectedCoordinator>,
@@ -155,15 +158,15 @@ impl Election {
         standings: &[CandidateStatus],
     ) -> Option<CampaignKind> {
         let tally = LeaderProbeTally::from_standings(standings, &self.raft.voters);
-        let allowed = match tally.permitted_campaign(verdict) {
-            Some(allowed) => allowed,
+        let permitted = match tally.permitted_campaign(verdict) {
+            Some(permitted) => permitted,
             None if self.enforces(ElectionRule::AgreeOnDeath) => return None,
             // Only mutation tests disable the rule.
             None => CampaignKind::AgreedDeath,
         };
         match requested {
             CampaignKind::AgreedDeath => {
-                let is_death_confirmed = allowed == CampaignKind::AgreedDeath;
+                let is_death_confirmed = permitted == CampaignKind::AgreedDeath;
                 if is_death_confirmed {
                     Some(self.campaign_after_agreed_death(vacancy))
                 } else {
@@ -179,8 +182,8 @@ impl Election {
     /// Chooses the campaign type after a majority found the leader gone. That evidence holds only for the vacancy's
     /// term, so if Raft has seen a later term, the node falls back to a pre-vote.
     fn campaign_after_agreed_death(&self, vacancy: Option<ElectedCoordinator>) -> CampaignKind {
-        let is_latest = vacancy.is_some_and(|vacancy| vacancy.term >= self.raft.term);
-        if is_latest || !self.enforces(ElectionRule::ThisLeadership) {
+        let is_vacancy_in_latest_term = vacancy.is_some_and(|vacancy| vacancy.term >= self.raft.term);
+        if is_vacancy_in_latest_term || !self.enforces(ElectionRule::ThisLeadership) {
             CampaignKind::AgreedDeath
         } else {
             CampaignKind::PreVote
@@ -204,11 +207,11 @@ impl Election {
     ) {
         // If a campaign without retries is waiting for votes, a second nomination starts nothing new. Keep the first
         // candidacy, so that the election result describes the round that led to the campaign.
-        if self
+        let is_awaiting_votes = self
             .candidate
             .running()
-            .is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes_without_retry())
-        {
+            .is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes_without_retry());
+        if is_awaiting_votes {
             return;
         }
         let detected_at = self.vacancy_detected_at(now, round, vacancy);
@@ -242,6 +245,7 @@ impl Election {
         }
     }
 
+    /// Ends the candidacy if it has timed out or is no longer needed, and otherwise starts a campaign if one is due.
     pub(super) fn advance_candidacy(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let CandidateRole::Running(candidacy) = &self.candidate else { return };
         if now >= candidacy.deadline {
@@ -274,14 +278,14 @@ impl Election {
         // A slow disk may be syncing a vote, which a new term would discard, so campaigns wait for it (E9). The first
         // campaign after an agreed death does not wait, because at that point the disk is only syncing log entries.
         let is_first_after_death = candidacy.campaign == CampaignKind::AgreedDeath && history.is_none();
-        if self.is_paused() && !is_first_after_death {
+        if self.is_waiting_for_slow_disk() && !is_first_after_death {
             return false;
         }
 
         match candidacy.stage {
             CandidacyStage::Ready => true,
             CandidacyStage::Requested { retry_at, .. } => retry_at.is_some_and(|retry_at| now >= retry_at),
-            CandidacyStage::Rejected { until, .. } => now >= until,
+            CandidacyStage::Rejected { retry_at, .. } => now >= retry_at,
         }
     }
 
@@ -341,12 +345,12 @@ impl Election {
         reason: String,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let until = now + self.draw_backoff();
+        let retry_at = now + self.draw_backoff();
         let CandidateRole::Running(candidacy) = &mut self.candidate else { return };
         if let CandidacyStage::Requested { term: requested_term, .. } = candidacy.stage
             && requested_term == term
         {
-            candidacy.stage = CandidacyStage::Rejected { term, until };
+            candidacy.stage = CandidacyStage::Rejected { term, retry_at };
             effects.push(ElectionEffect::CampaignRefused { term, why: reason });
         }
     }

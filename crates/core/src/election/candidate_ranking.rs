@@ -3,6 +3,8 @@
 //! A *standing* is one node's response: its load, last log position, state, and verdict on whether the coordinator is
 //! gone. The verdicts decide whether there is a campaign (E3), and the rest decides which node is nominated (E1).
 //!
+//! A node is *electable* if its log is recent enough to win a majority of the votes, and *lagging* otherwise.
+//!
 //! Labels such as E1 refer to the numbered rules in `mod.rs`.
 
 use std::cmp::Ordering;
@@ -92,13 +94,12 @@ pub fn sort_by_rank(
         let is_a_lagging = !electable.contains(&a.member);
         let is_b_lagging = !electable.contains(&b.member);
         // `false` sorts before `true`, so lagging nodes come last.
-        is_a_lagging.cmp(&is_b_lagging).then_with(|| compare_rank(a, b, prefer))
+        is_a_lagging.cmp(&is_b_lagging).then_with(|| compare_by_rank_then_id(a, b, prefer))
     });
     standings
 }
 
-/// Compares two nodes by rank, ignoring electability.
-fn compare_rank(a: &CandidateStatus, b: &CandidateStatus, prefer: &[NodeId]) -> Ordering {
+fn compare_by_rank_then_id(a: &CandidateStatus, b: &CandidateStatus, prefer: &[NodeId]) -> Ordering {
     Rank::of(a, prefer).cmp(&Rank::of(b, prefer)).then(a.member.node.cmp(&b.member.node))
 }
 
@@ -135,7 +136,8 @@ pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Opti
 /// Whether the standing is from the coordinator that is being replaced, and says that it is still the Raft leader.
 fn is_still_leader(standing: &CandidateStatus, vacancy: Option<ElectedCoordinator>) -> bool {
     let is_old_coordinator = vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node);
-    // The old coordinator's verdict (`finding`) is about itself. It gives these two only while it is the Raft leader.
+    // The old coordinator's verdict (`finding`) is about itself. Once it has lost the Raft leadership, it reports
+    // `Gone` or `Unknown` instead.
     is_old_coordinator && matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
 }
 
@@ -153,6 +155,6 @@ pub fn find_better_lagging_node(
         .iter()
         .filter(|standing| voters.contains(&standing.member) && !is_electable(standing, ranked, voters))
         .filter(|standing| Rank::of(standing, prefer) < winner_rank)
-        .min_by(|a, b| compare_rank(a, b, prefer))
+        .min_by(|a, b| compare_by_rank_then_id(a, b, prefer))
         .map(|standing| standing.member)
 }

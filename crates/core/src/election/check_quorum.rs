@@ -4,12 +4,19 @@
 //! electing a replacement, even though this coordinator cannot commit anything.
 //!
 //! Missing heartbeats reveal a cut inbound link, and missing acknowledgments of its own heartbeats a cut outbound link.
-//! Missing Raft acknowledgments take longer, but reveal other causes, such as a long round trip or a hung Raft task. They
-//! count only if another node could do better: when all links are congested, an election would not help.
+//! Missing Raft acknowledgments take longer to detect, but reveal other causes, such as a long round trip or a hung
+//! Raft task. They count only if a peer reaches a majority without this node, because an election would not help when
+//! all links are congested.
 //!
-//! A leader without a quorum first waits, and then alternates between being silent and retrying ([`LossStage`]). It is
-//! *muted* in both of those stages. The retries are needed because a silent leader gets no acknowledgments. Also, a
-//! voter with a lagging log may not know that the leader is a member until the leader's entries arrive.
+//! A leader without a quorum goes through the stages of [`LossStage`]. In the last two it is *muted*, which means that
+//! it does not act as coordinator.
+//!
+//! ```text
+//! Waiting ──▶ Silent ◀──▶ Retrying
+//! ```
+//!
+//! A silent leader sends no appends, so it gets no acknowledgments and must retry to find out whether the quorum is
+//! back. Also, a voter with a lagging log may not know that the leader is a member until the leader's entries arrive.
 //!
 //! The *lease* is the time for which followers reject other candidates after a Raft message from the leader. Labels
 //! such as E8 refer to the numbered rules in `mod.rs`.
@@ -22,9 +29,9 @@ use image_cloud_base::time::MonotonicTime;
 use super::peers::{PeerElectionStatus, RAFT_HEARTBEATS_PER_LEASE};
 use super::{Election, ElectionEffect};
 
-/// Duration of the silent stage, in leases. It must be long enough for the followers to elect another leader. In the
-/// worst case, a follower trusts the old leader for one more lease, and its membership differs from that of its peers.
-/// It then has to wait until Raft's own elections are enabled as a fallback (E6).
+/// Duration of the silent stage, in leases. It must be long enough for the followers to elect another leader. They may
+/// trust the old leader for one more lease. If they also disagree on the membership, they then have to wait three
+/// seconds, until Raft's own elections are enabled as a fallback (E6).
 const SILENT_STAGE_LEASES: u32 = 4;
 
 /// A leader's contact with a quorum.
@@ -33,14 +40,15 @@ pub(super) enum QuorumContact {
     #[default]
     Reachable,
     Lost {
-        missing: Missing,
+        cause: Missing,
         stage: LossStage,
         /// When the timer of `stage` started.
         since: MonotonicTime,
     },
 }
 
-/// What a leader lacks from a quorum. The variants are ordered, most basic first, and are checked in that order.
+/// The cause of a quorum loss: what the leader does not receive. Each variant implies that more of the link works than
+/// the one before it, and compares as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Missing {
     /// The peers' heartbeats do not arrive.
@@ -90,9 +98,9 @@ impl Election {
     pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(leader_state) = &self.leader_state else { return };
         let was_silent = self.is_silent();
-        let quorum = self.next_contact(now, leader_state.quorum, leader_state.quorum_ack_age);
+        let contact = self.next_contact(now, leader_state.quorum, leader_state.quorum_ack_age);
         if let Some(leader_state) = &mut self.leader_state {
-            leader_state.quorum = quorum;
+            leader_state.quorum = contact;
         }
         let is_silent = self.is_silent();
         if is_silent != was_silent {
@@ -103,36 +111,36 @@ impl Election {
     /// Returns the state that follows `contact`. `ack_age` is the age of a quorum's latest Raft acknowledgment, or
     /// `None` if it is not measured.
     fn next_contact(&self, now: MonotonicTime, contact: QuorumContact, ack_age: Option<Duration>) -> QuorumContact {
-        let Some(missing) = self.missing_from_quorum(ack_age) else { return QuorumContact::Reachable };
-        let newly_lost = QuorumContact::Lost { missing, stage: LossStage::Waiting, since: now };
-        let QuorumContact::Lost { missing: was_missing, stage, since } = contact else { return newly_lost };
+        let Some(cause) = self.missing_from_quorum(ack_age) else { return QuorumContact::Reachable };
+        let newly_lost = QuorumContact::Lost { cause, stage: LossStage::Waiting, since: now };
+        let QuorumContact::Lost { cause: previous_cause, stage, since } = contact else { return newly_lost };
 
-        if should_restart_wait(stage, was_missing, missing) {
+        if should_restart_wait(stage, previous_cause, cause) {
             return newly_lost;
         }
 
         // A follower acknowledges nothing while it syncs a vote (or, before release 0.6.0, any entry). The timer
         // therefore restarts while a slow disk is syncing (E9).
-        let awaits_raft_acks = missing == Missing::RaftAcks && stage != LossStage::Silent;
-        if awaits_raft_acks && self.is_paused() {
-            return QuorumContact::Lost { missing, stage, since: now };
+        let awaits_raft_acks = cause == Missing::RaftAcks && stage != LossStage::Silent;
+        if awaits_raft_acks && self.is_waiting_for_slow_disk() {
+            return QuorumContact::Lost { cause, stage, since: now };
         }
 
-        if self.is_stage_over(stage, missing, now.since(since), ack_age) {
+        if self.is_stage_over(stage, cause, now.since(since), ack_age) {
             let next_stage = match stage {
                 LossStage::Waiting | LossStage::Retrying => LossStage::Silent,
                 LossStage::Silent => LossStage::Retrying,
             };
-            return QuorumContact::Lost { missing, stage: next_stage, since: now };
+            return QuorumContact::Lost { cause, stage: next_stage, since: now };
         }
 
         // The stage continues, and only the cause is updated. `HeartbeatAcks` never replaces another cause, because
         // peers stop acknowledging a silent node even if the link works.
-        let cause = if missing == Missing::HeartbeatAcks { was_missing } else { missing };
-        QuorumContact::Lost { missing: cause, stage, since }
+        let updated_cause = if cause == Missing::HeartbeatAcks { previous_cause } else { cause };
+        QuorumContact::Lost { cause: updated_cause, stage, since }
     }
 
-    /// Returns the most basic thing that this leader lacks from a quorum, if any.
+    /// Returns the first cause of a quorum loss that applies, if any.
     fn missing_from_quorum(&self, ack_age: Option<Duration>) -> Option<Missing> {
         if !self.is_quorum(|peer| !self.suspects(peer.member.node)) {
             Some(Missing::Heartbeats)
@@ -146,15 +154,15 @@ impl Election {
     }
 
     /// Whether a leader that has spent `elapsed` in `stage` moves on to the next stage.
-    fn is_stage_over(&self, stage: LossStage, missing: Missing, elapsed: Duration, ack_age: Option<Duration>) -> bool {
+    fn is_stage_over(&self, stage: LossStage, cause: Missing, elapsed: Duration, ack_age: Option<Duration>) -> bool {
         // A pause of this process also expires the lease, so the leader gets two Raft heartbeats to renew it.
         let raft_ack_timeout = 2 * self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
         match stage {
-            LossStage::Waiting => match missing {
+            LossStage::Waiting => match cause {
                 Missing::Heartbeats | Missing::HeartbeatAcks => elapsed >= self.quorum_loss_timeout(),
                 Missing::RaftAcks => elapsed >= raft_ack_timeout,
             },
-            // `ack_age` shows whether a retry has failed, so a node that does not measure it stays silent.
+            // Only `ack_age` can show that a retry has failed. Without it, a retry would never end, so none starts.
             LossStage::Silent => ack_age.is_some() && elapsed >= SILENT_STAGE_LEASES * self.settings.lease,
             LossStage::Retrying => self.has_lease_expired(ack_age) && elapsed >= raft_ack_timeout,
         }
@@ -178,24 +186,27 @@ impl Election {
 
     /// Delay between suspecting too many peers and muting.
     ///
-    /// Suspecting a peer already takes one suspicion timeout, so the total is two suspicion timeouts or three round
-    /// trips, whichever is longer. On a high-latency link, retransmitting a lost packet takes that long. The sample
-    /// may come from a single slow follower, so the round trip is capped at one Raft heartbeat interval.
+    /// Counted from the last heartbeat, the leader waits for two suspicion timeouts or three round trips, whichever is
+    /// longer. On a high-latency link, retransmitting a lost packet takes three round trips.
     fn quorum_loss_timeout(&self) -> Duration {
+        // The measured round trip may be that of a single slow follower, so it is capped.
+        let raft_heartbeat_interval = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
+        let round_trip = self.round_trip.min(raft_heartbeat_interval);
+
         let suspicion_timeout = self.settings.suspicion;
-        let round_trip = self.round_trip.min(self.settings.lease / RAFT_HEARTBEATS_PER_LEASE);
-        let rest_of_three_round_trips = (3 * round_trip).saturating_sub(suspicion_timeout);
-        suspicion_timeout.max(rest_of_three_round_trips)
+        let total_wait = Duration::max(2 * suspicion_timeout, 3 * round_trip);
+        // One suspicion timeout has already passed by the time that the peers are suspected.
+        total_wait - suspicion_timeout
     }
 }
 
-/// Whether a change in what the leader lacks sends the leader back to the start of [`LossStage::Waiting`].
-fn should_restart_wait(stage: LossStage, was_missing: Missing, missing: Missing) -> bool {
+/// Whether a change of cause sends the leader back to the start of [`LossStage::Waiting`].
+fn should_restart_wait(stage: LossStage, previous_cause: Missing, cause: Missing) -> bool {
     match stage {
         // Each cause is timed separately.
-        LossStage::Waiting => missing != was_missing,
-        // A less basic cause, e.g. `RaftAcks` after `Heartbeats`, means that a link has returned. The acknowledgments
+        LossStage::Waiting => cause != previous_cause,
+        // A greater cause, e.g. `RaftAcks` after `Heartbeats`, means that a link has returned. The acknowledgments
         // need time to follow.
-        LossStage::Silent | LossStage::Retrying => missing > was_missing,
+        LossStage::Silent | LossStage::Retrying => cause > previous_cause,
     }
 }

@@ -16,16 +16,16 @@ use super::{Election, ElectionRule};
 impl Election {
     pub(super) fn cluster_view(&self, now: MonotonicTime) -> ClusterView<'_> {
         let depends_on_stalled_disk = self.depends_on_stalled_disk();
-        let peers = self.trusted_peers().map(|report| PeerView {
-            member: report.member,
-            state: report.state,
-            load: report.load,
-            disk: &report.disk,
-            was_latest_sync_slow: report.slow_entry.is_latest(self.raft.matched.get(&report.member)),
-            log: self.log_progress(report.member),
-            reaches_majority: self.reaches_majority(report.member.node),
-            is_report_current: self.is_report_current(now, report.member.node),
-            bypasses_stalled_disks: depends_on_stalled_disk && self.reaches_fast_quorum(report),
+        let peers = self.trusted_peers().map(|peer| PeerView {
+            member: peer.member,
+            state: peer.state,
+            load: peer.load,
+            disk: &peer.disk,
+            was_latest_sync_slow: peer.slow_entry.was_latest_sync_slow(self.raft.matched.get(&peer.member)),
+            log: self.log_progress(peer.member),
+            reaches_majority: self.reaches_majority(peer.member.node),
+            is_report_current: self.is_report_current(now, peer.member.node),
+            bypasses_stalled_disks: depends_on_stalled_disk && self.reaches_fast_quorum(peer),
         });
         ClusterView {
             now,
@@ -46,13 +46,18 @@ impl Election {
         if !self.enforces(ElectionRule::HandOverToCaughtUp) {
             return LogProgress::CaughtUp;
         }
-        // `matched` is the last entry that the member has acknowledged. Only an entry from this leader's term proves
-        // that all earlier entries match.
-        let matched = self.raft.matched.get(&member).filter(|matched| matched.term == self.raft.term);
-        match matched {
-            Some(matched) if matched.length >= self.raft.commit => LogProgress::CaughtUp,
-            Some(matched) if matched.length + MAX_CATCH_UP_LAG >= self.raft.commit => LogProgress::Trailing,
-            Some(_) | None => LogProgress::Behind,
+        let Some(last_acked) = self.raft.matched.get(&member) else { return LogProgress::Behind };
+        // Only an entry from this leader's term proves that all earlier entries match.
+        if last_acked.term != self.raft.term {
+            return LogProgress::Behind;
+        }
+        let committed_length = self.raft.commit;
+        if last_acked.length >= committed_length {
+            LogProgress::CaughtUp
+        } else if last_acked.length + MAX_CATCH_UP_LAG >= committed_length {
+            LogProgress::Trailing
+        } else {
+            LogProgress::Behind
         }
     }
 
@@ -65,9 +70,10 @@ impl Election {
             && !self.is_quorum(|peer| self.is_linked(peer) && !is_stalled(peer))
     }
 
-    /// Whether the peer is linked to this node, and reaches a majority that has neither this node nor a slow disk.
-    fn reaches_fast_quorum(&self, report: &PeerElectionStatus) -> bool {
-        self.is_linked(report) && self.has_majority_without_this_node(report, |node| !self.is_known_to_be_slow(node))
+    /// Whether the peer is linked to this node, and could form a quorum without this node and without any node whose
+    /// disk is slow.
+    fn reaches_fast_quorum(&self, peer: &PeerElectionStatus) -> bool {
+        self.is_linked(peer) && self.has_majority_without_this_node(peer, |node| !self.is_known_to_be_slow(node))
     }
 
     /// Whether the node's disk is slow. The last report of a suspected node is out of date, and does not count.

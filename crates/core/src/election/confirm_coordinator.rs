@@ -144,7 +144,7 @@ impl Election {
 
     /// Describes how this node became `coordinator`. `latest_leadership` must still be that of its predecessor.
     fn build_result(&self, now: MonotonicTime, coordinator: ElectedCoordinator) -> ElectionResult {
-        let voters = self.raft.voters.len() as u32;
+        let voter_count = self.raft.voters.len() as u32;
         let votes = self.raft.votes.clone();
         match self.winning_candidacy(coordinator.term) {
             Some(candidacy) => ElectionResult {
@@ -155,7 +155,7 @@ impl Election {
                 standings: candidacy.ranked.clone(),
                 campaign: Some(candidacy.campaign),
                 votes,
-                voters,
+                voters: voter_count,
                 took_micros: now.since(candidacy.detected_at).as_micros() as u64,
                 handed_over_to: None,
             },
@@ -171,7 +171,7 @@ impl Election {
                     standings: self.reported_standings(),
                     campaign: None,
                     votes,
-                    voters,
+                    voters: voter_count,
                     took_micros: elapsed.as_micros() as u64,
                     handed_over_to: None,
                 }
@@ -179,13 +179,15 @@ impl Election {
         }
     }
 
-    /// Returns the latest coordinator's recent notice that it is transferring leadership to this node, if there is one.
+    /// Returns the notice of a transfer to this node, if it is recent and was sent by the latest coordinator.
     pub(super) fn current_transfer_notice(&self, now: MonotonicTime) -> Option<LeaderTransferNotice> {
         let notice = self.transfer_notice?;
-        if self.latest_leadership != Some(notice.from) {
+        if self.latest_leadership != Some(notice.leadership) {
             return None;
         }
-        let is_recent = now.since(notice.received_at) < TRANSFER_NOTICE_TTL + self.slow_disk_delay();
+        // Slow disks prolong the transfer, so the notice stays valid for that much longer.
+        let ttl = TRANSFER_NOTICE_TTL + self.slow_disk_delay();
+        let is_recent = now.since(notice.received_at) < ttl;
         is_recent.then_some(notice)
     }
 
@@ -221,7 +223,7 @@ impl Election {
             state: self.state,
             finding: ProbeVerdict::Unknown,
         };
-        let peers = self.trusted_peers().map(|report| CandidateStatus {
+        let peer_standings = self.trusted_peers().map(|report| CandidateStatus {
             member: report.member,
             load: report.load,
             last_log: report.last_log,
@@ -229,7 +231,7 @@ impl Election {
             finding: ProbeVerdict::Unknown,
         });
         candidate_ranking::sort_by_rank(
-            peers.chain([local_standing]).collect(),
+            peer_standings.chain([local_standing]).collect(),
             &self.raft.voters,
             &self.settings.prefer,
         )
@@ -239,10 +241,10 @@ impl Election {
     pub(super) fn publish_coordinator(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let coordinator = self.coordinator();
         self.dead_man_switch.observe(now, coordinator);
-        if coordinator == self.published {
+        if coordinator == self.published_coordinator {
             return;
         }
-        self.published = coordinator;
+        self.published_coordinator = coordinator;
         match coordinator {
             Some(leadership) => effects.push(ElectionEffect::CoordinatorConfirmed(leadership)),
             None => effects.push(ElectionEffect::CoordinatorLost),

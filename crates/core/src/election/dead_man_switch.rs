@@ -50,8 +50,7 @@ impl DeadManSwitch {
         if self.enabled_at.is_some() && !self.is_suspended { RaftElectionToggle::On } else { RaftElectionToggle::Off }
     }
 
-    /// Whether the switch is enabled, and there has been a coordinator at some point since then.
-    fn has_elected_leader(&self) -> bool {
+    fn has_had_coordinator_since_enabled(&self) -> bool {
         let Some(enabled_at) = self.enabled_at else { return false };
         match self.leaderless_since {
             Some(lost_coordinator_at) => lost_coordinator_at > enabled_at,
@@ -67,18 +66,19 @@ impl Election {
         let previous = self.dead_man_switch.native_elections();
         // A new election would discard a vote that a slow disk is syncing (E9). While there is a coordinator, the disk
         // is syncing log entries instead, so there is no vote to protect.
-        let is_suspended = self.is_paused() && self.coordinator().is_none();
+        let is_suspended = self.is_waiting_for_slow_disk() && self.coordinator().is_none();
         let should_enable = match self.settings.strategy {
             ElectionStrategy::Raft => true,
             ElectionStrategy::Bully => {
+                let leaderless_timeout = self.settings.dead_man;
                 self.is_voter()
                     && !is_suspended
                     && self.is_participating()
-                    && self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man)
+                    && self.dead_man_switch.is_leaderless_for(now, leaderless_timeout)
             }
         };
-        if should_enable {
-            self.dead_man_switch.enabled_at.get_or_insert(now);
+        if should_enable && self.dead_man_switch.enabled_at.is_none() {
+            self.dead_man_switch.enabled_at = Some(now);
         }
         self.dead_man_switch.is_suspended = is_suspended;
         let current = self.dead_man_switch.native_elections();
@@ -90,7 +90,7 @@ impl Election {
     /// Disables native elections if they have produced a coordinator. Called when a quorum responds to a round, which
     /// shows that the Bully election works.
     pub(super) fn release_dead_man_switch(&mut self, effects: &mut Vec<ElectionEffect>) {
-        if self.dead_man_switch.has_elected_leader() {
+        if self.dead_man_switch.has_had_coordinator_since_enabled() {
             self.dead_man_switch.enabled_at = None;
             effects.push(ElectionEffect::NativeElections(RaftElectionToggle::Off));
         }

@@ -2,9 +2,6 @@
 //! stale data is excluded permanently. This is part of rule E0 in `mod.rs`.
 //!
 //! An *empty* node has no log. Its *incarnation* identifies its data directory, so a wiped node has a new one.
-//!
-//! Two nodes may bootstrap the cluster concurrently. Both write the same first entry, because they take each member's
-//! addresses from that member's handshake.
 
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::time::MonotonicTime;
@@ -19,7 +16,7 @@ pub(super) enum ElectionEligibility {
     #[default]
     Eligible,
     /// This node has an empty log, and a peer reported a membership without its incarnation. The node is either new or
-    /// was wiped. If it was wiped, its old incarnation is a voter, so it could vote twice.
+    /// was wiped. A wiped node has forgotten the votes of its old incarnation, so it could vote twice in one term.
     NonMember,
     /// This node's data is a stale copy that lacks later votes, so it could also vote twice.
     StaleData,
@@ -27,8 +24,8 @@ pub(super) enum ElectionEligibility {
 
 impl ElectionEligibility {
     /// Returns the eligibility at startup. A node that is joining an existing cluster starts out excluded.
-    pub fn initial(first_start: BootstrapMode) -> Self {
-        match first_start {
+    pub fn initial(bootstrap_mode: BootstrapMode) -> Self {
+        match bootstrap_mode {
             BootstrapMode::Never => ElectionEligibility::NonMember,
             BootstrapMode::Everybody | BootstrapMode::Majority => ElectionEligibility::Eligible,
         }

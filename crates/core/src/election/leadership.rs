@@ -27,13 +27,14 @@ impl Election {
     /// Creates, replaces or drops the [`LeaderState`] to match the Raft state.
     pub(super) fn update_leader_state(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let is_raft_leader = self.raft.leader == Some(self.local_id());
-        let is_unchanged = if is_raft_leader { self.is_leader_in(self.raft.term) } else { self.leader_state.is_none() };
-        if is_unchanged {
+        let remains_leader = is_raft_leader && self.is_leader_in(self.raft.term);
+        let remains_follower = !is_raft_leader && self.leader_state.is_none();
+        if remains_leader || remains_follower {
             return;
         }
 
-        // A leader falls silent when it loses its quorum (`check_quorum.rs`), and is stuck when its transfer times out
-        // (`leadership_transfer.rs`). Both conditions end with its term.
+        // A leader without a quorum becomes *silent*: it sends no appends (`check_quorum.rs`). A leader whose transfer
+        // has timed out is *stuck*: it rejects writes (`leadership_transfer.rs`). Both conditions end with its term.
         if self.is_silent() {
             effects.push(ElectionEffect::SpeakAgain);
         }

@@ -1,5 +1,8 @@
-//! Executes a leadership transfer. A transfer either completes an election whose least-loaded node had a lagging log
-//! (E1), or follows a decision of `transfer_policy.rs` (E4).
+//! Executes a leadership transfer. A transfer has one of two purposes:
+//!
+//! - E1: this node has won an election only because the least-loaded node had a lagging log. The transfer to that node
+//!   completes the election.
+//! - E4: `transfer_policy.rs` has decided that another node should lead.
 //!
 //! ```text
 //! Idle ── E1 ──▶ CatchingUp ──▶ Requested ── timeout, still leader ──▶ Stuck ── the term ends ──▶ Idle
@@ -27,7 +30,7 @@ pub(super) enum TransferState {
     #[default]
     Idle,
     /// The winner of an election waits for the target's log.
-    CatchingUp { transfer: Transfer, until: MonotonicTime },
+    CatchingUp { transfer: Transfer, deadline: MonotonicTime },
     /// Raft has been asked to transfer. This state can outlast the term, until the successor is known.
     Requested { transfer: Transfer, since: MonotonicTime },
     /// The transfer has timed out. This node is still the Raft leader, but rejects writes, so it starts an election to
@@ -63,7 +66,8 @@ enum TransferOutcome {
 /// A coordinator's notice that it is about to transfer leadership to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LeaderTransferNotice {
-    pub from: ElectedCoordinator,
+    /// The sender and its term.
+    pub leadership: ElectedCoordinator,
     pub cause: ElectionCause,
     pub received_at: MonotonicTime,
 }
@@ -94,7 +98,7 @@ impl Election {
         policy.observe(&view);
         let decision = policy.decide(&view);
         // A transfer normally waits for the entries in flight. If commits are stalled, those may never arrive.
-        let with_entries = policy.commit_stall(&view).is_none();
+        let waits_for_entries = policy.commit_stall_reason(&view).is_none();
         self.policy = policy;
 
         let Decision::Transfer { to, reason } = decision else { return };
@@ -102,10 +106,10 @@ impl Election {
             return;
         }
         debug_assert!(self.accepts_messages_from(to), "only the heartbeats of voters are kept");
-        let cause = public_cause(reason);
+        let cause = reported_cause(reason);
         let term = leadership.term;
         effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
-        effects.push(ElectionEffect::HandOver { to, term, cause, with_entries });
+        effects.push(ElectionEffect::HandOver { to, term, cause, with_entries: waits_for_entries });
         self.policy.record_start(now, reason, &self.settings);
         self.mark_transfer_requested(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
     }
@@ -123,7 +127,7 @@ impl Election {
     /// Makes the winner of an election wait for the less loaded node to catch up (E1).
     pub(super) fn prepare_transfer(&mut self, now: MonotonicTime, to: MemberId, result: ElectionResult) {
         let transfer = Transfer { to, term: result.coordinator.term, purpose: Purpose::CompleteElection(result) };
-        self.transfer = TransferState::CatchingUp { transfer, until: now + self.settings.catch_up };
+        self.transfer = TransferState::CatchingUp { transfer, deadline: now + self.settings.catch_up };
     }
 
     fn mark_transfer_requested(&mut self, now: MonotonicTime, transfer: Transfer) {
@@ -139,9 +143,9 @@ impl Election {
     pub(super) fn advance_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         match &self.transfer {
             TransferState::Idle | TransferState::Stuck => {}
-            TransferState::CatchingUp { transfer, until } => {
+            TransferState::CatchingUp { transfer, deadline } => {
                 let Transfer { to, term, .. } = *transfer;
-                if now >= *until || !self.is_worth_waiting_for(now, transfer) {
+                if now >= *deadline || !self.is_worth_waiting_for(now, transfer) {
                     self.abandon_transfer(now, effects);
                 } else if self.can_take_over(now, to) {
                     effects.push(ElectionEffect::HandOver { to, term, cause: COMPLETED_ELECTION, with_entries: true });
@@ -151,18 +155,21 @@ impl Election {
             TransferState::Requested { transfer, since } => {
                 let elapsed = now.since(*since);
                 // The timeout is paused while a slow disk syncs a vote (E9).
-                let has_timed_out = elapsed >= self.settings.hand_over && !self.is_paused();
-                if let Some(successor) = self.successor_of(transfer.term) {
-                    if successor == transfer.to.node {
+                let has_timed_out = elapsed >= self.transfer_timeout() && !self.is_waiting_for_slow_disk();
+                match self.successor_of(transfer.term) {
+                    Some(successor) if successor == transfer.to.node => {
                         self.finish_transfer(now, TransferOutcome::Completed { took: elapsed }, effects);
-                    } else {
-                        self.abandon_transfer(now, effects);
                     }
-                } else if has_timed_out {
-                    self.time_out_transfer(now, transfer.clone(), effects);
+                    Some(_other_node) => self.abandon_transfer(now, effects),
+                    None if has_timed_out => self.time_out_transfer(now, transfer.clone(), effects),
+                    None => {}
                 }
             }
         }
+    }
+
+    fn transfer_timeout(&self) -> Duration {
+        self.settings.hand_over
     }
 
     /// Whether the target has caught up, and has recently reported that it reaches a majority.
@@ -179,7 +186,7 @@ impl Election {
         let must_step_down = self.policy.reason_to_step_down(&self.cluster_view(now)).is_some();
         // The target has to win a Raft election of its own. A lower load is not worth that if slow disks would make it
         // take longer than the transfer timeout.
-        let is_election_quick = self.slow_disk_delay() < self.settings.hand_over;
+        let is_election_quick = self.slow_disk_delay() < self.transfer_timeout();
         is_leader && can_target_win && !must_step_down && is_election_quick
     }
 
@@ -200,6 +207,7 @@ impl Election {
         let message = format!("leadership transfer to node {} timed out; starting a new election", transfer.to.node);
         self.raise_alarm(now, message, effects);
         self.abandon_transfer(now, effects);
+        // `abandon_transfer` has set `Idle`, but Raft keeps rejecting writes until this term ends.
         self.transfer = TransferState::Stuck;
     }
 
@@ -246,7 +254,7 @@ impl Election {
             Purpose::Policy(reason) => {
                 if let TransferOutcome::Completed { took } = outcome {
                     let from = ElectedCoordinator { term, node: self.local_id() };
-                    effects.push(ElectionEffect::HandedOver { from, to: to.node, cause: public_cause(reason), took });
+                    effects.push(ElectionEffect::HandedOver { from, to: to.node, cause: reported_cause(reason), took });
                 }
             }
         }
@@ -261,7 +269,7 @@ impl Election {
         cause: ElectionCause,
     ) {
         if leadership.node == from.node && cause.is_leadership_transfer() {
-            self.transfer_notice = Some(LeaderTransferNotice { from: leadership, cause, received_at: now });
+            self.transfer_notice = Some(LeaderTransferNotice { leadership, cause, received_at: now });
         }
     }
 
@@ -281,7 +289,7 @@ impl TransferState {
 }
 
 /// Returns the cause that messages and the election history give for `reason`.
-fn public_cause(reason: TransferReason) -> ElectionCause {
+fn reported_cause(reason: TransferReason) -> ElectionCause {
     match reason {
         TransferReason::Stopping => ElectionCause::PlannedStop,
         TransferReason::BeingRemoved => ElectionCause::MembershipChange,

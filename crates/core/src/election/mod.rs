@@ -14,6 +14,7 @@
 //! - The *lease* is the time (1.2 s) after their last contact with a leader during which voters reject candidates.
 //! - An *incarnation* identifies a node's data directory. A node whose disk is wiped gets a new incarnation.
 //! - *Active*, *Recovering*, *Failed* (a simulated failure) and *Stopping* are the states in `node_lifecycle.rs`.
+//! - A node *suspects* a peer that its failure detector considers to have failed, and *trusts* any other peer.
 //! - A *pre-vote* asks the voters whether they would grant their votes, without starting a new term.
 //! - *E0* to *E9* are the rules that follow the walkthrough.
 //!
@@ -112,7 +113,8 @@
 //!   to handshakes, probes and vote requests. There are three triggers (`check_quorum.rs`):
 //!   1. No quorum has sent heartbeats for 300 ms, or for three round trips if that is longer.
 //!   2. No quorum has acknowledged the coordinator's heartbeats for the same length of time.
-//!   3. Raft's lease expired 800 ms ago, not counting pauses (E9), and a peer reaches a majority without this node.
+//!   3. Raft's lease expired 800 ms ago, not counting waits for slow disks (E9), and a peer reaches a majority
+//!      without this node.
 //! - **E9, slow disks.** If every reachable quorum includes a disk that needs 100 ms or more per sync, the election's
 //!   timeouts pause while that disk syncs, for at most 5 s per sync. `slow_disks.rs` has every threshold for disks.
 //!
@@ -186,7 +188,7 @@ pub struct Election {
     /// The latest leadership known to have been confirmed, even if it is now vacant.
     latest_leadership: Option<ElectedCoordinator>,
     /// The coordinator last published by `CoordinatorConfirmed`, or `None` after `CoordinatorLost`.
-    published: Option<ElectedCoordinator>,
+    published_coordinator: Option<ElectedCoordinator>,
     suspected: BTreeMap<NodeId, PeerSuspicion>,
     /// What each peer's heartbeats have reported.
     peer_reports: BTreeMap<NodeId, PeerElectionStatus>,
@@ -209,7 +211,7 @@ pub struct Election {
     transfer_notice: Option<LeaderTransferNotice>,
     /// The recent sync times of this node's disk.
     disk: SyncHistory,
-    /// The time of the last step, if slow disks paused the election timeouts in it (E9).
+    /// While the election timeouts are paused for a slow disk (E9), the time of the last `step`. Otherwise `None`.
     last_paused_step: Option<MonotonicTime>,
     /// Until this time, the node steps down whenever it is leader, because it is being removed from the membership.
     step_down_until: MonotonicTime,
@@ -255,7 +257,7 @@ impl Election {
             state: NodeState::Recovering,
             raft: RaftView::default(),
             latest_leadership: None,
-            published: None,
+            published_coordinator: None,
             suspected: BTreeMap::new(),
             peer_reports: BTreeMap::new(),
             eligibility: ElectionEligibility::initial(settings.first_start),
@@ -511,7 +513,8 @@ impl Election {
             return self.is_busy() || has_lost_quorum;
         }
         // After seconds without a coordinator, the node is no longer in a failover. It is waiting for peers to return.
-        let is_waiting_for_peers = self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man);
+        let max_failover_time = self.settings.dead_man;
+        let is_waiting_for_peers = self.dead_man_switch.is_leaderless_for(now, max_failover_time);
         !is_waiting_for_peers
     }
 

@@ -4,6 +4,9 @@
 //! A peer is *reachable* if its heartbeats arrive, it acknowledges this node's heartbeats promptly, and its disk is not
 //! hung. Each node advertises the peers that it reaches, so the other nodes know whether it would have a quorum.
 //!
+//! An acknowledgment carries an *echo*: the send time of the acknowledged heartbeat, plus the time since that heartbeat
+//! arrived. The original sender subtracts the echo from its own clock to get the round trip.
+//!
 //! Before cluster version 11 there are no acknowledgments, and every node is assumed to have a quorum.
 //!
 //! A peer's *report* is what its heartbeats say. A [`MemberId`] names one *incarnation* of a node, i.e. the node with
@@ -50,15 +53,37 @@ pub(super) struct PeerElectionStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PeerLinks {
     /// When the acknowledgments started to arrive. `None` if none has arrived since the peer was last suspected.
-    arriving_since: Option<MonotonicTime>,
+    acks_arriving_since: Option<MonotonicTime>,
     /// When the latest acknowledgment was sent, by the peer's clock.
     sent_at: MonotonicTime,
     /// When the latest acknowledgment arrived, by the local clock.
     received_at: MonotonicTime,
-    /// `None` if the peer does not receive this node's heartbeats. Zero if it does, but could not echo their time.
-    round_trip: Option<Duration>,
+    outbound: OutboundLink,
     /// The members that the peer reports as reachable.
     reaches: Vec<MemberId>,
+}
+
+/// Whether this node's heartbeats arrive at a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum OutboundLink {
+    Down,
+    Up { round_trip: Duration },
+}
+
+impl OutboundLink {
+    /// Returns the state of a link on which the peer has acknowledged this node's heartbeats with `ack`.
+    fn from_ack(now: MonotonicTime, ack: &PeerAck) -> OutboundLink {
+        // Without an echo, the round trip cannot be measured, and counts as zero.
+        let round_trip = ack.echo.map_or(Duration::ZERO, |echo| now.since(echo));
+        OutboundLink::Up { round_trip }
+    }
+
+    fn round_trip(self) -> Option<Duration> {
+        match self {
+            OutboundLink::Down => None,
+            OutboundLink::Up { round_trip } => Some(round_trip),
+        }
+    }
 }
 
 impl Election {
@@ -85,18 +110,14 @@ impl Election {
             report.links = None;
             return;
         };
-        let arriving_since = report.links.as_ref().and_then(|links| links.arriving_since).unwrap_or(now);
+        let acks_arriving_since = report.links.as_ref().and_then(|links| links.acks_arriving_since).unwrap_or(now);
         let ack_of_this_node = acks.peers.iter().find(|ack| ack.member == self.settings.me);
-        let round_trip = ack_of_this_node.map(|ack| match ack.echo {
-            // The echo is this node's own send time, advanced by the time that the peer held it (see `ack_for`).
-            Some(echo) => now.since(echo),
-            None => Duration::ZERO,
-        });
+        let outbound = ack_of_this_node.map_or(OutboundLink::Down, |ack| OutboundLink::from_ack(now, ack));
         report.links = Some(PeerLinks {
-            arriving_since: Some(arriving_since),
+            acks_arriving_since: Some(acks_arriving_since),
             sent_at: acks.sent_at,
             received_at: now,
-            round_trip,
+            outbound,
             reaches: acks.peers.iter().filter(|ack| ack.is_reachable).map(|ack| ack.member).collect(),
         });
     }
@@ -111,18 +132,16 @@ impl Election {
         if !self.suspects(node) {
             return true;
         }
-        // A leader that is suspected because its appends are missing may still be sending heartbeats. The suspicion
-        // has cleared `arriving_since`, so a value there means that a heartbeat has arrived since.
-        self.links(node).is_some_and(|links| links.arriving_since.is_some())
+        // A leader that is suspected because its appends are missing may still be sending heartbeats. `suspect` clears
+        // `acks_arriving_since`, so it is set only if a heartbeat arrived after the suspicion began.
+        self.links(node).is_some_and(|links| links.acks_arriving_since.is_some())
     }
 
     fn ack_for(&self, now: MonotonicTime, report: &PeerElectionStatus) -> PeerAck {
-        // The echo is the peer's timestamp plus the time that it has spent here. The peer subtracts the echo from its
-        // clock to get the round trip.
         let echo = report.links.as_ref().map(|links| links.sent_at + now.since(links.received_at));
         let max_round_trip = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
         let is_prompt = match &report.links {
-            Some(links) => links.round_trip.is_some_and(|round_trip| round_trip < max_round_trip),
+            Some(links) => links.outbound.round_trip().is_some_and(|round_trip| round_trip < max_round_trip),
             // A peer that sends no acknowledgments cannot be measured, and is assumed to be prompt.
             None => true,
         };
@@ -135,7 +154,7 @@ impl Election {
         let own_round_trip = Duration::ZERO;
         let mut round_trips: Vec<Duration> = self
             .trusted_peers()
-            .filter_map(|report| report.links.as_ref()?.round_trip)
+            .filter_map(|report| report.links.as_ref()?.outbound.round_trip())
             .chain([own_round_trip])
             .collect();
         round_trips.sort_unstable();
@@ -167,7 +186,7 @@ impl Election {
     pub(super) fn suspect(&mut self, now: MonotonicTime, node: NodeId, cause: ElectionCause) {
         self.suspected.entry(node).or_insert(PeerSuspicion { cause, since: now });
         if let Some(links) = self.peer_reports.get_mut(&node).and_then(|report| report.links.as_mut()) {
-            links.arriving_since = None;
+            links.acks_arriving_since = None;
         }
     }
 
@@ -178,19 +197,20 @@ impl Election {
 
     /// Whether the peer reports that it reaches a majority.
     pub(super) fn reaches_majority(&self, node: NodeId) -> bool {
-        let assume_no_links = |_| false;
-        self.reaches_majority_assuming(node, assume_no_links)
+        let is_link_assumed = |_| false;
+        self.reaches_majority_assuming(node, is_link_assumed)
     }
 
-    /// Whether the peer's links were reported within the last heartbeat timeout. Even a healthy peer's report is older
-    /// just after a process pause or a simulated failure of this node.
+    /// Whether the peer's links were reported within the last heartbeat timeout. This node reads no heartbeats
+    /// during a process pause or a simulated failure, so right afterward even a healthy peer's report is out of date.
     pub(super) fn is_report_current(&self, now: MonotonicTime, node: NodeId) -> bool {
-        self.links(node).is_none_or(|links| now.since(links.received_at) < self.settings.suspicion)
+        let heartbeat_timeout = self.settings.suspicion;
+        self.links(node).is_none_or(|links| now.since(links.received_at) < heartbeat_timeout)
     }
 
     /// Whether heartbeats pass between this node and the peer in both directions, as far as is known.
     pub(super) fn is_linked(&self, peer: &PeerElectionStatus) -> bool {
-        let does_outbound_work = peer.links.as_ref().is_none_or(|links| links.round_trip.is_some());
+        let does_outbound_work = peer.links.as_ref().is_none_or(|links| links.outbound != OutboundLink::Down);
         let does_inbound_work = !self.suspects(peer.member.node);
         does_outbound_work && does_inbound_work
     }
@@ -212,9 +232,11 @@ impl Election {
         self.reaches_majority_assuming(node, is_link_assumed)
     }
 
+    /// Whether the node's acknowledgments started to arrive, or resumed, within the last heartbeat timeout.
     fn has_just_appeared(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let since = self.links(node).and_then(|links| links.arriving_since);
-        since.is_some_and(|since| now.since(since) < self.settings.suspicion)
+        let heartbeat_timeout = self.settings.suspicion;
+        let appeared_at = self.links(node).and_then(|links| links.acks_arriving_since);
+        appeared_at.is_some_and(|appeared_at| now.since(appeared_at) < heartbeat_timeout)
     }
 
     /// Whether the peer reaches a majority, counting itself, the nodes that it reports, and any assumed ones.

@@ -7,6 +7,8 @@
 //! The *vacancy* is the lost leadership (term and node) that a round tries to replace. A *bootstrap round*, with cause
 //! `FirstStart`, has none: nodes with empty logs use it to form a new cluster.
 //!
+//! The *lease* is the time after their last contact with a leader during which voters reject other candidates.
+//!
 //! Labels such as E3 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in mutation
 //! tests, which disable a rule to check that the violation is detected.
 
@@ -53,7 +55,7 @@ pub(super) struct NominationState {
     deadline: MonotonicTime,
     /// The time for which the old leader's lease may still make voters reject the nominee. It is added to the deadline
     /// once, when the nominee accepts.
-    lease_wait: Duration,
+    pending_lease_extension: Duration,
 }
 
 /// State carried across rounds: the last round number and the backoff.
@@ -196,7 +198,7 @@ impl Election {
         match round.cause {
             // Even if it knows a coordinator, an empty node must find out whether it is a member.
             ElectionCause::FirstStart => !self.is_uninitialized(),
-            // The known coordinator is this node, which is replacing itself after a failed transfer.
+            // After a failed transfer, this node still counts as coordinator, but needs the round to replace itself.
             STUCK_TRANSFER => false,
             _ => self.coordinator().is_some(),
         }
@@ -212,9 +214,9 @@ impl Election {
         if node == self.local_id() || round.cause == ElectionCause::FirstStart {
             return false;
         }
-        let is_unseen = !self.peer_reports.contains_key(&node);
+        let has_never_sent_heartbeat = !self.peer_reports.contains_key(&node);
         let has_waited = now.since(round.started_at) >= self.settings.suspicion;
-        self.suspects(node) || (is_unseen && has_waited)
+        self.suspects(node) || (has_never_sent_heartbeat && has_waited)
     }
 
     /// Whether `node` became suspected after the round started.
@@ -287,7 +289,8 @@ impl Election {
 
     /// E0: initializes the cluster if all nodes reported an empty log and this node ranks first. With `--bootstrap`, a
     /// majority is sufficient and rank is ignored. Each empty node decides independently; concurrent initialization
-    /// with the same members is harmless.
+    /// with the same members is harmless. Both nodes then write the same first entry, because they take each member's
+    /// addresses from that member's handshake.
     fn close_bootstrap_round(
         &mut self,
         now: MonotonicTime,
@@ -302,7 +305,8 @@ impl Election {
 
         let has_responded = |node: NodeId| standings.iter().any(|standing| standing.member.node == node);
         let missing: Vec<NodeId> = self.settings.nodes.iter().copied().filter(|node| !has_responded(*node)).collect();
-        let has_enough_responses = match self.settings.first_start {
+        let bootstrap_mode = self.settings.first_start;
+        let has_enough_responses = match bootstrap_mode {
             BootstrapMode::Everybody => missing.is_empty(),
             BootstrapMode::Majority => standings.len() >= majority(self.settings.nodes.len()),
             BootstrapMode::Never => false,
@@ -316,7 +320,7 @@ impl Election {
         let members: Vec<MemberId> = standings.iter().map(|standing| standing.member).collect();
         let ranked = candidate_ranking::sort_by_rank(standings, &members, &self.settings.prefer);
         let ranks_first = ranked.first().is_some_and(|first| first.member == self.settings.me);
-        if self.settings.first_start == BootstrapMode::Everybody && !ranks_first {
+        if bootstrap_mode == BootstrapMode::Everybody && !ranks_first {
             self.abandon_round(now);
             return;
         }
@@ -347,7 +351,7 @@ impl Election {
         let Some(round) = &mut self.round else { return };
         let ElectionRound { id, vacancy, cause, .. } = *round;
         let deadline = now + self.settings.nominee_timeout;
-        let lease_wait = match campaign {
+        let pending_lease_extension = match campaign {
             CampaignKind::PreVote => self.settings.lease,
             CampaignKind::AgreedDeath | CampaignKind::Initialise => Duration::ZERO,
         };
@@ -357,7 +361,7 @@ impl Election {
             nominee,
             fallbacks: fallbacks.to_vec(),
             deadline,
-            lease_wait,
+            pending_lease_extension,
         });
         self.send(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
     }
@@ -377,21 +381,23 @@ impl Election {
         let Some(round) = &mut self.round else { return };
         let ElectionRoundStage::Nominated(nomination) = &mut round.stage else { return };
         if round.id == id && nomination.nominee == from.node {
-            nomination.deadline = nomination.deadline + nomination.lease_wait;
+            nomination.deadline = nomination.deadline + nomination.pending_lease_extension;
             // A duplicate `Ok` must not extend the deadline again.
-            nomination.lease_wait = Duration::ZERO;
+            nomination.pending_lease_extension = Duration::ZERO;
         }
     }
 
     pub(super) fn extend_nomination(&mut self, delay: Duration) {
-        if let Some(ElectionRound { stage: ElectionRoundStage::Nominated(nomination), .. }) = &mut self.round {
+        let Some(round) = &mut self.round else { return };
+        if let ElectionRoundStage::Nominated(nomination) = &mut round.stage {
             nomination.deadline = nomination.deadline + delay;
         }
     }
 
     /// Falls back to the next candidate after the nominee failed to win.
     fn nominate_next(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let Some(ElectionRound { stage: ElectionRoundStage::Nominated(nomination), .. }) = &self.round else { return };
+        let Some(round) = &self.round else { return };
+        let ElectionRoundStage::Nominated(nomination) = &round.stage else { return };
         let ranked = nomination.ranked.clone();
         let fallbacks = nomination.fallbacks.clone();
         self.nominate_first(now, ranked, fallbacks, effects);

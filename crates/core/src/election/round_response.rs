@@ -72,7 +72,7 @@ impl Election {
     }
 
     /// Returns the verdict on the vacant leadership, or the node to probe for that verdict.
-    fn local_verdict(&self, vacancy: Option<ElectedCoordinator>, caller: NodeId) -> LocalVerdict {
+    fn local_verdict(&self, vacancy: Option<ElectedCoordinator>, initiator: NodeId) -> LocalVerdict {
         let Some(vacancy) = vacancy else { return LocalVerdict::Known(ProbeVerdict::Unknown) };
         let is_superseded = self.raft.term > vacancy.term
             || self.latest_leadership.is_some_and(|latest| latest.is_later_than(Some(vacancy)));
@@ -82,9 +82,9 @@ impl Election {
         }
 
         if vacancy.node == self.local_id() {
-            return LocalVerdict::Known(self.verdict_on_own_leadership(vacancy, caller));
+            return LocalVerdict::Known(self.verdict_on_own_leadership(vacancy, initiator));
         }
-        if vacancy.node == caller {
+        if vacancy.node == initiator {
             // A coordinator starts a round to replace itself only if it cannot lead: it has restarted, or its
             // leadership transfer has failed.
             return LocalVerdict::Known(ProbeVerdict::Gone);
@@ -92,13 +92,14 @@ impl Election {
         LocalVerdict::NeedsProbe(vacancy.node)
     }
 
-    /// Returns the verdict if this node is the coordinator that `caller` wants to replace.
-    fn verdict_on_own_leadership(&self, vacancy: ElectedCoordinator, caller: NodeId) -> ProbeVerdict {
+    /// Returns the verdict if this node is the coordinator that `initiator` wants to replace.
+    fn verdict_on_own_leadership(&self, vacancy: ElectedCoordinator, initiator: NodeId) -> ProbeVerdict {
         if !self.is_leader_in(vacancy.term) {
             ProbeVerdict::Gone
-        } else if caller == self.local_id() {
+        } else if initiator == self.local_id() {
             // This node is replacing itself after a failed transfer, but cannot campaign while it is the Raft leader.
-            // `RaftSilent` counts in favor of an election and, unlike `Gone`, keeps this node from being nominated.
+            // `Alive` would count against the election, and `Gone` would let this node be nominated. `RaftSilent` does
+            // neither (`candidate_ranking.rs`).
             ProbeVerdict::RaftSilent
         } else {
             ProbeVerdict::Alive

@@ -45,8 +45,8 @@ pub struct ElectionSettings {
     pub hand_over: Duration,
     /// Preferred coordinators, best first. Unlisted nodes rank last. If empty, load decides.
     pub prefer: Vec<NodeId>,
-    /// E4: minimum load gap between the coordinator and a transfer target (1.00 job per worker). Placement keeps loads
-    /// closer than that.
+    /// E4: minimum load gap between the coordinator and a transfer target (1.00 job per worker). Job placement
+    /// normally keeps the gap smaller, so a larger gap means that placement cannot even out the load.
     pub hand_over_margin: NodeLoad,
     /// E4: leadership overhead, i.e. the part of the coordinator's load that would move to the new leader (0.25).
     pub hand_over_cost: NodeLoad,
@@ -94,7 +94,8 @@ impl ElectionSettings {
     /// Whether `rule` is enforced. Always `true`, except in mutation tests that disable a rule to verify that the
     /// violation is detected.
     pub(super) fn enforces(&self, rule: ElectionRule) -> bool {
-        !self.broken.contains(&rule)
+        let disabled_rules = &self.broken;
+        !disabled_rules.contains(&rule)
     }
 }
 

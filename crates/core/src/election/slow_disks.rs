@@ -53,9 +53,9 @@ const CONSECUTIVE_SYNCS: u32 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SyncHistory {
     /// How long the current sync has taken, according to the latest sample.
-    pending: Duration,
-    /// The recent samples of at least [`MIN_LATENCY`] that are longer than every later sample, oldest first. The first
-    /// one is therefore the longest in [`LATENCY_WINDOW`].
+    current_sync_time: Duration,
+    /// The samples of at least [`MIN_LATENCY`] in the last [`LATENCY_WINDOW`], oldest first. A new sample evicts all
+    /// that are not longer than it, so the first one is always the longest.
     long_samples: VecDeque<SyncSample>,
 }
 
@@ -69,20 +69,20 @@ struct SyncSample {
 impl SyncHistory {
     /// Whether the disk may be about to stall. Heartbeats report it late, so the threshold lies well below a stall.
     pub fn is_slow(&self, settings: &ElectionSettings) -> bool {
-        self.pending >= settings.disk_stall / 2
+        self.current_sync_time >= settings.disk_stall / 2
     }
 
     pub fn is_stalled(&self, settings: &ElectionSettings) -> bool {
-        self.pending >= settings.disk_stall
+        self.current_sync_time >= settings.disk_stall
     }
 
     pub fn is_hung(&self) -> bool {
-        self.pending > MAX_LATENCY
+        self.current_sync_time > MAX_LATENCY
     }
 
     /// Whether each recent sync of this disk took less than half as long as the current sync of `other`.
     pub fn is_twice_as_fast_as(&self, other: &SyncHistory) -> bool {
-        2 * self.latency() < other.pending
+        2 * self.latency() < other.current_sync_time
     }
 
     /// Returns the duration of the longest recent sync, or zero if all were shorter than [`MIN_LATENCY`].
@@ -90,19 +90,20 @@ impl SyncHistory {
         self.long_samples.front().map_or(Duration::ZERO, |longest| longest.duration)
     }
 
-    /// Whether a sync between [`MIN_LATENCY`] and `limit` is in progress or has just ended.
-    fn is_syncing(&self, now: MonotonicTime, limit: Duration) -> bool {
+    /// Whether a sync between [`MIN_LATENCY`] and `max_sync_time` is in progress or has just ended.
+    fn is_in_long_sync(&self, now: MonotonicTime, max_sync_time: Duration) -> bool {
         let Some(latest) = self.long_samples.back() else { return false };
-        now.since(latest.taken_at) < RESUME_DELAY && latest.duration <= limit
+        now.since(latest.taken_at) < RESUME_DELAY && latest.duration <= max_sync_time
     }
 
-    /// Records a sample: the current sync has been running for `pending`.
-    pub fn record(&mut self, now: MonotonicTime, pending: Duration) {
-        self.pending = pending;
-        self.long_samples.retain(|sample| sample.duration > pending && now.since(sample.taken_at) < LATENCY_WINDOW);
-        if pending >= MIN_LATENCY {
-            self.long_samples.push_back(SyncSample { taken_at: now, duration: pending });
-            debug_assert!(self.latency() >= pending, "the first sample is the longest");
+    /// Records a sample: the current sync has been running for `current_sync_time`.
+    pub fn record(&mut self, now: MonotonicTime, current_sync_time: Duration) {
+        self.current_sync_time = current_sync_time;
+        self.long_samples
+            .retain(|sample| sample.duration > current_sync_time && now.since(sample.taken_at) < LATENCY_WINDOW);
+        if current_sync_time >= MIN_LATENCY {
+            self.long_samples.push_back(SyncSample { taken_at: now, duration: current_sync_time });
+            debug_assert!(self.latency() >= current_sync_time, "the first sample is the longest");
         }
     }
 }
@@ -119,11 +120,11 @@ pub(super) enum SlowEntry {
 }
 
 impl SlowEntry {
-    /// Whether the peer, which has acknowledged the log up to `matched`, has synced nothing after its slow entry.
-    pub fn is_latest(self, matched: Option<&LogPosition>) -> bool {
+    /// Whether the peer has a slow entry, and has acknowledged no later entry.
+    pub fn was_latest_sync_slow(self, last_acked: Option<&LogPosition>) -> bool {
         match self {
             SlowEntry::None => false,
-            SlowEntry::Seen { entry, .. } => matched.is_none_or(|matched| *matched <= entry),
+            SlowEntry::Seen { entry, .. } => last_acked.is_none_or(|last_acked| *last_acked <= entry),
         }
     }
 
@@ -149,20 +150,21 @@ impl Election {
         }
 
         // Ignore a disk that is more than twice as slow as the fastest quorum, because that quorum can vote without it.
-        // If a quorum has fast disks, the limit is zero, and no disk causes a pause.
-        let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());
-        let is_syncing = self.reachable_disks().any(|disk| disk.is_syncing(now, limit));
-        self.last_paused_step = is_syncing.then_some(now);
+        // If a quorum has fast disks, its latency is zero, so no disk causes a pause.
+        let max_sync_time = (2 * self.quorum_sync_latency()).min(MAX_LATENCY);
+        let is_in_long_sync = self.reachable_disks().any(|disk| disk.is_in_long_sync(now, max_sync_time));
+        self.last_paused_step = is_in_long_sync.then_some(now);
     }
 
     /// Whether the election timeouts are paused, because a disk on which the quorum depends is in a long sync.
-    pub(super) fn is_paused(&self) -> bool {
+    pub(super) fn is_waiting_for_slow_disk(&self) -> bool {
         self.last_paused_step.is_some()
     }
 
     /// Returns the time that slow disks add to an election or a commit. Zero if a quorum has fast disks.
     pub(super) fn slow_disk_delay(&self) -> Duration {
-        CONSECUTIVE_SYNCS * self.quorum_sync_latency().min(MAX_LATENCY)
+        let time_per_sync = self.quorum_sync_latency().min(MAX_LATENCY);
+        CONSECUTIVE_SYNCS * time_per_sync
     }
 
     /// Returns the latency of the slowest disk in the fastest reachable quorum, or zero if there is no such quorum.

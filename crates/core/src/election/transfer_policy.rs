@@ -85,7 +85,7 @@ pub(super) struct TransferPolicy {
     /// Counts the transfers for a stalled disk that have timed out since another node was coordinator.
     failed_disk_transfers: Backoff,
     /// Until this time, a stalled disk is no reason to step down, unless it is hung.
-    tolerates_disk_until: MonotonicTime,
+    ignore_disk_stall_until: MonotonicTime,
 }
 
 /// What a serving coordinator remembers about the nodes that could take over.
@@ -146,7 +146,7 @@ pub(super) struct PeerView<'a> {
     pub log: LogProgress,
     /// Whether the peer reports working links to a majority.
     pub reaches_majority: bool,
-    /// Whether that report is recent. It is not if the coordinator has just been paused or Failed.
+    /// Whether that report is recent. It is out of date after a process pause or simulated failure of this node.
     pub is_report_current: bool,
     /// Whether each of the coordinator's quorums has a stalled disk, while this peer reaches a quorum in which no disk
     /// is known to be slow. That happens in a partial partition.
@@ -203,21 +203,21 @@ impl TransferPolicy {
 
     /// Returns the reason why the coordinator must step down, if any.
     pub fn reason_to_step_down(&self, view: &ClusterView<'_>) -> Option<TransferReason> {
-        let tolerates_disk = view.now < self.tolerates_disk_until && !view.disk.is_hung();
+        let ignores_disk_stall = view.now < self.ignore_disk_stall_until && !view.disk.is_hung();
         if view.state == NodeState::Stopping {
             Some(TransferReason::Stopping)
         } else if view.is_being_removed {
             Some(TransferReason::BeingRemoved)
-        } else if view.disk.is_stalled(view.settings) && !tolerates_disk {
+        } else if view.disk.is_stalled(view.settings) && !ignores_disk_stall {
             Some(TransferReason::StalledDisk)
         } else {
-            self.commit_stall(view)
+            self.commit_stall_reason(view)
         }
     }
 
     /// Returns a reason if an entry has waited too long for a quorum. That can happen with fast disks and all nodes
     /// reachable, if a link delivers heartbeats but drops large packets.
-    pub fn commit_stall(&self, view: &ClusterView<'_>) -> Option<TransferReason> {
+    pub fn commit_stall_reason(&self, view: &ClusterView<'_>) -> Option<TransferReason> {
         let quorum_timeout = view.settings.disk_stall + self.extra_quorum_timeout;
         let replication_timeout = REPLICATION_STALL_FACTOR * view.settings.disk_stall + view.slow_disk_delay;
         let has_faster_quorum = view.peers.iter().any(|peer| peer.offers_faster_quorum(view.settings));
@@ -247,7 +247,8 @@ impl TransferPolicy {
         }
     }
 
-    /// Chooses the best peer whose hold time and cooldown have passed. If its log is trailing, the transfer waits for it.
+    /// Chooses the best peer whose hold time and cooldown have passed. If that peer is not ready yet, the coordinator
+    /// stays for now, rather than choose the second best.
     fn choose_better_node(&self, view: &ClusterView<'_>) -> Decision {
         if let Some((peer, wait)) = self.next_better_node(view)
             && wait.is_zero()
@@ -281,6 +282,7 @@ impl TransferPolicy {
         if view.settings.enforces(ElectionRule::CoolDown) {
             due = due.max(self.cooldown_until);
         }
+        // `since` returns zero if `due` has already passed.
         Some(due.since(view.now))
     }
 }
@@ -344,15 +346,18 @@ impl PeerView<'_> {
 /// Whether the peer's load is lower by `hand_over_margin` (one job per worker), and by a quarter of the coordinator's.
 /// Job placement keeps loads closer than that, so such a gap indicates load that it cannot even out.
 fn is_much_less_loaded(peer: &PeerView<'_>, view: &ClusterView<'_>) -> bool {
-    let load = view.load.hundredths();
+    let coordinator_load = view.load.hundredths();
     // The overhead of being coordinator would move to the peer, so it does not count toward the gap. Its default of
     // 0.25 is an allowance, not a measurement.
-    let load_as_follower = load.saturating_sub(view.settings.hand_over_cost.hundredths());
+    let role_overhead = view.settings.hand_over_cost.hundredths();
+    let load_as_follower = coordinator_load.saturating_sub(role_overhead);
     let gap = load_as_follower.saturating_sub(peer.load.hundredths());
     if !view.settings.enforces(ElectionRule::Margin) {
         return gap > 0;
     }
-    gap >= view.settings.hand_over_margin.hundredths() && gap >= load / LOAD_GAP_DIVISOR
+    let min_absolute_gap = view.settings.hand_over_margin.hundredths();
+    let min_relative_gap = coordinator_load / LOAD_GAP_DIVISOR;
+    gap >= min_absolute_gap && gap >= min_relative_gap
 }
 
 // The events, which set the timers.
@@ -401,23 +406,25 @@ impl TransferPolicy {
         if reason != TransferReason::LessLoaded {
             return;
         }
-        let cooldown = settings.hand_over_cool_down;
+        let base_cooldown = settings.hand_over_cool_down;
 
         // Load that the role itself causes, e.g. under a tight CPU quota, would move the role after every cooldown.
+        // Each repeat therefore doubles the cooldown.
         if now >= self.repeat_window_end {
             self.repeated_load_transfers.reset();
         }
-        let wait_for_repeats = self.repeated_load_transfers.extended_cooldown(cooldown);
+        let cooldown_for_repeats = self.repeated_load_transfers.extended_cooldown(base_cooldown);
         self.repeated_load_transfers.grow_up_to(MAX_DOUBLINGS);
-        self.repeat_window_end = now + wait_for_repeats.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
+        self.repeat_window_end = now + cooldown_for_repeats.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
 
-        // A target can keep losing, e.g. if it needs the vote of a slow disk. Each loss is an outage, so there is no limit.
-        // The transfer counts as failed until `record_successor` resets the count.
-        let wait_for_failures = self.failed_load_transfers.extended_cooldown(cooldown);
+        // A target can keep losing, e.g. if it needs the vote of a slow disk. Each loss is an outage, so this
+        // backoff has no limit. The transfer is counted as failed in advance. If it succeeds, `record_successor` resets
+        // the count.
+        let cooldown_for_failures = self.failed_load_transfers.extended_cooldown(base_cooldown);
         self.failed_load_transfers.grow();
 
-        let wait = wait_for_repeats.max(wait_for_failures);
-        self.cooldown_until = self.cooldown_until.max(now + wait);
+        let cooldown = cooldown_for_repeats.max(cooldown_for_failures);
+        self.cooldown_until = self.cooldown_until.max(now + cooldown);
     }
 
     /// Records that Raft has rejected a transfer to `node`.
@@ -435,7 +442,7 @@ impl TransferPolicy {
     /// disk once the partition has ended.
     pub fn record_timeout(&mut self, now: MonotonicTime, reason: TransferReason, settings: &ElectionSettings) {
         if reason == TransferReason::StalledDisk {
-            self.tolerates_disk_until = now + self.failed_disk_transfers.delay(settings.hand_over_cool_down);
+            self.ignore_disk_stall_until = now + self.failed_disk_transfers.delay(settings.hand_over_cool_down);
             self.failed_disk_transfers.grow_up_to(MAX_DOUBLINGS);
         }
     }
@@ -444,7 +451,7 @@ impl TransferPolicy {
     pub fn record_successor(&mut self) {
         self.failed_load_transfers.reset();
         self.failed_disk_transfers.reset();
-        self.tolerates_disk_until = MonotonicTime::default();
+        self.ignore_disk_stall_until = MonotonicTime::default();
     }
 }
 

@@ -66,6 +66,14 @@ impl FailureDetectorSettings {
             patience: Duration::from_millis(15),
         }
     }
+
+    fn heartbeat_timeout(&self) -> Duration {
+        self.suspicion
+    }
+
+    fn verdict_timeout(&self) -> Duration {
+        self.patience
+    }
 }
 
 /// An input to the failure detector.
@@ -149,8 +157,8 @@ pub struct FailureDetector {
     append_tracker: Option<LeaderAppendTracker>,
     started_at: Option<MonotonicTime>,
     last_tick: Option<MonotonicTime>,
-    /// When the next tick is due, if that is later than one tick interval after the last.
-    tick_due: MonotonicTime,
+    /// The end of the sleep that the caller announced with `expect_tick`. No tick is due before then.
+    sleeps_until: MonotonicTime,
     /// Whether the process was paused before the last tick.
     last_tick_was_late: bool,
 }
@@ -179,7 +187,7 @@ impl FailureDetector {
             append_tracker: None,
             started_at: None,
             last_tick: None,
-            tick_due: MonotonicTime::default(),
+            sleeps_until: MonotonicTime::default(),
             last_tick_was_late: false,
         }
     }
@@ -212,7 +220,7 @@ impl FailureDetector {
         if is_tick_late {
             peer.stalls.ignore_gap();
         }
-        peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.suspicion);
+        peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.heartbeat_timeout());
     }
 
     /// Records that the node is sending heartbeats at the reduced, *sparse* rate (`heartbeat_filter.rs`), and that the
@@ -232,8 +240,8 @@ impl FailureDetector {
         }
     }
 
-    /// Makes a coordinator subject to suspicion before its first heartbeat. It may be known only from another node's
-    /// report, and have failed before this node started.
+    /// Starts the timeout for a coordinator's first heartbeat. Other peers are not suspected before their first
+    /// heartbeat, but a coordinator that is known only from another node's report may already have failed.
     pub fn expect_heartbeats(&mut self, now: MonotonicTime, coordinator: NodeId) {
         if let Some(peer) = self.peers.get_mut(&coordinator) {
             peer.expected_since.get_or_insert(now);
@@ -250,7 +258,7 @@ impl FailureDetector {
     fn append_deadline(&self) -> Option<MonotonicTime> {
         let append_tracker = self.append_tracker?;
         let leader = self.peers.get(&append_tracker.leader)?;
-        if leader.suspicion.is_some() {
+        if leader.suspicion_cause.is_some() {
             return None;
         }
         Some(append_tracker.last_append + self.settings.lease)
@@ -258,13 +266,13 @@ impl FailureDetector {
 
     /// Announces that the caller sleeps until `due`, which must not be mistaken for a pause.
     pub fn expect_tick(&mut self, due: MonotonicTime) {
-        self.tick_due = due;
+        self.sleeps_until = due;
     }
 
     /// Returns the currently suspected nodes.
     #[cfg(test)]
     pub fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.peers.iter().filter(|(_, peer)| peer.suspicion.is_some()).map(|(node, _)| *node)
+        self.peers.iter().filter(|(_, peer)| peer.suspicion_cause.is_some()).map(|(node, _)| *node)
     }
 
     /// Returns when the node's last heartbeat arrived.
@@ -284,14 +292,14 @@ impl FailureDetector {
         let is_append_overdue = self.is_append_overdue(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.record_heartbeat(now);
-        let Some(cause) = peer.suspicion else { return };
+        let Some(cause) = peer.suspicion_cause else { return };
         if is_append_overdue {
             // A leader without a quorum stops its appends, but still sends a heartbeat every second. It must stay
             // suspected, or it would count as the coordinator again.
-            peer.suspicion = Some(ElectionCause::RaftSilence);
+            peer.suspicion_cause = Some(ElectionCause::RaftSilence);
         } else if cause != ElectionCause::RaftSilence {
             // A heartbeat disproves every cause but missing appends, which `clear_raft_suspicion` handles.
-            peer.suspicion = None;
+            peer.suspicion_cause = None;
             effects.push(FailureDetectorEffect::Trusted { node });
         }
     }
@@ -307,7 +315,6 @@ impl FailureDetector {
         for node in seen_peers {
             self.handle_heartbeat(now, node, effects);
         }
-        self.clear_raft_suspicion(effects);
         self.handle_append(now, effects);
     }
 
@@ -352,9 +359,9 @@ impl FailureDetector {
         };
         if is_gone {
             // A peer that has never sent a heartbeat may not have started yet, so it is not suspected.
-            let was_trusted = peer.last_heartbeat.is_some() && peer.suspicion.is_none();
+            let was_trusted = peer.last_heartbeat.is_some() && peer.suspicion_cause.is_none();
             if outcome == PortProbeOutcome::Refused && was_trusted {
-                peer.suspicion = Some(ElectionCause::ConnectionRefused);
+                peer.suspicion_cause = Some(ElectionCause::ConnectionRefused);
                 effects.push(FailureDetectorEffect::Suspected { node, cause: ElectionCause::ConnectionRefused });
             }
             peer.report_verdict(node, ProbeVerdict::Gone, effects);
@@ -384,7 +391,7 @@ impl FailureDetector {
         effects: &mut Vec<FailureDetectorEffect>,
     ) {
         let have_heartbeats_stopped = self.last_heard(node).is_some() && self.is_heartbeat_overdue(now, node);
-        let is_gone = have_heartbeats_stopped && !self.was_paused(now);
+        let is_gone = have_heartbeats_stopped && !self.was_process_paused(now);
         let Some(peer) = self.peers.get_mut(&node) else {
             // There is no evidence against a node that is not monitored.
             effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive });
@@ -402,7 +409,8 @@ impl FailureDetector {
         }
         // A recent successful probe is reused, because requests can come in bursts: on a busy computer, many nodes
         // suspect the coordinator in turn, and each asks all the others.
-        if peer.has_recent_probe(now, self.settings.lease) {
+        let probe_ttl = self.settings.lease;
+        if peer.was_port_recently_open(now, probe_ttl) {
             self.report_not_gone(now, node, effects);
         } else {
             peer.start_probe_series(self.settings.probes);
@@ -434,11 +442,12 @@ impl FailureDetector {
     fn clear_raft_suspicion(&mut self, effects: &mut Vec<FailureDetectorEffect>) {
         let Some(node) = self.append_tracker.map(|append_tracker| append_tracker.leader) else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let Some(cause) = peer.suspicion else { return };
-        // If the leader has never sent a heartbeat, `check_appends` reports its missing appends as `Silence`, so that
-        // suspicion is cleared too.
-        if cause == ElectionCause::RaftSilence || peer.last_heartbeat.is_none() {
-            peer.suspicion = None;
+        let Some(cause) = peer.suspicion_cause else { return };
+        // If the leader has never sent a heartbeat, `check_appends` reports its missing appends as `Silence`.
+        let has_never_sent_heartbeat = peer.last_heartbeat.is_none();
+        let is_due_to_missing_appends = cause == ElectionCause::RaftSilence || has_never_sent_heartbeat;
+        if is_due_to_missing_appends {
+            peer.suspicion_cause = None;
             effects.push(FailureDetectorEffect::Trusted { node });
         }
     }
@@ -459,7 +468,8 @@ impl FailureDetector {
 
     /// Reports each node as alive that the probes have not shown to be gone within the verdict timeout.
     fn report_overdue_verdicts(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
-        let overdue = self.peers.iter().filter(|(_, peer)| peer.is_verdict_overdue(now, self.settings.patience));
+        let overdue =
+            self.peers.iter().filter(|(_, peer)| peer.is_verdict_overdue(now, self.settings.verdict_timeout()));
         let overdue_nodes: Vec<NodeId> = overdue.map(|(node, _)| *node).collect();
         for node in overdue_nodes {
             self.report_not_gone(now, node, effects);
@@ -482,7 +492,7 @@ impl FailureDetector {
         for (node, peer) in &mut self.peers {
             peer.record_tick(now, &self.settings);
             if peer.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.is_presumed_running() {
-                peer.suspicion = Some(ElectionCause::Silence);
+                peer.suspicion_cause = Some(ElectionCause::Silence);
                 effects.push(FailureDetectorEffect::Suspected { node: *node, cause: ElectionCause::Silence });
             }
         }
@@ -494,11 +504,11 @@ impl FailureDetector {
         let Some(peer) = self.peers.get_mut(&append_tracker.leader) else { return };
         let is_overdue = now.since(append_tracker.last_append) > self.settings.lease;
         append_tracker.overdue_ticks = if is_overdue { append_tracker.overdue_ticks.saturating_add(1) } else { 0 };
-        if append_tracker.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion.is_none() {
+        if append_tracker.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion_cause.is_none() {
             // A leader known only from the log has sent neither appends nor heartbeats, so report it as entirely
             // unresponsive.
             let cause = if peer.last_heartbeat.is_some() { ElectionCause::RaftSilence } else { ElectionCause::Silence };
-            peer.suspicion = Some(cause);
+            peer.suspicion_cause = Some(cause);
             effects.push(FailureDetectorEffect::Suspected { node: append_tracker.leader, cause });
         }
     }
@@ -506,20 +516,22 @@ impl FailureDetector {
     /// Whether the gap since the last tick is long enough to imply a process pause.
     fn is_tick_late(&self, now: MonotonicTime) -> bool {
         let Some(last_tick) = self.last_tick else { return false };
-        let due = self.tick_due.max(last_tick + self.settings.tick);
-        now.since(due) > self.settings.suspicion / PAUSE_THRESHOLD_DIVISOR
+        let next_regular_tick = last_tick + self.settings.tick;
+        let due = next_regular_tick.max(self.sleeps_until);
+        let pause_threshold = self.settings.heartbeat_timeout() / PAUSE_THRESHOLD_DIVISOR;
+        now.since(due) > pause_threshold
     }
 
     /// Whether the process was just paused, in which case incoming messages may still be unread.
-    fn was_paused(&self, now: MonotonicTime) -> bool {
+    fn was_process_paused(&self, now: MonotonicTime) -> bool {
         self.last_tick_was_late || self.is_tick_late(now)
     }
 
     /// Whether the node's heartbeat timeout has elapsed. For a node that has never sent a heartbeat, it is measured
     /// from local startup.
     fn is_heartbeat_overdue(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let configured = self.settings.suspicion;
-        let timeout = self.peers.get(&node).map_or(configured, |peer| peer.stalls.timeout(now, configured));
+        let base_timeout = self.settings.heartbeat_timeout();
+        let timeout = self.peers.get(&node).map_or(base_timeout, |peer| peer.stalls.timeout(now, base_timeout));
         let silent_since = self.last_heard(node).or(self.started_at);
         silent_since.is_some_and(|since| now.since(since) > timeout)
     }

@@ -2,8 +2,7 @@
 //! wait for a verdict on whether it is gone.
 //!
 //! A *probe* is an attempt to connect to the port. Probes run in a *series*, because a killed process closes its port
-//! slightly after its connections. In the settings, `suspicion` is the heartbeat timeout and `patience` is the verdict
-//! timeout.
+//! slightly after its connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +25,8 @@ pub(super) struct PeerLivenessState {
     pub stalls: StallHistory,
     /// Number of consecutive ticks on which the heartbeat was overdue.
     pub overdue_ticks: u8,
-    /// The cause of the current suspicion, if any.
-    pub suspicion: Option<ElectionCause>,
+    /// `None` while the peer is trusted.
+    pub suspicion_cause: Option<ElectionCause>,
     pub probe_series: Option<PortProbeSeries>,
     /// The state of the connection that carries the heartbeats.
     connection: PeerConnectionState,
@@ -55,14 +54,7 @@ enum PeerConnectionState {
 pub(super) struct PortProbeSeries {
     /// Remaining probes, including the current one.
     pub attempts_left: u32,
-    /// Activity from the peer since the current probe started.
-    activity: PeerActivityDuringProbe,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum PeerActivityDuringProbe {
-    Idle,
-    Heartbeat,
+    has_heartbeat_since_probe: bool,
 }
 
 impl PeerLivenessState {
@@ -70,7 +62,7 @@ impl PeerLivenessState {
         self.last_heartbeat = Some(now);
         self.connection = PeerConnectionState::Open;
         if let Some(probe_series) = &mut self.probe_series {
-            probe_series.activity = PeerActivityDuringProbe::Heartbeat;
+            probe_series.has_heartbeat_since_probe = true;
         }
     }
 
@@ -78,7 +70,7 @@ impl PeerLivenessState {
     pub fn record_close(&mut self, attempts: u32) {
         self.connection = PeerConnectionState::Closed;
         self.port_open_at = None;
-        self.probe_series = Some(PortProbeSeries { attempts_left: attempts, activity: PeerActivityDuringProbe::Idle });
+        self.probe_series = Some(PortProbeSeries { attempts_left: attempts, has_heartbeat_since_probe: false });
     }
 
     /// Records that the last probe of a series has connected. The result is kept for reuse only while a heartbeat
@@ -90,7 +82,7 @@ impl PeerLivenessState {
 
     /// Whether a probe has connected within `ttl`. Its result still holds: if the port had closed since, the heartbeat
     /// connection would have closed too, which clears `port_open_at`.
-    pub fn has_recent_probe(&self, now: MonotonicTime, ttl: Duration) -> bool {
+    pub fn was_port_recently_open(&self, now: MonotonicTime, ttl: Duration) -> bool {
         self.port_open_at.is_some_and(|port_open_at| now.since(port_open_at) < ttl)
     }
 
@@ -104,7 +96,7 @@ impl PeerLivenessState {
         // One probe is enough while the connection is open. If the peer dies now, the connection closes, which starts
         // a new series.
         let attempts_left = if self.connection == PeerConnectionState::Closed { attempts } else { 1 };
-        self.probe_series = Some(PortProbeSeries { attempts_left, activity: PeerActivityDuringProbe::Idle });
+        self.probe_series = Some(PortProbeSeries { attempts_left, has_heartbeat_since_probe: false });
     }
 
     /// Whether any round has waited at least `timeout` for a verdict.
@@ -115,14 +107,14 @@ impl PeerLivenessState {
     /// Records that the next probe of the series starts, so earlier heartbeats no longer override its outcome.
     pub fn start_next_probe(&mut self) {
         if let Some(probe_series) = &mut self.probe_series {
-            probe_series.activity = PeerActivityDuringProbe::Idle;
+            probe_series.has_heartbeat_since_probe = false;
         }
     }
 
     /// Whether a heartbeat arrived after the current probe started. It overrides a refused connection, because the node
     /// may have just restarted.
     pub fn has_heartbeat_since_probe(&self) -> bool {
-        self.probe_series.is_some_and(|probe_series| probe_series.activity == PeerActivityDuringProbe::Heartbeat)
+        self.probe_series.is_some_and(|probe_series| probe_series.has_heartbeat_since_probe)
     }
 
     /// Ends the probe series and reports the verdict to all waiting rounds.
@@ -136,21 +128,25 @@ impl PeerLivenessState {
 
     /// Whether the peer's process counts as running: the peer is trusted, or only its Raft appends are missing.
     pub fn is_presumed_running(&self) -> bool {
-        matches!(self.suspicion, None | Some(ElectionCause::RaftSilence))
+        matches!(self.suspicion_cause, None | Some(ElectionCause::RaftSilence))
     }
 
     /// Returns the earliest time at which a pending verdict is due or the peer's heartbeat becomes overdue.
     pub fn deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
         let heartbeat_deadline = if self.is_presumed_running() { self.heartbeat_deadline(now, settings) } else { None };
-        let verdict_deadlines = self.pending_rounds.values().map(|pending| pending.requested_at + settings.patience);
+        let verdict_deadlines =
+            self.pending_rounds.values().map(|pending| pending.requested_at + settings.verdict_timeout());
         verdict_deadlines.chain(heartbeat_deadline).min()
     }
 
     fn heartbeat_deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
         match self.last_heartbeat {
-            Some(last_heartbeat) => Some(last_heartbeat + self.stalls.timeout(now, settings.suspicion)),
-            // The first heartbeat gets more time, because the peer has to connect first.
-            None => self.expected_since.map(|since| since + settings.lease.max(settings.suspicion)),
+            Some(last_heartbeat) => Some(last_heartbeat + self.stalls.timeout(now, settings.heartbeat_timeout())),
+            None => {
+                // The peer has to connect before its first heartbeat, so it gets at least one Raft leader lease.
+                let first_heartbeat_timeout = settings.heartbeat_timeout().max(settings.lease);
+                self.expected_since.map(|since| since + first_heartbeat_timeout)
+            }
         }
     }
 

@@ -17,25 +17,37 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(1);
 /// after the other.
 const SAFETY_FACTOR: u32 = 2;
 
-/// How long a raised timeout takes to return to the configured one. Wi-Fi scans recur within a few minutes.
+/// How long a raised timeout takes to return to the base timeout. Wi-Fi scans recur within a few minutes.
 const DECAY_WINDOW: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct StallHistory {
-    /// The last heartbeat's arrival time, and its timestamp in Unix milliseconds.
-    last_heartbeat: Option<(MonotonicTime, u64)>,
-    /// When the timeout was last raised, and by how much.
-    raised: Option<(MonotonicTime, Duration)>,
+    last_heartbeat: Option<HeartbeatTimes>,
+    last_raise: Option<TimeoutRaise>,
     /// The interval that the last heartbeat announced. Zero at the full rate.
     sparse_interval: Duration,
     /// What that interval adds to the timeout.
     sparse_allowance: Duration,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct HeartbeatTimes {
+    arrived_at: MonotonicTime,
+    /// By the sender's clock.
+    sent_unix_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct TimeoutRaise {
+    raised_at: MonotonicTime,
+    /// The time that was added to the base timeout.
+    excess: Duration,
+}
+
 impl StallHistory {
-    /// Returns the heartbeat timeout, which is at least `configured`.
-    pub fn timeout(&self, now: MonotonicTime, configured: Duration) -> Duration {
-        self.sparse_allowance + self.full_rate_timeout(now, configured)
+    /// Returns the heartbeat timeout, which is at least the configured `base_timeout`.
+    pub fn timeout(&self, now: MonotonicTime, base_timeout: Duration) -> Duration {
+        self.sparse_allowance + self.full_rate_timeout(now, base_timeout)
     }
 
     /// Extends the timeout for the next heartbeat, which the peer has announced to send within `interval`.
@@ -51,35 +63,37 @@ impl StallHistory {
         self.sparse_allowance = self.sparse_allowance.min(delay);
     }
 
-    fn full_rate_timeout(&self, now: MonotonicTime, configured: Duration) -> Duration {
-        let Some((raised_at, excess)) = self.raised else { return configured };
+    fn full_rate_timeout(&self, now: MonotonicTime, base_timeout: Duration) -> Duration {
+        let Some(TimeoutRaise { raised_at, excess }) = self.last_raise else { return base_timeout };
         // The excess decays linearly to zero.
         let time_left = DECAY_WINDOW.saturating_sub(now.since(raised_at));
         let fraction_left = time_left.div_duration_f64(DECAY_WINDOW);
-        configured + excess.mul_f64(fraction_left)
+        base_timeout + excess.mul_f64(fraction_left)
     }
 
     /// Records a heartbeat, and raises the timeout if a stall has delayed it.
-    pub fn record_heartbeat(&mut self, now: MonotonicTime, sent_unix_ms: u64, configured: Duration) {
+    pub fn record_heartbeat(&mut self, now: MonotonicTime, sent_unix_ms: u64, base_timeout: Duration) {
         // An announced interval applies to only one heartbeat, which is this one.
-        let announced = self.sparse_interval;
+        let announced_interval = self.sparse_interval;
         self.sparse_interval = Duration::ZERO;
         self.sparse_allowance = Duration::ZERO;
-        let previous = self.last_heartbeat.replace((now, sent_unix_ms));
-        let Some((last_arrival, last_sent_unix_ms)) = previous else { return };
+        let previous = self.last_heartbeat.replace(HeartbeatTimes { arrived_at: now, sent_unix_ms });
+        let Some(previous) = previous else { return };
 
         // Compare the gap between the arrivals with the gap between the send times. The link has stalled if the sender
-        // accounts for less than half of the gap.
-        let gap = now.since(last_arrival).saturating_sub(announced);
-        let sender_gap = Duration::from_millis(sent_unix_ms.abs_diff(last_sent_unix_ms)).saturating_sub(announced);
-        let arrived_late = gap > configured;
-        let was_sent_on_time = sender_gap < gap / 2;
-        let is_outage = gap > MAX_TIMEOUT;
+        // accounts for less than half of the arrival gap. Neither gap includes the announced interval.
+        let arrival_gap = now.since(previous.arrived_at).saturating_sub(announced_interval);
+        let ms_between_sends = sent_unix_ms.abs_diff(previous.sent_unix_ms);
+        let send_gap = Duration::from_millis(ms_between_sends).saturating_sub(announced_interval);
+        let arrived_late = arrival_gap > base_timeout;
+        let was_sent_on_time = send_gap < arrival_gap / 2;
+        let is_outage = arrival_gap > MAX_TIMEOUT;
         let is_stall = arrived_late && was_sent_on_time && !is_outage;
 
-        let timeout = (gap * SAFETY_FACTOR).min(MAX_TIMEOUT);
-        if is_stall && timeout > self.timeout(now, configured) {
-            self.raised = Some((now, timeout.saturating_sub(configured)));
+        let needed_timeout = (arrival_gap * SAFETY_FACTOR).min(MAX_TIMEOUT);
+        if is_stall && needed_timeout > self.timeout(now, base_timeout) {
+            let excess = needed_timeout.saturating_sub(base_timeout);
+            self.last_raise = Some(TimeoutRaise { raised_at: now, excess });
         }
     }
 

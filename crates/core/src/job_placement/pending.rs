@@ -1,7 +1,8 @@
 //! The jobs that were assigned to a node but are not yet reflected in its reports.
 //!
-//! Each placement has a size, which counts toward the node's backlog, and a time, from which it expires. A report says
-//! how many jobs arrived, but not which, so the sizes and times are kept in separate queues. An arrival removes:
+//! A *placement* is one such assignment. Its size counts toward the node's backlog, and its time determines when it
+//! expires. A report says how many jobs arrived, but not which, so the sizes and times are kept in separate queues.
+//! An arrival removes:
 //!
 //! - The *oldest* size, because jobs arrive roughly in order.
 //! - The *newest* time, so that a placement whose job never arrives keeps its old time and expires. If arrivals removed
@@ -17,7 +18,7 @@ use image_cloud_base::time::MonotonicTime;
 pub(super) struct PendingPlacements {
     times: VecDeque<MonotonicTime>,
     sizes: VecDeque<JobWork>,
-    work: u64,
+    total_size: u64,
 }
 
 impl PendingPlacements {
@@ -27,18 +28,19 @@ impl PendingPlacements {
 
     /// The total size of the jobs.
     pub fn work(&self) -> u64 {
-        self.work
+        self.total_size
     }
 
-    pub fn push(&mut self, now: MonotonicTime, work: JobWork) {
+    pub fn push(&mut self, now: MonotonicTime, size: JobWork) {
         self.times.push_back(now);
-        self.sizes.push_back(work);
-        self.work = self.work.saturating_add(work.0);
+        self.sizes.push_back(size);
+        self.total_size = self.total_size.saturating_add(size.0);
     }
 
     /// Removes one placement for each of the `count` jobs that have arrived.
     pub fn record_arrivals(&mut self, count: usize) {
-        self.times.truncate(self.len().saturating_sub(count));
+        let still_pending = self.len().saturating_sub(count);
+        self.times.truncate(still_pending);
         self.remove_surplus_sizes();
     }
 
@@ -56,8 +58,8 @@ impl PendingPlacements {
     /// Removes the oldest sizes until both queues have the same length again.
     fn remove_surplus_sizes(&mut self) {
         let surplus = self.sizes.len() - self.times.len();
-        for work in self.sizes.drain(..surplus) {
-            self.work = self.work.saturating_sub(work.0);
+        for size in self.sizes.drain(..surplus) {
+            self.total_size = self.total_size.saturating_sub(size.0);
         }
     }
 }

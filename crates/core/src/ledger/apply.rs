@@ -44,7 +44,7 @@ impl Ledger {
     /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
     /// nothing.
     pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
-        let result = match &write.request {
+        let attempt = match &write.request {
             LedgerRequest::Kv(operations) => self.apply_kv(commit, write, operations),
             LedgerRequest::User { signed, command } => self.apply_user(commit, write, *signed, command),
             LedgerRequest::Image(command) => self.apply_image(commit, write, command),
@@ -62,7 +62,9 @@ impl Ledger {
                 })
             }
         };
-        result.unwrap_or_else(|reason| self.result(commit, Err(reason)))
+        // `Err` is a rejection that is not cached, such as a bad signature or a reused ID. Any other rejection is
+        // already part of a `LedgerCommandResult`.
+        attempt.unwrap_or_else(|reason| self.build_result(commit, Err(reason)))
     }
 
     /// Whether the write's result is already known, so that applying it changes nothing.
@@ -93,14 +95,14 @@ impl Ledger {
         }
     }
 
-    fn result(&self, commit: u64, outcome: Result<LedgerCommandOutput, LedgerError>) -> LedgerCommandResult {
+    fn build_result(&self, commit: u64, outcome: Result<LedgerCommandOutput, LedgerError>) -> LedgerCommandResult {
         // A rejection names the index of the failed operation. An error of the whole command uses index 0.
         let outcome = outcome.map_err(|why| LedgerCommandRejection { operation: 0, why });
         LedgerCommandResult { commit, revision: self.revision, outcome }
     }
 
-    fn image_result(&self, applied: &AppliedCommandOutput) -> LedgerCommandResult {
-        self.result(applied.commit, Ok(LedgerCommandOutput::Image(applied.output)))
+    fn build_image_result(&self, applied: &AppliedCommandOutput) -> LedgerCommandResult {
+        self.build_result(applied.commit, Ok(LedgerCommandOutput::Image(applied.output)))
     }
 
     fn authenticate(
@@ -113,13 +115,13 @@ impl Ledger {
     }
 
     /// Looks for an earlier copy of a key-value write, first among the recent results and then in the write history.
-    /// The history is searched even after `IdReused`, because a different write may have reused the ID after this
-    /// write's recent result expired.
     fn lookup_kv_write(&self, write: &LedgerWriteCommand, fingerprint: RequestFingerprint) -> DedupLookup {
         let recent = self.dedup.lookup(write.caller, write.id, fingerprint);
         if matches!(recent, DedupLookup::Hit(_)) {
             return recent;
         }
+        // Even `IdReused` is not final. This write's result may have expired from the recent results, after which a
+        // different write took its ID. The history then still has the original result.
         match self.write_history.get(WriteKey::new(write, fingerprint)) {
             Some(result) => DedupLookup::Hit(result),
             None => recent,
@@ -141,9 +143,8 @@ impl Ledger {
 
         let next_revision = self.revision + 1;
         let outcome = self.kv.apply(operations, self.time, next_revision);
-        if let Ok(results) = &outcome
-            && results.iter().any(|result| result.is_mutation())
-        {
+        let has_changed_keys = outcome.as_ref().is_ok_and(|results| results.iter().any(|result| result.is_mutation()));
+        if has_changed_keys {
             self.revision = next_revision;
         }
 
@@ -167,7 +168,7 @@ impl Ledger {
         let caller = self.authenticate(write, signed)?;
         self.apply_once(write, |ledger| {
             let outcome = apply(ledger, caller);
-            Evaluation { result: ledger.result(commit, outcome), needs_caching: true }
+            Evaluation { result: ledger.build_result(commit, outcome), needs_caching: true }
         })
     }
 
@@ -206,7 +207,7 @@ impl Ledger {
             let outcome = ledger.users.apply(write, signed, command, ledger.entry_timestamp, ledger.version);
             // `NotOfThisTime` means that the signature's timestamp is too far from the cluster time.
             let must_sign_again = matches!(outcome, Err(LedgerError::NotOfThisTime { .. }));
-            let result = ledger.result(commit, outcome.map(|()| LedgerCommandOutput::User));
+            let result = ledger.build_result(commit, outcome.map(|()| LedgerCommandOutput::User));
             Evaluation { result, needs_caching: !must_sign_again }
         })
     }
@@ -220,11 +221,11 @@ impl Ledger {
         // A view comes from a visitor, who has no keys to sign it with.
         if let ShareLinkAction::View { image } = command.action {
             let view = self.view_link_image(commit, write, command.node, image)?;
-            return Ok(self.image_result(&view));
+            return Ok(self.build_image_result(&view));
         }
         self.apply_signed(commit, write, command.signed, |ledger, caller| {
             // A link's number and state are reported in the same form as an inbox item's.
-            let number_and_state = ledger.edit_link(commit, caller, write.id, command)?;
+            let number_and_state = ledger.apply_link_owner_command(commit, caller, write.id, command)?;
             Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(number_and_state) }))
         })
     }
@@ -258,9 +259,10 @@ impl Ledger {
             Err(reason) => *reason == LedgerError::IdReused,
         };
         let result = match outcome {
-            Ok(applied) => self.image_result(&applied),
-            Err(reason) => self.result(commit, Err(reason)),
+            Ok(applied) => self.build_image_result(&applied),
+            Err(reason) => self.build_result(commit, Err(reason)),
         };
+        // A rejected view is not cached either, because the client repeats it with the same ID.
         let needs_caching = !is_id_recorded && !command.action.is_reevaluated_on_retry();
         Evaluation { result, needs_caching }
     }
@@ -280,11 +282,15 @@ impl Ledger {
             command,
             latest_timestamp: self.latest_timestamp,
             entry_timestamp: self.entry_timestamp,
-            link_blob_bytes: self.share_links.blobs().owner_bytes(caller),
+            link_blob_bytes: self.share_links.ref_counts().owner_bytes(caller),
             version: self.version,
         };
-        if let InboxAction::OfferKept { kept: blob, .. } = &command.action {
-            self.uploads.check_not_discarded(caller, [blob.file])?;
+        let offered_blob = match &command.action {
+            InboxAction::OfferKept { kept: offer, .. } => Some(offer.file),
+            _ => None,
+        };
+        if let Some(blob) = offered_blob {
+            self.uploads.check_not_discarded(caller, [blob])?;
         }
         // Closing an offer removes its blob from the inbox table, so the blob is looked up beforehand.
         let offer_to_close = match command.action {
@@ -299,10 +305,10 @@ impl Ledger {
         }
         // Offering a withdrawn blob again cancels its deletion. A retry of an offer that has since been closed succeeds
         // without referencing the blob, and cancels nothing.
-        if let InboxAction::OfferKept { kept: blob, .. } = &command.action
-            && self.references(caller, blob.file)
+        if let Some(blob) = offered_blob
+            && self.references(caller, blob)
         {
-            self.withdrawals.remove(blob.file.hash);
+            self.withdrawals.remove(blob.hash);
         }
         Ok(output)
     }

@@ -17,14 +17,17 @@ impl Ledger {
     /// offers it, and one for each owner who links it. If one ledger is an earlier state of the other, the cost is
     /// proportional to the difference.
     ///
-    /// Expelling a user invalidates their references without changing the tables that are compared here. So if the
-    /// ledgers differ in who is expelled, this returns all valid references. A caller that compares in both directions
-    /// then replaces all of the old references with all of the new ones.
+    /// If the ledgers differ in which users are expelled, this returns all valid references instead. An expelled user's
+    /// references are invalid but stay in the tables, so a comparison would miss the change. The caller still gets the
+    /// right result: it removes `old.blob_references_not_in(new)` and adds `new.blob_references_not_in(old)`, which
+    /// then replaces every reference.
     pub fn blob_references_not_in(&self, other: &Ledger) -> Vec<BlobRef> {
+        // Compared with an empty ledger, every reference counts as added.
         let empty = Ledger::default();
-        let baseline = if self.users.differs_in_expelled_users(&other.users) { &empty } else { other };
-        let offers = self.inbox.offer_blobs().blobs().added_since(baseline.inbox.offer_blobs().blobs());
-        let links = self.share_links.blobs().added_since(baseline.share_links.blobs());
+        let needs_all_references = self.users.differs_in_expelled_users(&other.users);
+        let baseline = if needs_all_references { &empty } else { other };
+        let offers = self.inbox.offer_blobs().ref_counts().added_since(baseline.inbox.offer_blobs().ref_counts());
+        let links = self.share_links.ref_counts().added_since(baseline.share_links.ref_counts());
         let valid_references = offers.chain(links).filter(|(owner, _)| self.users.can_hold_rights(*owner));
         valid_references.map(|(_, blob)| blob).collect()
     }

@@ -22,7 +22,7 @@ impl Ledger {
     /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
     pub fn referenced_blobs(&self) -> BTreeSet<BlobRef> {
         let can_share = |owner| self.users.can_hold_rights(owner);
-        let blobs = self.inbox.offer_blobs().blobs().iter().chain(self.share_links.blobs().iter());
+        let blobs = self.inbox.offer_blobs().ref_counts().iter().chain(self.share_links.ref_counts().iter());
         blobs.filter(|(owner, _)| can_share(*owner)).map(|(_, blob)| blob).collect()
     }
 
@@ -41,7 +41,8 @@ impl Ledger {
 
     /// Whether an offer or a share link of `owner` references the blob.
     pub(super) fn references(&self, owner: UserId, blob: BlobRef) -> bool {
-        self.inbox.offer_blobs().blobs().contains(owner, blob) || self.share_links.blobs().contains(owner, blob)
+        self.inbox.offer_blobs().ref_counts().contains(owner, blob)
+            || self.share_links.ref_counts().contains(owner, blob)
     }
 
     /// Marks a blob for prompt deletion, unless its owner still shares it with someone else.
@@ -57,8 +58,9 @@ impl Ledger {
     /// # Errors
     /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
     pub fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
-        let shared_bytes =
-            self.share_links.blobs().owner_bytes(owner) + self.inbox.offer_blobs().blobs().owner_bytes(owner);
+        let link_bytes = self.share_links.ref_counts().owner_bytes(owner);
+        let offer_bytes = self.inbox.offer_blobs().ref_counts().owner_bytes(owner);
+        let shared_bytes = link_bytes + offer_bytes;
         let allowed_overrun = MAX_QUOTA_OVERRUN_BYTES.min(quota_bytes / QUOTA_OVERRUN_DIVISOR);
         let limit = quota_bytes.saturating_add(allowed_overrun);
         // A blob that the owner already shares needs no additional space.
@@ -66,7 +68,8 @@ impl Ledger {
         if fits { Ok(()) } else { Err(LedgerError::TooMuchKept { most_bytes: quota_bytes }) }
     }
 
-    /// Counts an upload against its owner. Earlier uploads that are discarded to make space are marked for deletion.
+    /// Reserves space for a blob that its owner is uploading and has not shared yet. Earlier uploads that are discarded
+    /// to make space are marked for deletion.
     pub(super) fn reserve_upload(&mut self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
         self.check_upload_quota(owner, blob, quota_bytes)?;
         if self.references(owner, blob) {
@@ -74,8 +77,8 @@ impl Ledger {
         }
         // The table is moved out during the call, so that the closure can borrow the rest of the ledger.
         let mut uploads = std::mem::take(&mut self.uploads);
-        let UploadDecision { result, discarded } =
-            uploads.reserve(self.time, owner, blob, quota_bytes, |upload| self.references(owner, upload));
+        let is_shared = |upload| self.references(owner, upload);
+        let UploadDecision { result, discarded } = uploads.reserve(self.time, owner, blob, quota_bytes, is_shared);
         self.uploads = uploads;
         for upload in discarded {
             self.withdrawals.insert(upload.hash, self.entry_timestamp);

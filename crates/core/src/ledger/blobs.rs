@@ -18,40 +18,40 @@ const OFFER_BYTES: u64 = 512;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct BlobRefCounts {
     /// Reference count per owner and blob.
-    ref_counts: OrdMap<(UserId, BlobRef), u64>,
+    counts: OrdMap<(UserId, BlobRef), u64>,
     /// Total size of each owner's blobs, in bytes.
-    bytes: OrdMap<UserId, u64>,
+    bytes_by_owner: OrdMap<UserId, u64>,
 }
 
 impl BlobRefCounts {
     pub fn add(&mut self, owner: UserId, blob: BlobRef) {
-        let count = self.ref_counts.entry((owner, blob)).or_default();
+        let count = self.counts.entry((owner, blob)).or_default();
         *count += 1;
         // A blob counts toward its owner's total only once, however many references it has.
         if *count == 1 {
-            let bytes = self.bytes.entry(owner).or_default();
+            let bytes = self.bytes_by_owner.entry(owner).or_default();
             *bytes = bytes.saturating_add(blob.bytes);
         }
     }
 
     pub fn remove(&mut self, owner: UserId, blob: BlobRef) {
-        let count = self.ref_counts.get(&(owner, blob)).copied().unwrap_or_default();
+        let count = self.counts.get(&(owner, blob)).copied().unwrap_or_default();
         if count > 1 {
-            self.ref_counts.insert((owner, blob), count - 1);
+            self.counts.insert((owner, blob), count - 1);
             return;
         }
 
-        self.ref_counts.remove(&(owner, blob));
+        self.counts.remove(&(owner, blob));
         let remaining = self.owner_bytes(owner).saturating_sub(blob.bytes);
         if remaining == 0 {
-            self.bytes.remove(&owner);
+            self.bytes_by_owner.remove(&owner);
         } else {
-            self.bytes.insert(owner, remaining);
+            self.bytes_by_owner.insert(owner, remaining);
         }
     }
 
     pub fn owner_bytes(&self, owner: UserId) -> u64 {
-        self.bytes.get(&owner).copied().unwrap_or_default()
+        self.bytes_by_owner.get(&owner).copied().unwrap_or_default()
     }
 
     /// Returns the owner's total blob size if this blob were added.
@@ -61,17 +61,17 @@ impl BlobRefCounts {
     }
 
     pub fn contains(&self, owner: UserId, blob: BlobRef) -> bool {
-        self.ref_counts.contains_key(&(owner, blob))
+        self.counts.contains_key(&(owner, blob))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (UserId, BlobRef)> {
-        self.ref_counts.keys().copied()
+        self.counts.keys().copied()
     }
 
     /// Returns the entries that `earlier` lacks. This is fast if one map was cloned from the other, because the
     /// comparison skips the tree nodes that they share.
     pub fn added_since<'a>(&'a self, earlier: &'a BlobRefCounts) -> impl Iterator<Item = (UserId, BlobRef)> {
-        earlier.ref_counts.diff(&self.ref_counts).filter_map(|change| match change {
+        earlier.counts.diff(&self.counts).filter_map(|change| match change {
             DiffItem::Add(key, _) => Some(*key),
             _ => None,
         })
@@ -87,7 +87,7 @@ pub struct OfferBlobTable {
     offers: OrdMap<u64, (UserId, OfferBlob)>,
     /// The reference counts of the blobs in `offers`.
     #[serde(skip_serializing)]
-    files: BlobRefCounts,
+    ref_counts: BlobRefCounts,
 }
 
 /// The snapshot representation of the table, without the derived reference counts.
@@ -112,19 +112,19 @@ impl OfferBlobTable {
     /// Sets an offer's blob, replacing any previous one.
     pub(super) fn insert(&mut self, number: u64, owner: UserId, offer: OfferBlob) {
         self.remove(number);
-        self.files.add(owner, offer.file);
+        self.ref_counts.add(owner, offer.file);
         self.offers.insert(number, (owner, offer));
     }
 
     /// Releases the blob of a closed or expired offer.
     pub(super) fn remove(&mut self, number: u64) {
         if let Some((owner, offer)) = self.offers.remove(&number) {
-            self.files.remove(owner, offer.file);
+            self.ref_counts.remove(owner, offer.file);
         }
     }
 
-    pub(super) fn blobs(&self) -> &BlobRefCounts {
-        &self.files
+    pub(super) fn ref_counts(&self) -> &BlobRefCounts {
+        &self.ref_counts
     }
 
     /// Returns the blob of the offer with this number.

@@ -1,4 +1,7 @@
 //! The ledger's size, and whether a write fits.
+//!
+//! Besides its tables, the ledger caches the results of recent writes for deduplication (*dedup*): a retry gets the
+//! cached result instead of being applied again.
 
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::ledger::{LedgerRequest, LedgerWriteCommand};
@@ -35,9 +38,9 @@ impl Ledger {
     /// applied writes, and writes that only delete data, reduce access or replace a user's keys.
     pub fn has_capacity_for(&self, write: &LedgerWriteCommand, limit: u64) -> bool {
         let fits = self.footprint_bytes() + write.size_bytes() as u64 <= limit;
-        // Removing a right needs space only if the image has no record yet, because the command must then create one.
         let is_allowed_when_full = match &write.request {
             LedgerRequest::Image(command) => {
+                // The first command for an image creates its record, which needs space even if it only reduces rights.
                 command.action.only_reduces_rights() && self.images.contains(command.image)
             }
             _ => write.is_allowed_when_full(),
@@ -55,8 +58,8 @@ impl Ledger {
         self.dedup.size_bytes()
     }
 
-    /// Approximate size of the cached results of all other commands, in bytes. "Unrecorded" sets them apart from the
-    /// results that are stored in an image's record.
+    /// Approximate size of the cached results of all other commands, in bytes. A result that is recorded in
+    /// an image's record is not cached, and is not included.
     pub fn unrecorded_dedup_bytes(&self) -> u64 {
         self.command_results.size_bytes()
     }

@@ -1,43 +1,55 @@
 //! The image table: each user's remaining views of an image, and the image's audit chain.
 //!
-//! Initially, an image's rights are those in its wrap, the part of the encrypted file that only nodes can read. The
-//! first permitted command creates a record in this table, which is authoritative from then on. The record is removed
-//! once both its own expiry and the wrap's have passed, since an expired wrap grants no rights. If either has no
-//! expiry, the record is permanent, so that spent views cannot be restored. From cluster version 9, a removed record
-//! leaves a tombstone, so its wrap stays expired even if the cluster time moves back.
+//! The rules for what each action does to a user's views are in `image_rights/balances.rs`.
 //!
-//! The wrap's *terms* are the image's owner, initial rights and expiry. A *lease* reserves views for offline use. The
-//! *audit chain* lists the commands that changed a record, and each entry's hash covers that of the previous entry.
-//! The protocol calls that hash a `Link`. A *right* is one user's view counts. `SetQuota` sets a user's remaining
-//! views, and is unrelated to the *owner's quota*, which limits the size of an owner's records.
+//! # Terms
 //!
-//! The audit chain also stores the request ID of each applied command, so duplicates are detected for the lifetime of
-//! the record. The key-value deduplication table is insufficient here, because a signature is valid for two minutes on
-//! either side of its timestamp, which exceeds that table's TTL. The signature is checked before the ID is looked up,
-//! so a command with an expired signature never gets a cached result.
+//! - The *wrap* is the part of the encrypted file that only nodes can read. Its *terms* are the image's owner, initial
+//!   rights and expiry.
+//! - A *right* is one user's view counts, a `ViewBalance`. A *lease* reserves views for offline use.
+//! - The *audit chain* lists the commands that changed a record. Each entry's hash, a `Link`, covers the previous hash.
+//! - The *owner's quota* limits the size of an owner's records. It is unrelated to the action `SetQuota`, which sets a
+//!   user's remaining views.
 //!
-//! A rejected command creates no record; otherwise any user could fill the ledger. The rejection is cached separately
-//! (`apply.rs`), so that a delayed duplicate is also rejected.
+//! # Lifetime of a record
+//!
+//! Initially, an image's rights are those in its wrap. The first command that changes them creates a record in this
+//! table, which is authoritative from then on. A rejected command creates no record; otherwise any user could fill the
+//! ledger.
+//!
+//! Without the record, the wrap would grant its views again. The record is therefore removed only once both its own
+//! expiry and the wrap's have passed, and is permanent if either has no expiry. From cluster version 9, a removed
+//! record leaves a tombstone, so its wrap stays expired even if the cluster time moves back.
 //!
 //! A node that has seen a record omits the wrap's terms from its commands. If the record has been removed when such a
 //! command is applied, the command is rejected. Not even the owner can recreate a record from an expired wrap.
 //!
+//! # Duplicates
+//!
+//! A signature is valid for two minutes on either side of its timestamp, so a duplicate can arrive later than the
+//! key-value deduplication table would remember it. The audit chain therefore stores the request ID of each applied
+//! command, for the lifetime of the record. Rejections are cached in `apply.rs`, so that a delayed duplicate is also
+//! rejected. That file checks the signature first, so a command with an expired signature never gets a cached result.
+//!
+//! # The owner's views
+//!
 //! The owner's own views are not counted and are not recorded in this table. They still go through the log, which
 //! verifies that the owner signed with their current keys.
 
-use std::collections::BTreeMap;
+mod balances;
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::rights::{
-    ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, ImageRightsRecord, Link, MAX_RIGHTS,
-    MAX_VIEWS, UnwrappedAccessTerms, ViewBalance, check_rights, genesis_hash,
+    ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, ImageRightsRecord, Link,
+    UnwrappedAccessTerms, ViewBalance, check_rights, genesis_hash,
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
+use self::balances::{ImageRightsState, ReturnableViewLease, lease_end, with_views_left};
 use super::snapshot_serde;
 use super::tombstones::ImageTombstoneTable;
 
@@ -72,7 +84,7 @@ pub(super) struct ImageTable {
     by_owner: OrdSet<(UserId, ImageId)>,
     /// Approximate size of each owner's records.
     #[serde(skip_serializing)]
-    bytes: OrdMap<UserId, u64>,
+    bytes_by_owner: OrdMap<UserId, u64>,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
     /// Serialized separately in a snapshot.
@@ -92,12 +104,19 @@ impl From<ImageTableSnapshot> for ImageTable {
     fn from(ImageTableSnapshot { records }: ImageTableSnapshot) -> ImageTable {
         let by_expiry = records.iter().filter_map(|(image, record)| Some((record.removable_at()?, *image))).collect();
         let by_owner = records.iter().map(|(image, record)| (record.terms.owner, *image)).collect();
-        let mut bytes: OrdMap<UserId, u64> = OrdMap::new();
+        let mut bytes_by_owner: OrdMap<UserId, u64> = OrdMap::new();
         for record in records.values() {
-            *bytes.entry(record.terms.owner).or_default() += record.footprint_bytes();
+            *bytes_by_owner.entry(record.terms.owner).or_default() += record.footprint_bytes();
         }
-        let footprint_bytes = bytes.values().sum();
-        ImageTable { records, by_expiry, by_owner, bytes, footprint_bytes, tombstones: ImageTombstoneTable::default() }
+        let footprint_bytes = bytes_by_owner.values().sum();
+        ImageTable {
+            records,
+            by_expiry,
+            by_owner,
+            bytes_by_owner,
+            footprint_bytes,
+            tombstones: ImageTombstoneTable::default(),
+        }
     }
 }
 
@@ -127,23 +146,6 @@ struct LedgerImageRecord {
 struct ReturnedViewCounts {
     views: u64,
     times: u64,
-}
-
-/// The current rights to an image. Commands modify a cheap copy, which is discarded if the command is rejected midway.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "RightsState")]
-struct ImageRightsState {
-    expires: Option<UnixMillis>,
-    rights: BTreeMap<UserId, ViewBalance>,
-    leases_returnable: bool,
-}
-
-/// A lease whose views can still be returned.
-struct ReturnableViewLease {
-    leased_at: UnixMillis,
-    duration_ms: u64,
-    /// Number of views that can still be returned.
-    views: u64,
 }
 
 /// An image command and all inputs, other than the tables, that determine its result.
@@ -271,11 +273,11 @@ impl ImageTable {
         if is_within_quota || is_exempt { Ok(()) } else { Err(LedgerError::OwnerIsFull) }
     }
 
-    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without checking [`MAX_VIEWS`].
+    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without checking `MAX_VIEWS`.
     ///
-    /// Share links need this. Up to cluster version 9, [`MAX_VIEWS`] limits the total of views ever granted, and a link
+    /// Share links need this. Up to cluster version 9, `MAX_VIEWS` limits the total of views ever granted, and a link
     /// with unlimited views is granted that many at the start. [`ImageTable::apply`] would reject every refill.
-    pub fn reset_quota(&mut self, context: &ImageCommandContext<'_>) -> Result<(), LedgerError> {
+    pub fn refill_views(&mut self, context: &ImageCommandContext<'_>) -> Result<(), LedgerError> {
         let ImageRightsAction::SetQuota { user, left } = context.command.action else {
             return Err(LedgerError::NoRight);
         };
@@ -319,7 +321,7 @@ impl ImageTable {
 
     /// Approximate size of an owner's records, in bytes.
     pub fn owner_bytes(&self, owner: UserId) -> u64 {
-        self.bytes.get(&owner).copied().unwrap_or_default()
+        self.bytes_by_owner.get(&owner).copied().unwrap_or_default()
     }
 
     /// Whether the image has a record.
@@ -336,31 +338,31 @@ impl ImageTable {
         new_record: Option<LedgerImageRecord>,
         modify: impl FnOnce(&mut LedgerImageRecord),
     ) {
-        let bytes = self.bytes.entry(owner).or_default();
+        let owner_bytes = self.bytes_by_owner.entry(owner).or_default();
         if let Some(new_record) = new_record {
             self.by_owner.insert((owner, image));
             self.records.insert(image, new_record);
         } else if let Some(record) = self.records.get(&image) {
             // Subtract the record's old size. Its new size is added after the update.
-            *bytes -= record.footprint_bytes();
+            *owner_bytes -= record.footprint_bytes();
             self.footprint_bytes -= record.footprint_bytes();
         }
 
         let Some(record) = self.records.get_mut(&image) else { return };
-        let old_expiry = record.removable_at();
+        let old_removal_time = record.removable_at();
         modify(record);
-        *bytes += record.footprint_bytes();
+        *owner_bytes += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
 
-        let new_expiry = record.removable_at();
-        if new_expiry != old_expiry
-            && let Some(expiry) = old_expiry
+        let new_removal_time = record.removable_at();
+        if new_removal_time != old_removal_time
+            && let Some(time) = old_removal_time
         {
-            self.by_expiry.remove(&(expiry, image));
+            self.by_expiry.remove(&(time, image));
         }
-        // Insert even if the expiry is unchanged, because a new record is not in the index yet.
-        if let Some(expiry) = new_expiry {
-            self.by_expiry.insert((expiry, image));
+        // Insert even if the time is unchanged, because a new record is not in the index yet.
+        if let Some(time) = new_removal_time {
+            self.by_expiry.insert((time, image));
         }
     }
 
@@ -380,10 +382,10 @@ impl ImageTable {
             let owner = record.terms.owner;
             self.footprint_bytes -= record.footprint_bytes();
             self.by_owner.remove(&(owner, image));
-            if let Some(bytes) = self.bytes.get_mut(&owner) {
-                *bytes -= record.footprint_bytes();
-                if *bytes == 0 {
-                    self.bytes.remove(&owner);
+            if let Some(owner_bytes) = self.bytes_by_owner.get_mut(&owner) {
+                *owner_bytes -= record.footprint_bytes();
+                if *owner_bytes == 0 {
+                    self.bytes_by_owner.remove(&owner);
                 }
             }
         }
@@ -491,8 +493,8 @@ impl LedgerImageRecord {
 
     fn footprint_bytes(&self) -> u64 {
         // A lease's return counts are charged like one user's rights.
-        let rights = (self.state.rights.len() + self.returned.len()) as u64;
-        RECORD_BYTES + RIGHT_BYTES * rights + AUDIT_ENTRY_BYTES * self.audit.len() as u64
+        let charged_rights = (self.state.rights.len() + self.returned.len()) as u64;
+        RECORD_BYTES + RIGHT_BYTES * charged_rights + AUDIT_ENTRY_BYTES * self.audit.len() as u64
     }
 
     /// Returns the audit entry of a request that was already applied.
@@ -510,15 +512,15 @@ impl LedgerImageRecord {
             return None;
         };
 
-        let callers_leases = (caller, RequestId([0; 16]))..=(caller, RequestId([u8::MAX; 16]));
-        let return_count: u64 = self.returned.range(callers_leases).map(|(_, returned)| returned.times).sum();
+        let all_leases_of_caller = (caller, RequestId([0; 16]))..=(caller, RequestId([u8::MAX; 16]));
+        let return_count: u64 = self.returned.range(all_leases_of_caller).map(|(_, returned)| returned.times).sum();
         if return_count >= MAX_RETURNS_PER_USER {
             return None;
         }
 
         let returned = self.returned.get(&(caller, id)).copied().unwrap_or_default();
-        let views = leased_views.checked_sub(returned.views)?;
-        Some(ReturnableViewLease { leased_at: entry.at, duration_ms, views })
+        let returnable_views = leased_views.checked_sub(returned.views)?;
+        Some(ReturnableViewLease { leased_at: entry.at, duration_ms, returnable_views })
     }
 
     /// Appends an applied command to the audit chain.
@@ -553,165 +555,6 @@ impl LedgerImageRecord {
             link: self.audit_hash,
         }
     }
-}
-
-impl ImageRightsState {
-    fn new(terms: &UnwrappedAccessTerms) -> ImageRightsState {
-        let rights = terms.rights.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
-        let UnwrappedAccessTerms { expires, leases_returnable, .. } = *terms;
-        ImageRightsState { expires, rights, leases_returnable }
-    }
-
-    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers
-    /// to. Returns the affected user's new balance, or `None` if the action applies to the whole image.
-    fn perform(
-        &mut self,
-        context: &ImageCommandContext<'_>,
-        owner: UserId,
-        lease: Option<ReturnableViewLease>,
-    ) -> Result<Option<ViewBalance>, LedgerError> {
-        let caller = context.caller;
-        let is_owner = caller == owner;
-        let action = &context.command.action;
-        if !is_owner && !self.rights.contains_key(&caller) {
-            return Err(LedgerError::NoRight);
-        }
-        if !is_owner && action.is_owner_only() {
-            return Err(LedgerError::NotTheOwner);
-        }
-        match *action {
-            ImageRightsAction::View => {
-                let views = 1;
-                let right = self.deduct_views(caller, context.latest_timestamp, views)?;
-                right.spent += views;
-                Ok(Some(*right))
-            }
-            ImageRightsAction::Lease { views, .. } => {
-                let right = self.deduct_views(caller, context.latest_timestamp, views)?;
-                right.leased += views;
-                Ok(Some(*right))
-            }
-            ImageRightsAction::Burn => {
-                // The caller gives up their remaining views.
-                let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-                right.burnt += right.left;
-                right.left = 0;
-                Ok(Some(*right))
-            }
-            ImageRightsAction::Return { views, .. } => {
-                self.return_views(caller, context.entry_timestamp, lease, views).map(Some)
-            }
-            ImageRightsAction::Grant { user, views } => {
-                let left = self.rights.get(&user).map_or(0, |right| right.left);
-                let new_left = left.checked_add(views).ok_or(LedgerError::TooManyViews)?;
-                self.set_views_left(user, new_left, context.version).map(Some)
-            }
-            ImageRightsAction::SetQuota { user, left } => self.set_views_left(user, left, context.version).map(Some),
-            ImageRightsAction::Revoke { user } => {
-                let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
-                right.revoked += right.left;
-                right.left = 0;
-                right.is_revoked = true;
-                Ok(Some(*right))
-            }
-            ImageRightsAction::Expire { at } => {
-                self.expires = at;
-                Ok(None)
-            }
-            ImageRightsAction::AllowReturns { allowed } => {
-                self.leases_returnable = allowed;
-                Ok(None)
-            }
-        }
-    }
-
-    /// Deducts `views` from the user's remaining views. Returns the balance, in which the deducted views must then be
-    /// counted as spent or leased.
-    fn deduct_views(
-        &mut self,
-        caller: UserId,
-        latest_timestamp: UnixMillis,
-        views: u64,
-    ) -> Result<&mut ViewBalance, LedgerError> {
-        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-        if self.expires.is_some_and(|expires| expires <= latest_timestamp) {
-            return Err(LedgerError::Expired);
-        }
-        if right.left == 0 {
-            return Err(if right.is_revoked { LedgerError::RightRevoked } else { LedgerError::NoneLeft });
-        }
-        if views == 0 || views > right.left {
-            return Err(LedgerError::NotSoMany { left: right.left });
-        }
-        right.left -= views;
-        Ok(right)
-    }
-
-    fn return_views(
-        &mut self,
-        caller: UserId,
-        entry_timestamp: UnixMillis,
-        lease: Option<ReturnableViewLease>,
-        views: u64,
-    ) -> Result<ViewBalance, LedgerError> {
-        let lease = lease.ok_or(LedgerError::NotReturnable)?;
-        let has_ended = lease_end(lease.leased_at, lease.duration_ms, self.expires) <= entry_timestamp;
-        if !self.leases_returnable || has_ended {
-            return Err(LedgerError::NotReturnable);
-        }
-        if views == 0 || views > lease.views {
-            return Err(LedgerError::NotSoMany { left: lease.views });
-        }
-        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-        right.leased = right.leased.checked_sub(views).ok_or(LedgerError::NotReturnable)?;
-        // A revoked right stays revoked: views returned to it count as revoked.
-        if right.is_revoked {
-            right.revoked += views;
-        } else {
-            right.left += views;
-        }
-        Ok(*right)
-    }
-
-    /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
-    fn set_views_left(&mut self, user: UserId, left: u64, version: ClusterVersion) -> Result<ViewBalance, LedgerError> {
-        let existing = self.rights.get(&user).copied();
-        if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
-            return Err(LedgerError::TooManyRights);
-        }
-        let previous = existing.unwrap_or_default();
-        let right = with_views_left(previous, left);
-        let is_too_many = if version >= ClusterVersion::REMAINING_VIEWS_LIMIT {
-            left > MAX_VIEWS
-        } else {
-            // Earlier versions limit the total ever granted. A total that is already over the limit must not grow.
-            right.granted > MAX_VIEWS && right.granted > previous.granted
-        };
-        if is_too_many {
-            return Err(LedgerError::TooManyViews);
-        }
-        self.rights.insert(user, right);
-        Ok(right)
-    }
-}
-
-/// Returns the balance with `left` remaining views. An increase also lifts a revocation.
-fn with_views_left(right: ViewBalance, left: u64) -> ViewBalance {
-    let increase = left.saturating_sub(right.left);
-    let decrease = right.left.saturating_sub(left);
-    ViewBalance {
-        granted: right.granted.saturating_add(increase),
-        revoked: right.revoked + decrease,
-        left,
-        is_revoked: right.is_revoked && increase == 0,
-        ..right
-    }
-}
-
-/// Returns when a lease ends: after `duration_ms`, or when the image expires if that is earlier.
-fn lease_end(leased_at: UnixMillis, duration_ms: u64, expires: Option<UnixMillis>) -> UnixMillis {
-    let end = UnixMillis(leased_at.0.saturating_add(duration_ms));
-    expires.map_or(end, |expires| expires.min(end))
 }
 
 /// Builds the output of an action applied at `applied_at`.

@@ -57,13 +57,13 @@ pub struct InboxTable {
     open: OrdSet<(UserId, UserId, u64)>,
     /// Index of items by sender and request ID, which detects retried commands.
     #[serde(skip_serializing)]
-    ids: OrdMap<(UserId, RequestId), u64>,
+    by_request_id: OrdMap<(UserId, RequestId), u64>,
     /// Approximate size of each sender's items, in bytes.
     #[serde(skip_serializing)]
-    bytes: OrdMap<UserId, u64>,
+    bytes_by_sender: OrdMap<UserId, u64>,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
-    /// Expiry index for items. It differs from number order only after the cluster time has moved back.
+    /// Expiry index for items. A later item can expire earlier if the cluster time has moved back.
     #[serde(skip_serializing)]
     items_by_expiry: OrdSet<(UnixMillis, u64)>,
     /// Expiry index for presence records.
@@ -71,7 +71,7 @@ pub struct InboxTable {
     presence_by_expiry: OrdSet<(UnixMillis, UserId)>,
     /// The offers' blobs. Serialized separately at the end of a snapshot, if the cluster version supports them.
     #[serde(skip_serializing)]
-    blobs: OfferBlobTable,
+    offer_blobs: OfferBlobTable,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
@@ -183,7 +183,7 @@ impl InboxTable {
                 let number = self.create_or_reuse_item(context, item, images, &can_hold_rights)?;
                 // A retry may find its offer already closed, and must not attach the blob again.
                 if self.items.get(&number).is_some_and(|record| is_fetchable(record.state)) {
-                    self.blobs.insert(number, context.caller, blob.clone());
+                    self.offer_blobs.insert(number, context.caller, blob.clone());
                 }
                 number
             }
@@ -215,8 +215,8 @@ impl InboxTable {
         blob: &OfferBlob,
         max_bytes: u64,
     ) -> Result<(), LedgerError> {
-        let is_duplicate = self.ids.contains_key(&(context.caller, context.id));
-        let offer_bytes = self.blobs.blobs().owner_bytes_with(context.caller, blob.file);
+        let is_duplicate = self.by_request_id.contains_key(&(context.caller, context.id));
+        let offer_bytes = self.offer_blobs.ref_counts().owner_bytes_with(context.caller, blob.file);
         let total_bytes = context.link_blob_bytes.saturating_add(offer_bytes);
         if !is_duplicate && total_bytes > max_bytes {
             return Err(LedgerError::TooMuchKept { most_bytes: max_bytes });
@@ -324,7 +324,7 @@ impl InboxTable {
         can_hold_rights: &dyn Fn(UserId) -> bool,
     ) -> Result<u64, LedgerError> {
         let InboxCommandContext { caller, id, .. } = *context;
-        if let Some(number) = self.ids.get(&(caller, id)) {
+        if let Some(number) = self.by_request_id.get(&(caller, id)) {
             return Ok(*number);
         }
         let new_record = InboxRecord::new(context, item);
@@ -338,8 +338,9 @@ impl InboxTable {
         }
 
         let open_items: Vec<(u64, ImageId)> = self.similar_open_items(&new_record).collect();
-        let same_image_item = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
-        if let Some(number) = same_image_item
+        let number_for_same_image =
+            open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
+        if let Some(number) = number_for_same_image
             && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
         {
             // An identical item is open, so reuse it, and give it this command's ID. A retry of this command then finds
@@ -349,7 +350,7 @@ impl InboxTable {
         }
 
         let max_open = if new_record.is_view_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS };
-        let adds_open_item = same_image_item.is_none();
+        let adds_open_item = number_for_same_image.is_none();
         if adds_open_item && open_items.len() >= max_open {
             return Err(LedgerError::TooManyLetters);
         }
@@ -358,7 +359,7 @@ impl InboxTable {
             return Err(LedgerError::OwnerIsFull);
         }
 
-        if let Some(number) = same_image_item {
+        if let Some(number) = number_for_same_image {
             // The changed item replaces the old one under a new number. Otherwise the recipient, having seen only the
             // old item, could approve more views than intended.
             self.set_state(number, InboxItemState::Withdrawn, id);
@@ -369,19 +370,19 @@ impl InboxTable {
     }
 
     /// Returns the number and image of each open item that has the same sender, recipient and kind (view request or
-    /// offer) as `item`.
-    fn similar_open_items(&self, item: &InboxRecord) -> impl Iterator<Item = (u64, ImageId)> {
-        let (from, to) = (item.from, item.letter.to);
+    /// offer) as `new_record`.
+    fn similar_open_items(&self, new_record: &InboxRecord) -> impl Iterator<Item = (u64, ImageId)> {
+        let (from, to) = (new_record.from, new_record.letter.to);
         let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
         let records = numbers.filter_map(|number| Some((number, self.items.get(&number)?)));
         records
-            .filter(move |(_, record)| record.is_view_request() == item.is_view_request())
+            .filter(move |(_, record)| record.is_view_request() == new_record.is_view_request())
             .map(|(number, record)| (number, record.letter.image))
     }
 
     /// Approximate size of the items that the user sent, in bytes.
     fn sender_bytes(&self, sender: UserId) -> u64 {
-        self.bytes.get(&sender).copied().unwrap_or_default()
+        self.bytes_by_sender.get(&sender).copied().unwrap_or_default()
     }
 
     fn set_request_id(&mut self, number: u64, id: RequestId) {
@@ -396,7 +397,7 @@ impl InboxTable {
             self.insert(number, InboxRecord { state, resolved_by: Some(id), ..record });
         }
         if !is_fetchable(state) {
-            self.blobs.remove(number);
+            self.offer_blobs.remove(number);
         }
     }
 
@@ -407,9 +408,9 @@ impl InboxTable {
         if record.state == InboxItemState::Open {
             self.open.insert((from, to, number));
         }
-        self.ids.insert((from, record.id), number);
+        self.by_request_id.insert((from, record.id), number);
         self.items_by_expiry.insert((record.expires_at(), number));
-        *self.bytes.entry(from).or_default() += record.footprint_bytes();
+        *self.bytes_by_sender.entry(from).or_default() += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
         self.items.insert(number, record);
     }
@@ -422,14 +423,14 @@ impl InboxTable {
         self.by_user.remove(&(from, number));
         self.by_user.remove(&(to, number));
         self.open.remove(&(from, to, number));
-        self.ids.remove(&(from, record.id));
+        self.by_request_id.remove(&(from, record.id));
         self.items_by_expiry.remove(&(record.expires_at(), number));
         self.footprint_bytes -= record.footprint_bytes();
         let remaining = self.sender_bytes(from).saturating_sub(record.footprint_bytes());
         if remaining == 0 {
-            self.bytes.remove(&from);
+            self.bytes_by_sender.remove(&from);
         } else {
-            self.bytes.insert(from, remaining);
+            self.bytes_by_sender.insert(from, remaining);
         }
         Some(record)
     }
@@ -439,7 +440,7 @@ impl InboxTable {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
             let Some(number) = self.first_expired(latest_timestamp) else { break };
             self.remove(number);
-            self.blobs.remove(number);
+            self.offer_blobs.remove(number);
         }
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
             let Some(&(until, user)) = self.presence_by_expiry.get_min() else { break };
@@ -453,7 +454,8 @@ impl InboxTable {
 
     /// Returns the number of an item that has expired by `now`, if any.
     pub(super) fn first_expired(&self, now: UnixMillis) -> Option<u64> {
-        self.items_by_expiry.get_min().filter(|(until, _)| *until <= now).map(|(_, number)| *number)
+        let &(expires_at, number) = self.items_by_expiry.get_min()?;
+        (expires_at <= now).then_some(number)
     }
 
     /// Returns an item if the user is its sender or recipient.
@@ -484,17 +486,17 @@ impl InboxTable {
 
     /// The blobs referenced by open offers.
     pub fn offer_blobs(&self) -> &OfferBlobTable {
-        &self.blobs
+        &self.offer_blobs
     }
 
     /// Attaches the offer blobs, which a snapshot stores separately.
     pub fn with_offer_blobs(self, blobs: OfferBlobTable) -> InboxTable {
-        InboxTable { blobs, ..self }
+        InboxTable { offer_blobs: blobs, ..self }
     }
 
     /// Approximate size of the table, in bytes.
     pub(super) fn footprint_bytes(&self) -> u64 {
-        self.footprint_bytes + PRESENCE_BYTES * self.presence.len() as u64 + self.blobs.footprint_bytes()
+        self.footprint_bytes + PRESENCE_BYTES * self.presence.len() as u64 + self.offer_blobs.footprint_bytes()
     }
 }
 

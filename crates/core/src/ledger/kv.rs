@@ -139,14 +139,14 @@ impl KvTable {
                     Err(LedgerError::NotAsExpected { mod_revision: current.map(|value| value.mod_revision) })
                 }
             }
-            KvOperation::Add { key, by, floor } => {
+            KvOperation::Add { key, by: increment, floor } => {
                 let current = self.get_live(key, now);
                 let expires = current.and_then(|value| value.expires);
                 let value = match current {
                     Some(current) => parse_integer(&current.value).ok_or(LedgerError::NotANumber)?,
                     None => 0,
                 };
-                let sum = value.checked_add(*by).ok_or(LedgerError::Overflow)?;
+                let sum = value.checked_add(*increment).ok_or(LedgerError::Overflow)?;
                 if let Some(floor) = *floor
                     && sum < floor
                 {
@@ -163,8 +163,8 @@ impl KvTable {
         let create_revision = current.map_or(revision, |current| current.create_revision);
         let version = current.map_or(1, |current| current.version + 1);
         self.size_bytes += (key.len() + value.len()) as u64;
-        let value = VersionedValue { value, create_revision, mod_revision: revision, version, expires };
-        let replaced = self.values.insert(key.clone(), value);
+        let versioned = VersionedValue { value, create_revision, mod_revision: revision, version, expires };
+        let replaced = self.values.insert(key.clone(), versioned);
         self.account_for_removal(key, replaced);
         if let Some(expires) = expires {
             self.by_expiry.insert((expires, key.clone()));
@@ -193,8 +193,9 @@ impl KvTable {
 
     /// Removes expired keys, at most [`MAX_KEY_EXPIRIES_PER_ENTRY`], and returns them.
     pub fn expire(&mut self, now: LedgerTime) -> Vec<Bytes> {
-        let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= now).take(MAX_KEY_EXPIRIES_PER_ENTRY);
-        let expired: Vec<Bytes> = expired.map(|(_, key)| key.clone()).collect();
+        let due_entries =
+            self.by_expiry.iter().take_while(|(expires, _)| *expires <= now).take(MAX_KEY_EXPIRIES_PER_ENTRY);
+        let expired: Vec<Bytes> = due_entries.map(|(_, key)| key.clone()).collect();
         for key in &expired {
             self.remove(key);
         }
@@ -220,14 +221,14 @@ impl KvTable {
         let mut page = KvPage::default();
         let mut page_bytes = 0;
         let range = self.values.range::<_, Bytes>((start, Unbounded));
-        for (key, value) in range {
+        for (key, versioned) in range {
             if !key.starts_with(prefix) {
                 break;
             }
-            if !value.is_live(now) {
+            if !versioned.is_live(now) {
                 continue;
             }
-            let size = key.len() + value.value.len();
+            let size = key.len() + versioned.value.len();
             // The first key is exempt from the size limit, so that a listing can get past a large value.
             let exceeds_size_limit = !page.items.is_empty() && page_bytes + size > MAX_PAGE_BYTES;
             if page.items.len() == limit || exceeds_size_limit {
@@ -235,7 +236,7 @@ impl KvTable {
                 break;
             }
             page_bytes += size;
-            page.items.push(value.to_key_value(key));
+            page.items.push(versioned.to_key_value(key));
         }
         page
     }

@@ -4,7 +4,8 @@
 //! its TTL and a cached result is retained for at least [`DEDUP_TTL_MS`](super::DEDUP_TTL_MS). Ledger time therefore
 //! never runs more than 1% faster than real time. It follows the current leader's monotonic clock. A new leader resumes
 //! from the ledger's last timestamp, because the age of that timestamp is unknown. The wall clock sets the time only
-//! for an empty ledger; after that, ledger time slews toward the wall clock to correct a wrong initial value.
+//! for an empty ledger; after that, ledger time *slews* (runs slightly fast or slow) toward the wall clock, to correct
+//! a wrong initial value.
 //!
 //! The trade-off is that ledger time can lag. It stops while there is no leader, and a leader change loses the time
 //! since the last entry, which is at most [`IDLE_TICK_INTERVAL_MS`] if any expiry is pending. Keys may outlive their
@@ -66,7 +67,9 @@ impl LeaderClock {
         let elapsed = now.since(last.read_at).as_micros() as u64;
         let expected = last.micros.saturating_add(elapsed);
         let max_drift = elapsed / MAX_DRIFT_DIVISOR;
-        let corrected = to_micros(wall_time).clamp(expected - max_drift, expected.saturating_add(max_drift));
+        let earliest = expected - max_drift;
+        let latest = expected.saturating_add(max_drift);
+        let corrected = to_micros(wall_time).clamp(earliest, latest);
 
         // A new leader may still be applying its predecessor's entries, whose timestamps can be later than its own.
         let micros = corrected.max(to_micros(ledger_time));

@@ -11,9 +11,11 @@
 //! up.
 //!
 //! Each entry has two timestamps. Cluster time is used for signatures and image expiry. Ledger time (`leader_clock.rs`)
-//! measures durations, and can be a day behind after a day without a leader. When cluster time moves back, tombstones
-//! (`tombstones.rs`) keep removed image records from being recreated with their spent views. Below cluster version 9,
-//! expiry is checked against the highest timestamp of any entry instead.
+//! measures durations, and can be a day behind after a day without a leader.
+//!
+//! Moving cluster time back makes expired images valid again, but their records of spent views are gone. Tombstones
+//! (`tombstones.rs`) keep those views from being granted again. Before cluster version 9 there are no tombstones, so
+//! expiry is checked against the highest timestamp of any entry, which never moves back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,8 +81,8 @@ impl MajorityClock {
     ) -> Option<UnixMillis> {
         self.readings.retain(|_, reading| now.since(reading.received_at) < READING_TTL);
 
-        // `expected` is what the cluster time should be by now if no clock was adjusted.
         let previous_time = self.last_returned.max(last_applied_timestamp);
+        // What the cluster time should be by now if no clock was adjusted.
         let expected = match self.last_quorum_reading {
             Some(reading) => reading.extrapolate(now).max(previous_time),
             None => previous_time,
@@ -154,6 +156,7 @@ fn time_reached_by_quorum(clocks: &[UnixMillis], quorum: usize, expected: UnixMi
         // The lagging clocks are at the end of the list.
         &clocks[..clocks.len() - lagging_count]
     };
+    // The list is sorted latest first, so the first `quorum` clocks have all reached the time of the last of them.
     if trusted.len() >= quorum { trusted[quorum - 1] } else { trusted[trusted.len() - 1] }
 }
 

@@ -40,7 +40,7 @@ pub struct ShareLinkTable {
     by_expiry: OrdSet<(UnixMillis, UserId)>,
     /// The blobs (encrypted files) that the links reference.
     #[serde(skip_serializing)]
-    blobs: BlobRefCounts,
+    ref_counts: BlobRefCounts,
     #[serde(skip_serializing)]
     footprint_bytes: u64,
 }
@@ -132,7 +132,7 @@ impl ShareLinkTable {
         self.by_owner.insert((link.owner, link.number), id);
         self.by_expiry.insert((link.until, id));
         for blob in link.blobs() {
-            self.blobs.add(link.owner, blob);
+            self.ref_counts.add(link.owner, blob);
         }
         self.footprint_bytes += link.footprint_bytes();
         self.links.insert(id, link);
@@ -143,7 +143,7 @@ impl ShareLinkTable {
         self.by_owner.remove(&(link.owner, link.number));
         self.by_expiry.remove(&(link.until, id));
         for blob in link.blobs() {
-            self.blobs.remove(link.owner, blob);
+            self.ref_counts.remove(link.owner, blob);
         }
         self.footprint_bytes -= link.footprint_bytes();
     }
@@ -178,8 +178,8 @@ impl ShareLinkTable {
         self.by_owner.get(&(owner, number)).copied()
     }
 
-    pub(super) fn blobs(&self) -> &BlobRefCounts {
-        &self.blobs
+    pub(super) fn ref_counts(&self) -> &BlobRefCounts {
+        &self.ref_counts
     }
 
     pub(super) fn footprint_bytes(&self) -> u64 {

@@ -49,18 +49,18 @@ impl From<KvExpiryIndexEntry> for (LedgerTime, Bytes) {
     }
 }
 
-/// Deserializes a map element by element. Keys are read as `R` and converted.
-pub(super) fn map<'de, R, D, K, V>(deserializer: D) -> Result<OrdMap<K, V>, D::Error>
+/// Deserializes a map element by element. Keys are read as `Stored` and converted.
+pub(super) fn map<'de, Stored, D, K, V>(deserializer: D) -> Result<OrdMap<K, V>, D::Error>
 where
-    R: Deserialize<'de> + Into<K>,
+    Stored: Deserialize<'de> + Into<K>,
     D: Deserializer<'de>,
     K: Ord + Clone,
     V: Deserialize<'de> + Clone,
 {
-    struct MapVisitor<R, K, V>(PhantomData<(R, K, V)>);
-    impl<'de, R, K, V> Visitor<'de> for MapVisitor<R, K, V>
+    struct MapVisitor<Stored, K, V>(PhantomData<(Stored, K, V)>);
+    impl<'de, Stored, K, V> Visitor<'de> for MapVisitor<Stored, K, V>
     where
-        R: Deserialize<'de> + Into<K>,
+        Stored: Deserialize<'de> + Into<K>,
         K: Ord + Clone,
         V: Deserialize<'de> + Clone,
     {
@@ -72,24 +72,24 @@ where
 
         fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<OrdMap<K, V>, A::Error> {
             let mut map = OrdMap::new();
-            while let Some((key, value)) = access.next_entry::<R, V>()? {
+            while let Some((key, value)) = access.next_entry::<Stored, V>()? {
                 map.insert(key.into(), value);
             }
             Ok(map)
         }
     }
-    deserializer.deserialize_map(MapVisitor(PhantomData::<(R, K, V)>))
+    deserializer.deserialize_map(MapVisitor(PhantomData::<(Stored, K, V)>))
 }
 
-/// Deserializes a set element by element. Elements are read as `R` and converted.
-pub(super) fn set<'de, R, D, K>(deserializer: D) -> Result<OrdSet<K>, D::Error>
+/// Deserializes a set element by element. Elements are read as `Stored` and converted.
+pub(super) fn set<'de, Stored, D, K>(deserializer: D) -> Result<OrdSet<K>, D::Error>
 where
-    R: Deserialize<'de> + Into<K>,
+    Stored: Deserialize<'de> + Into<K>,
     D: Deserializer<'de>,
     K: Ord + Clone,
 {
-    struct SetVisitor<R, K>(PhantomData<(R, K)>);
-    impl<'de, R: Deserialize<'de> + Into<K>, K: Ord + Clone> Visitor<'de> for SetVisitor<R, K> {
+    struct SetVisitor<Stored, K>(PhantomData<(Stored, K)>);
+    impl<'de, Stored: Deserialize<'de> + Into<K>, K: Ord + Clone> Visitor<'de> for SetVisitor<Stored, K> {
         type Value = OrdSet<K>;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -98,13 +98,13 @@ where
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<OrdSet<K>, A::Error> {
             let mut set = OrdSet::new();
-            while let Some(element) = access.next_element::<R>()? {
+            while let Some(element) = access.next_element::<Stored>()? {
                 set.insert(element.into());
             }
             Ok(set)
         }
     }
-    deserializer.deserialize_seq(SetVisitor(PhantomData::<(R, K)>))
+    deserializer.deserialize_seq(SetVisitor(PhantomData::<(Stored, K)>))
 }
 
 /// Deserializes a vector element by element.

@@ -118,17 +118,18 @@ impl UploadTable {
         let max_total = quota.saturating_mul(3);
 
         // A retry replaces the blob's earlier record, so that it is not charged twice.
-        let previous = self.remove(owner, blob);
+        let previous_record = self.remove(owner, blob);
         let charge = blob.bytes.max(quota / MIN_CHARGE_DIVISOR);
-        let reserved = self.reserved_charge_plus(owner, charge);
-        let total = reserved.saturating_add(self.total_charge(owner, UploadState::Discarded));
+        let reserved_with_upload = self.reserved_charge_plus(owner, charge);
+        let total_with_upload = reserved_with_upload.saturating_add(self.total_charge(owner, UploadState::Discarded));
         // Only a new upload is checked against the total, because a retried one was already part of it.
-        if previous.is_none() && total > max_total {
+        let is_new_upload = previous_record.is_none();
+        if is_new_upload && total_with_upload > max_total {
             return UploadDecision { result: Err(LedgerError::UploadsAwaitDeletion), discarded: Vec::new() };
         }
 
         let record = UploadRecord { state: UploadState::Reserved, since: now, charge };
-        if reserved <= max_reserved {
+        if reserved_with_upload <= max_reserved {
             self.insert(owner, blob, record);
             return UploadDecision { result: Ok(()), discarded: Vec::new() };
         }
@@ -148,8 +149,8 @@ impl UploadTable {
             }
         }
         // A rejected retry keeps the record that was removed at the start.
-        if let Some(previous) = previous {
-            self.insert(owner, blob, previous);
+        if let Some(previous_record) = previous_record {
+            self.insert(owner, blob, previous_record);
         }
         UploadDecision { result: Err(LedgerError::UploadsDiscarded), discarded }
     }

@@ -83,8 +83,8 @@ struct UserRecord {
 
 impl UserRecord {
     fn to_user(&self, id: UserId, resets: &UserKeyResetTable) -> User {
-        let reset = resets.0.get(&id).and_then(|reset| reset.reset_at);
-        User { id, name: self.name.clone(), keys: self.keys, is_expelled: self.is_expelled, reset }
+        let reset_at = resets.0.get(&id).and_then(|reset| reset.reset_at);
+        User { id, name: self.name.clone(), keys: self.keys, is_expelled: self.is_expelled, reset: reset_at }
     }
 }
 
@@ -189,8 +189,8 @@ impl UserTable {
         entry_timestamp: UnixMillis,
         version: ClusterVersion,
     ) -> Result<(), LedgerError> {
-        // Unlike a signature, the admin token does not expire, so a duplicate is still valid after its cached result
-        // has been dropped. The receipt detects such a duplicate.
+        // The ledger recognizes a duplicate by its cached result, but only for a few minutes. A signature expires
+        // in that time, but the admin token does not. Without a receipt, a late duplicate would reset the keys again.
         let request_and_user = [&request.0[..], &user.0].concat();
         let receipt = InvitationId(blake3::derive_key("image-cloud 2026 reset receipt v1", &request_and_user));
         if self.has_receipt(receipt, entry_timestamp) {
@@ -223,6 +223,7 @@ impl UserTable {
         let id_from_keys = keys.user();
         let folded_name = fold_case(name);
         let name_owner = self.names.get(&folded_name).copied();
+        // First handle keys that the name's owner has registered before.
         if let Some(owner) = name_owner
             && let Some(record) = self.users.get(&owner)
         {

@@ -75,7 +75,8 @@ impl AdmissionContext<'_> {
         if lacks_required_membership(self.membership, hello) {
             return Some(HandshakeRejection::NotAMember { caller: hello.member });
         }
-        self.confirmed.check_stale_data(hello.member, hello.term, hello.last_log)
+        let acked_positions = self.confirmed;
+        acked_positions.check_stale_data(hello.member, hello.term, hello.last_log)
     }
 
     /// Returns the reason, if any, to reject the identity that the caller claims.
@@ -84,7 +85,7 @@ impl AdmissionContext<'_> {
         hello: &PeerHandshakeRequest,
         certified_node: NodeId,
     ) -> Option<HandshakeRejection> {
-        let AdmissionContext { me, nodes, membership, .. } = *self;
+        let AdmissionContext { me, nodes: configured_nodes, membership, .. } = *self;
         let caller = hello.member;
         if caller.node != certified_node {
             return Some(HandshakeRejection::NotCertified { claimed: caller.node, certified: certified_node });
@@ -105,7 +106,7 @@ impl AdmissionContext<'_> {
             return Some(HandshakeRejection::Removed { caller });
         }
         // A joining node has no configured nodes to compare with, so any caller passes.
-        let is_configured = nodes.is_empty() || nodes.contains(&caller.node);
+        let is_configured = configured_nodes.is_empty() || configured_nodes.contains(&caller.node);
         if must_be_configured_peer && !is_configured {
             return Some(HandshakeRejection::UnknownNode { here: me.node, caller: caller.node });
         }

@@ -4,7 +4,7 @@ mod simulation;
 
 use image_cloud_base::protocol::blobs::{CHUNK_BYTES, MAX_BATCH_BLOBS};
 
-use super::repair::MAX_REPAIRS;
+use super::repair::MAX_RUNNING_BATCHES;
 use super::*;
 
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -44,7 +44,7 @@ fn run_repairs(core: &mut BlobLifecycle, second: u64, outcome: impl Fn(BlobRef) 
         count += 1;
         let outcomes = batch.into_iter().map(|blob| (blob, outcome(blob))).collect();
         running.extend(core.step(seconds(second), BlobInput::Repaired(outcomes)));
-        assert!(running.len() <= MAX_REPAIRS);
+        assert!(running.len() <= MAX_RUNNING_BATCHES);
     }
     count
 }
@@ -62,7 +62,7 @@ fn repairs_run_concurrently_and_small_blobs_are_batched() {
     for (bytes, batch_length) in [(10, MAX_BATCH_BLOBS), (CHUNK_BYTES / 4, 4), (CHUNK_BYTES + 1, 1)] {
         let blobs: Vec<BlobRef> = (0..2000).map(|number| blob(number, bytes)).collect();
         let started = node_without(&blobs).step(seconds(0), BlobInput::Tick);
-        assert_eq!(started.iter().map(Vec::len).collect::<Vec<_>>(), [batch_length; MAX_REPAIRS]);
+        assert_eq!(started.iter().map(Vec::len).collect::<Vec<_>>(), [batch_length; MAX_RUNNING_BATCHES]);
     }
 }
 

@@ -49,9 +49,9 @@ fn e9_slow_minority_causes_no_pause() {
     let mut election = follower(2, 0);
     election.step(ms(10), peer_sync(1, 0));
     election.step(ms(10), peer_sync(3, 600));
-    assert!(!election.is_paused());
+    assert!(!election.is_waiting_for_slow_disk());
     election.step(ms(10), local_sync(600));
-    assert!(election.is_paused());
+    assert!(election.is_waiting_for_slow_disk());
 }
 
 #[test]

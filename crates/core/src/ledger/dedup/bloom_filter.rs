@@ -33,25 +33,25 @@ impl BloomFilter {
         BloomFilter { blocks: vec![BloomFilterBlock::default(); block_count] }
     }
 
-    /// Builds a filter for `count` IDs that contains `ids`.
-    pub fn new(count: usize, ids: impl Iterator<Item = RequestIdHash>) -> BloomFilter {
+    /// Builds a filter for `count` IDs and inserts `hashes`.
+    pub fn new(count: usize, hashes: impl Iterator<Item = RequestIdHash>) -> BloomFilter {
         let mut filter = BloomFilter::with_capacity(count);
-        for id in ids {
-            filter.insert(id);
+        for hash in hashes {
+            filter.insert(hash);
         }
         filter
     }
 
-    pub fn insert(&mut self, id: RequestIdHash) {
-        let index = self.block_index(id);
-        for (word, mask) in bit_positions(id) {
+    pub fn insert(&mut self, hash: RequestIdHash) {
+        let index = self.block_index(hash);
+        for (word, mask) in bit_positions(hash) {
             self.blocks[index].words[word] |= mask;
         }
     }
 
-    pub fn may_contain(&self, id: RequestIdHash) -> bool {
-        let block = &self.blocks[self.block_index(id)];
-        bit_positions(id).all(|(word, mask)| block.words[word] & mask != 0)
+    pub fn may_contain(&self, hash: RequestIdHash) -> bool {
+        let block = &self.blocks[self.block_index(hash)];
+        bit_positions(hash).all(|(word, mask)| block.words[word] & mask != 0)
     }
 
     /// Scales the hash from `0..2^64` down to `0..blocks.len()`. Unlike a remainder, this needs no division.

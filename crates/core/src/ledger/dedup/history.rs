@@ -31,8 +31,8 @@ pub(super) const MIN_WRITES: usize = if cfg!(test) { 32 } else { 100_000 };
 /// history rather than enlarge it, which keeps it below 11 MiB.
 pub(super) const RESULT_BUDGET_BYTES: usize = 64;
 
-/// Number of full segments that are kept besides the newest. With fewer, larger segments, the history would exceed
-/// [`MIN_WRITES`] by more. With more, smaller ones, the filter would be rebuilt more often.
+/// Number of full segments kept besides the newest. Together they hold [`MIN_WRITES`], so the newest segment is
+/// extra memory, which favors small segments. But each new segment rebuilds the filter, which favors large ones.
 const FULL_SEGMENTS: usize = 8;
 
 pub(super) const MAX_SEGMENT_WRITES: usize = MIN_WRITES / FULL_SEGMENTS;

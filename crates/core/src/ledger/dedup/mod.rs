@@ -42,7 +42,8 @@ use super::leader_clock;
 /// its request was applied.
 pub const DEDUP_TTL_MS: u64 = 60_000;
 
-/// Returns the minimum retention of the result of a command other than a key-value write, in milliseconds.
+/// Returns the minimum retention of the result of a command other than a key-value write, in milliseconds. The result
+/// must outlast the command's signature, or a late copy of the command could be applied again.
 pub(super) fn command_ttl_ms(version: ClusterVersion) -> u64 {
     // A signature's timestamp may be two minutes ahead, and is then accepted for another two minutes.
     let signature_lifetime_ms = 2 * MAX_SIGNATURE_SKEW_MS;
@@ -157,8 +158,8 @@ impl DedupKey {
 }
 
 impl DedupTable {
-    pub fn lookup(&self, caller: CommandCaller, id: RequestId, fingerprint: RequestFingerprint) -> DedupLookup {
-        let cached = match DedupKey::new(caller, id) {
+    pub fn lookup(&self, caller: CommandCaller, request: RequestId, fingerprint: RequestFingerprint) -> DedupLookup {
+        let cached = match DedupKey::new(caller, request) {
             DedupKey::Anonymous(id) => self.lookup_in(&id, |generation| &generation.anonymous),
             DedupKey::Authenticated(id) => self.lookup_in(&id, |generation| &generation.authenticated),
         };
@@ -183,7 +184,7 @@ impl DedupTable {
         &mut self,
         now: LedgerTime,
         caller: CommandCaller,
-        id: RequestId,
+        request: RequestId,
         fingerprint: RequestFingerprint,
         result: &LedgerCommandResult,
     ) {
@@ -198,7 +199,7 @@ impl DedupTable {
         let Some(newest) = self.generations.back_mut() else { return };
         newest.last = now;
         let cached = CachedWriteResult::new(fingerprint, result);
-        match DedupKey::new(caller, id) {
+        match DedupKey::new(caller, request) {
             DedupKey::Anonymous(id) => newest.anonymous.insert(id, cached),
             DedupKey::Authenticated(id) => newest.authenticated.insert(id, cached),
         }

@@ -18,7 +18,7 @@ use image_cloud_base::protocol::share_links::{
 use image_cloud_base::protocol::user::SignatureKeyAndTime;
 
 use super::ShareLinkRecord;
-use super::put::PutLinkContext;
+use super::put::LinkEditContext;
 use crate::ledger::Ledger;
 use crate::ledger::image_rights::{AppliedCommandOutput, ImageTable, MAX_BYTES_PER_OWNER};
 
@@ -67,11 +67,11 @@ impl Ledger {
     }
 
     /// Applies an owner's command. Returns the link's number and state.
-    pub(in crate::ledger) fn edit_link(
+    pub(in crate::ledger) fn apply_link_owner_command(
         &mut self,
         commit: u64,
         caller: UserId,
-        id: RequestId,
+        request_id: RequestId,
         command: &ShareLinkCommand,
     ) -> Result<(u64, InboxItemState), LedgerError> {
         let node = command.node;
@@ -83,12 +83,12 @@ impl Ledger {
 
         match &command.action {
             ShareLinkAction::Make { link, most_bytes } => {
-                let context = PutLinkContext { commit, caller, id, node, signed, max_bytes: *most_bytes };
+                let context = LinkEditContext { commit, caller, request_id, node, signed, max_bytes: *most_bytes };
                 let number = self.create_or_extend_link(&context, link)?;
                 Ok((number, InboxItemState::Open))
             }
             ShareLinkAction::Put { link, change, max_bytes } => {
-                let context = PutLinkContext { commit, caller, id, node, signed, max_bytes: *max_bytes };
+                let context = LinkEditContext { commit, caller, request_id, node, signed, max_bytes: *max_bytes };
                 let number = self.put_link(&context, link, change)?;
                 Ok((number, InboxItemState::Open))
             }
@@ -102,15 +102,15 @@ impl Ledger {
     }
 
     /// Creates a link or adds images to one. Returns the link's number.
-    fn create_or_extend_link(&mut self, context: &PutLinkContext, link: &NewShareLink) -> Result<u64, LedgerError> {
-        let PutLinkContext { caller, id, .. } = *context;
+    fn create_or_extend_link(&mut self, context: &LinkEditContext, link: &NewShareLink) -> Result<u64, LedgerError> {
+        let LinkEditContext { caller, request_id, .. } = *context;
         let now = self.latest_timestamp;
         let existing = self.share_links.get(link.id);
         if let Some(existing) = existing {
             if existing.owner != caller {
                 return Err(LedgerError::IdReused);
             }
-            let is_retry = existing.made_by == id;
+            let is_retry = existing.made_by == request_id;
             if is_retry {
                 return Ok(existing.number);
             }
@@ -126,8 +126,8 @@ impl Ledger {
         }
 
         let updated = match existing {
-            None => ShareLinkRecord::new(self.inbox.next_number(), caller, now, id, link),
-            Some(existing) => existing.extended(id, link),
+            None => ShareLinkRecord::new(self.inbox.next_number(), caller, now, request_id, link),
+            Some(existing) => existing.extended(request_id, link),
         };
         if updated.pictures.len() > MAX_IMAGES_PER_LINK {
             // `Make` uses the same error for too many images as for too many links.
@@ -152,12 +152,12 @@ impl Ledger {
     /// Checks that the blobs that `updated` adds to the link fit in the owner's storage quota.
     fn check_added_blobs_fit(
         &self,
-        context: &PutLinkContext,
+        context: &LinkEditContext,
         existing: Option<&ShareLinkRecord>,
         updated: &ShareLinkRecord,
     ) -> Result<(), LedgerError> {
-        let link_bytes = self.share_links.blobs().owner_bytes(context.caller);
-        let offer_bytes = self.inbox.offer_blobs().blobs().owner_bytes(context.caller);
+        let link_bytes = self.share_links.ref_counts().owner_bytes(context.caller);
+        let offer_bytes = self.inbox.offer_blobs().ref_counts().owner_bytes(context.caller);
         let mut total_bytes = link_bytes + offer_bytes;
         for blob in updated.blobs() {
             let is_already_linked = existing.is_some_and(|existing| existing.file(blob.hash).is_some());
@@ -173,13 +173,17 @@ impl Ledger {
 
     /// Returns a cheap copy of the image table in which the link has its views of each new image. Using a copy ensures
     /// that a rejection changes nothing.
-    fn images_with_link_views(&self, context: &PutLinkContext, link: &NewShareLink) -> Result<ImageTable, LedgerError> {
-        let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
+    fn images_with_link_views(
+        &self,
+        context: &LinkEditContext,
+        link: &NewShareLink,
+    ) -> Result<ImageTable, LedgerError> {
+        let LinkEditContext { commit, caller, request_id, node, signed, .. } = *context;
         let mut images = self.images.clone();
         for (_, image, terms) in &link.pictures {
             let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
             let command = ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
-            let image_context = self.image_context(commit, caller, id, &command);
+            let image_context = self.image_context(commit, caller, request_id, &command);
             let can_hold_rights = |user| user == link.id;
             images.apply(&image_context, can_hold_rights)?;
         }
@@ -188,18 +192,18 @@ impl Ledger {
 
     /// Removes the owner's link with this number, and withdraws its blobs.
     fn close_link(&mut self, owner: UserId, number: u64) -> Result<(), LedgerError> {
-        let Some(id) = self.share_links.id_by_number(owner, number) else {
+        let Some(link_id) = self.share_links.id_by_number(owner, number) else {
             // A retry finds the link already removed, so any number that may have been a link's is accepted.
             let was_assigned = number < self.inbox.next_number();
             let is_inbox_item = self.inbox.get_for_user(owner, number).is_some();
             let may_be_retry = was_assigned && !is_inbox_item;
             return if may_be_retry { Ok(()) } else { Err(LedgerError::NoSuchLetter) };
         };
-        let blobs: Vec<BlobRef> = match self.share_links.get(id) {
+        let blobs: Vec<BlobRef> = match self.share_links.get(link_id) {
             Some(link) => link.blobs().collect(),
             None => Vec::new(),
         };
-        self.share_links.remove(id);
+        self.share_links.remove(link_id);
         for blob in blobs {
             self.record_withdrawal(owner, blob);
         }

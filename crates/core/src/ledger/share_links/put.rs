@@ -24,11 +24,12 @@ use crate::ledger::Ledger;
 use crate::ledger::image_rights::ImageTable;
 
 /// The authenticated request that carries the edit.
-pub(super) struct PutLinkContext {
+pub(super) struct LinkEditContext {
     /// Log index of the command's entry.
     pub commit: u64,
     pub caller: UserId,
-    pub id: RequestId,
+    pub request_id: RequestId,
+    /// The node that received the request.
     pub node: NodeId,
     pub signed: SignatureKeyAndTime,
     /// The caller's blob quota.
@@ -39,7 +40,7 @@ impl Ledger {
     /// Applies the edit, or changes nothing. Returns the link's number.
     pub(super) fn put_link(
         &mut self,
-        context: &PutLinkContext,
+        context: &LinkEditContext,
         requested: &NewShareLink,
         change: &ShareLinkChange,
     ) -> Result<u64, LedgerError> {
@@ -50,7 +51,7 @@ impl Ledger {
             if existing.owner != owner {
                 return Err(LedgerError::IdReused);
             }
-            let is_retry = existing.made_by == context.id;
+            let is_retry = existing.made_by == context.request_id;
             if is_retry {
                 return Ok(existing.number);
             }
@@ -58,8 +59,10 @@ impl Ledger {
         self.check_link_edit(owner, existing, requested, change)?;
 
         let mut updated = match existing {
-            None => ShareLinkRecord::new(self.inbox.next_number(), owner, now, context.id, requested),
-            Some(existing) => ShareLinkRecord { until: requested.until, ..existing.extended(context.id, requested) },
+            None => ShareLinkRecord::new(self.inbox.next_number(), owner, now, context.request_id, requested),
+            Some(existing) => {
+                ShareLinkRecord { until: requested.until, ..existing.extended(context.request_id, requested) }
+            }
         };
         let mut removed_blobs = Vec::new();
         for image in &change.removed {
@@ -126,7 +129,7 @@ impl Ledger {
     /// Returns a cheap copy of the link table that holds the updated link, if the owner's storage quota allows it.
     fn link_table_after_edit(
         &self,
-        context: &PutLinkContext,
+        context: &LinkEditContext,
         link_id: UserId,
         updated: &ShareLinkRecord,
     ) -> Result<ShareLinkTable, LedgerError> {
@@ -136,9 +139,9 @@ impl Ledger {
 
         // An owner who is over the quota can still make edits that use no more space.
         let owner = context.caller;
-        let link_bytes = links.blobs().owner_bytes(owner);
-        let offer_bytes = self.inbox.offer_blobs().blobs().owner_bytes(owner);
-        let uses_more_space = link_bytes > self.share_links.blobs().owner_bytes(owner);
+        let link_bytes = links.ref_counts().owner_bytes(owner);
+        let offer_bytes = self.inbox.offer_blobs().ref_counts().owner_bytes(owner);
+        let uses_more_space = link_bytes > self.share_links.ref_counts().owner_bytes(owner);
         if uses_more_space && link_bytes.saturating_add(offer_bytes) > context.max_bytes {
             return Err(LedgerError::TooMuchKept { most_bytes: context.max_bytes });
         }
@@ -148,12 +151,12 @@ impl Ledger {
     /// Returns a cheap copy of the image table in which the link's rights match the edit.
     fn image_table_after_edit(
         &self,
-        context: &PutLinkContext,
+        context: &LinkEditContext,
         requested: &NewShareLink,
         change: &ShareLinkChange,
         updated: &ShareLinkRecord,
     ) -> Result<ImageTable, LedgerError> {
-        let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
+        let LinkEditContext { commit, caller, request_id, node, signed, .. } = *context;
         let existing = self.share_links.get(requested.id);
         let set_views = ImageRightsAction::SetQuota { user: requested.id, left: requested.views };
         let can_hold_rights = |user| user == requested.id;
@@ -169,12 +172,12 @@ impl Ledger {
                 if is_removed_from_link {
                     let revoke = ImageRightsAction::Revoke { user: requested.id };
                     let command = ImageRightsCommand { image, terms: None, node, signed, action: revoke };
-                    images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
+                    images.apply(&self.image_context(commit, caller, request_id, &command), can_hold_rights)?;
                 } else if change.resets_views {
                     let command = ImageRightsCommand { image, terms: None, node, signed, action: set_views };
-                    // Unlike `apply`, `reset_quota` skips the limit that older cluster versions put on the total of
+                    // Unlike `apply`, `refill_views` skips the limit that older cluster versions put on the total of
                     // views ever granted.
-                    images.reset_quota(&self.image_context(commit, caller, id, &command))?;
+                    images.refill_views(&self.image_context(commit, caller, request_id, &command))?;
                 }
             }
         }
@@ -184,7 +187,7 @@ impl Ledger {
             if updated.pictures.contains_key(image) {
                 let command =
                     ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action: set_views };
-                images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
+                images.apply(&self.image_context(commit, caller, request_id, &command), can_hold_rights)?;
             }
         }
 
@@ -202,15 +205,15 @@ impl Ledger {
     fn move_image_expiries(
         &self,
         images: &mut ImageTable,
-        context: &PutLinkContext,
+        context: &LinkEditContext,
         requested: &NewShareLink,
         updated: &ShareLinkRecord,
         previous_expiry: UnixMillis,
     ) -> Result<(), LedgerError> {
-        let PutLinkContext { commit, caller, node, signed, .. } = *context;
-        // An image's record holds one action per request ID, and the edit's ID may already have set the views.
-        // Inverting its bits gives this second action an ID of its own.
-        let id = RequestId(context.id.0.map(|byte| !byte));
+        let LinkEditContext { commit, caller, node, signed, .. } = *context;
+        // An image's record accepts one action per request ID, and this request may already have set the image's views.
+        // Changing the expiry is a second action, so it needs another ID. Inverting the bits derives one.
+        let request_id = RequestId(context.request_id.0.map(|byte| !byte));
         let can_hold_rights = |user| user == requested.id;
         // An image's expiry counts as its own if it precedes both the link's old expiry and its new one.
         let earlier_link_expiry = previous_expiry.min(requested.until);
@@ -225,7 +228,7 @@ impl Ledger {
             if is_only_recipient {
                 let action = ImageRightsAction::Expire { at: Some(requested.until) };
                 let command = ImageRightsCommand { image, terms: None, node, signed, action };
-                images.apply(&self.image_context(commit, caller, id, &command), can_hold_rights)?;
+                images.apply(&self.image_context(commit, caller, request_id, &command), can_hold_rights)?;
             }
         }
         Ok(())
