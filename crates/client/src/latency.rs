@@ -47,7 +47,7 @@ impl LatencyDistribution {
 
     pub fn record(&mut self, latency: Duration) {
         let micros = latency.as_micros() as u64;
-        // Try `record` first, because only it grows a compact histogram. It fails if the sample is out of range.
+        // `saturating_record` never grows a compact histogram, so use it only if `record` rejects the sample.
         let recorded = self.histogram.record(micros);
         if recorded.is_err() {
             self.histogram.saturating_record(micros);
@@ -66,18 +66,18 @@ impl LatencyDistribution {
         &self.histogram
     }
 
-    /// Returns the latency in microseconds at quantile `per_100_000` / 100,000, or `None` if there are no samples.
+    /// Returns the latency in microseconds at a percentile, e.g. 95,000 for the p95, or `None` if there are no samples.
     pub fn percentile_micros(&self, per_100_000: u64) -> Option<u64> {
         self.percentiles_micros(&[per_100_000]).pop()
     }
 
-    /// Looks up ascending quantiles in one pass over the buckets. The result is empty if there are no samples.
-    fn percentiles_micros(&self, per_100_000: &[u64]) -> Vec<u64> {
+    /// Looks up ascending percentiles in one pass over the buckets. The result is empty if there are no samples.
+    fn percentiles_micros(&self, percentiles: &[u64]) -> Vec<u64> {
         let count = self.count();
         if count == 0 {
             return Vec::new();
         }
-        let quantiles = per_100_000.iter().map(|percentile| nearest_rank_quantile(*percentile, count));
+        let quantiles = percentiles.iter().map(|percentile| nearest_rank_quantile(*percentile, count));
         let values = self.histogram.value_at_quantiles(quantiles);
         // The histogram returns the bounds of buckets, which can lie outside the range of the actual samples.
         values.map(|micros| micros.clamp(self.min_micros, self.max_micros)).collect()
@@ -85,8 +85,8 @@ impl LatencyDistribution {
 
     /// Returns the summary statistics, or `None` if there are no samples.
     pub fn summary(&self) -> Option<LatencyPercentilesMs> {
-        let percentiles = self.percentiles_micros(&[50_000, 90_000, 95_000, 99_000, 99_900]);
-        let [p50, p90, p95, p99, p999] = percentiles[..] else { return None };
+        let micros = self.percentiles_micros(&[50_000, 90_000, 95_000, 99_000, 99_900]);
+        let [p50, p90, p95, p99, p999] = micros[..] else { return None };
         let mean_micros = self.sum_micros as f64 / self.count() as f64;
         Some(LatencyPercentilesMs {
             min: micros_to_millis(self.min_micros),
@@ -105,8 +105,8 @@ impl LatencyDistribution {
 fn nearest_rank_quantile(per_100_000: u64, count: u64) -> f64 {
     let scaled_rank = u128::from(count) * u128::from(per_100_000);
     let rank = scaled_rank.div_ceil(PERCENTILE_SCALE).max(1);
-    // The histogram rounds up to a whole rank. Aim half a rank lower, so that a floating-point error cannot select the
-    // next sample.
+    // The histogram converts the quantile back to a rank, and rounds up. With exactly `rank / count`, a floating-point
+    // error could therefore select the next sample, so aim half a rank lower.
     (rank as f64 - 0.5) / count as f64
 }
 

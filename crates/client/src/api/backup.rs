@@ -43,9 +43,10 @@ impl Cluster {
     }
 
     async fn request_backup(&self, query: &str) -> Result<BackupDownload, ClientError> {
-        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}{query}", route::BACKUP));
-        let response = self.call_leader_with(Hedging::OnSilence, build, async |response| Ok(response)).await;
-        let response = response.map_err(|failure| failure.error)?;
+        let build_request =
+            |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{}{query}", route::BACKUP));
+        let result = self.call_leader_with(Hedging::OnSilence, build_request, async |response| Ok(response)).await;
+        let response = result.map_err(|failure| failure.error)?;
         Ok(BackupDownload { response, verifier: BackupVerifier::default(), buffered: None })
     }
 }
@@ -62,30 +63,33 @@ impl BackupDownload {
             let detail = "this node's release cannot back up images; hint: upgrade the nodes, or omit --with-images and \
                           copy a node's `kept` directory";
             let problem = ProblemDetails::new(ProblemCode::Conflict, detail);
-            return Err(self.client_error(NodeRequestError::Refused(Box::new(problem))));
+            return Err(exchange_error(&self.response, NodeRequestError::Refused(Box::new(problem))));
         };
         let mut blobs = Vec::new();
         let mut buffer = BytesMut::new();
         while (blobs.len() as u64) < count {
-            // Parsing fails until the buffer holds a whole entry.
-            if let Ok(blob) = read_blob_ref(&mut &buffer[..]) {
+            let mut unparsed = &buffer[..];
+            if let Ok(blob) = read_blob_ref(&mut unparsed) {
                 blobs.push(blob);
                 buffer.advance(BLOB_REF_BYTES);
-            } else if let Some(chunk) = self.read_chunk().await? {
-                buffer.extend_from_slice(&chunk);
-            } else {
-                return Err(self.client_error(NodeRequestError::BadAnswer("the blob list is truncated".to_owned())));
+                continue;
             }
+            // The buffer does not hold a whole entry yet.
+            let Some(chunk) = self.read_chunk().await? else {
+                let error = NodeRequestError::BadAnswer("the blob list is truncated".to_owned());
+                return Err(exchange_error(&self.response, error));
+            };
+            buffer.extend_from_slice(&chunk);
         }
         self.buffered = Some(buffer.freeze());
         Ok(blobs)
     }
 
     async fn read_chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
-        match timeout(READ_TIMEOUT, self.response.chunk()).await {
-            Ok(chunk) => chunk.map_err(|error| self.client_error(NodeRequestError::from_transport(&error))),
-            Err(_) => Err(self.client_error(NodeRequestError::Timeout(READ_TIMEOUT))),
-        }
+        let Ok(read_result) = timeout(READ_TIMEOUT, self.response.chunk()).await else {
+            return Err(exchange_error(&self.response, NodeRequestError::Timeout(READ_TIMEOUT)));
+        };
+        read_result.map_err(|error| exchange_error(&self.response, NodeRequestError::from_transport(&error)))
     }
 
     /// Returns the next chunk, or `None` at the end of the backup.
@@ -113,10 +117,6 @@ impl BackupDownload {
             Ok((metadata, _)) => Ok(metadata),
             Err(error) => Err(exchange_error(&response, NodeRequestError::BadAnswer(error.to_string()))),
         }
-    }
-
-    fn client_error(&self, source: NodeRequestError) -> ClientError {
-        exchange_error(&self.response, source)
     }
 }
 

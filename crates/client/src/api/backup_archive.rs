@@ -1,5 +1,7 @@
-//! Assembles a backup with images from a backup of the state and one download per blob (stored image file). Each
-//! download can resume at another node, so no connection has to last for the whole backup.
+//! Assembles a backup with images. The archive is a sequence of records: the replicated state in chunks, one record per
+//! blob (stored image file), and an end marker.
+//!
+//! Each blob is a separate download that can resume at another node, so no connection has to last for the whole backup.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +12,7 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::{Method, Response};
 
 use super::backup::{BackupDownload, exchange_error};
-use super::blobs::recovery;
+use super::blobs::choose_recovery;
 use super::client_core::{NodeUrl, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
@@ -55,7 +57,7 @@ impl Cluster {
     async fn request_backup_blob(&self, blob: BlobRef, offset: u64) -> Result<Response, ClientError> {
         let path = format!("{}?hash={}&bytes={}&from={offset}", route::BLOB, blob.hash, blob.bytes);
         let get = |url: NodeUrl| http::send(self.unsigned_request(Method::GET, &format!("{url}{path}")));
-        let rules = RetryRules::new(&self.shared.settings, recovery);
+        let rules = RetryRules::new(&self.shared.settings, choose_recovery);
         let result = self.shared.driver.request(rules, self.shared.random_url(), get).await;
         result.map(|(_, response)| response).map_err(|failure| self.call_error(failure))
     }
@@ -68,18 +70,21 @@ impl Cluster {
     ) -> Result<bool, E> {
         let start_offset = 0;
         let mut response = match self.request_backup_blob(blob, start_offset).await {
+            Ok(response) => response,
             Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => return Ok(false),
-            result => result?,
+            Err(error) => return Err(error.into()),
         };
         write(&ArchiveRecord::Blob(blob).encode())?;
 
         let mut hasher = blake3::Hasher::new();
         let mut stalled_attempts = 0;
-        // The hasher counts the bytes received. If the node sends too many, the loop ends and the hash check fails.
-        while hasher.count() <= blob.bytes {
+        let mut received_bytes = 0;
+        // Read to the end of the response. If the node sends too many bytes, stop early: the hash check then fails.
+        while received_bytes <= blob.bytes {
             match self.read_blob_chunk(&mut response).await {
                 Ok(Some(chunk)) => {
                     stalled_attempts = 0;
+                    received_bytes += chunk.len() as u64;
                     hasher.update(&chunk);
                     write(&chunk)?;
                 }
@@ -89,8 +94,7 @@ impl Cluster {
                         return Err(exchange_error(&response, error).into());
                     }
                     stalled_attempts += 1;
-                    let resume_offset = hasher.count();
-                    response = self.request_backup_blob(blob, resume_offset).await?;
+                    response = self.request_backup_blob(blob, received_bytes).await?;
                 }
             }
         }
@@ -130,23 +134,24 @@ impl BackupArchiveDownload {
         // An empty record marks the end of the state.
         write(&ArchiveRecord::State { bytes: 0 }.encode())?;
 
-        let mut skipped = BTreeSet::new();
+        let mut not_found = BTreeSet::new();
         for blob in &blobs {
             let was_found = cluster.write_blob_record(*blob, &mut write).await?;
             if !was_found {
-                skipped.insert(*blob);
+                not_found.insert(*blob);
             }
         }
-        let included = (blobs.len() - skipped.len()) as u64;
+        let included = (blobs.len() - not_found.len()) as u64;
         write(&ArchiveRecord::End { blobs: included }.encode())?;
 
-        // A skipped blob is missing if the cluster still references it. Otherwise it was withdrawn during the backup.
+        // A blob that was not found counts as missing if the cluster still references it. Otherwise it was withdrawn
+        // during the backup.
         let mut missing = 0;
-        if !skipped.is_empty() {
+        if !not_found.is_empty() {
             let (still_referenced, _) = cluster.backup_with_blob_list().await?;
-            missing = still_referenced.iter().filter(|blob| skipped.contains(blob)).count() as u64;
+            missing = still_referenced.iter().filter(|blob| not_found.contains(blob)).count() as u64;
         }
-        let withdrawn = (skipped.len() as u64).saturating_sub(missing);
+        let withdrawn = (not_found.len() as u64).saturating_sub(missing);
         Ok(BackupArchiveSummary { metadata, included, withdrawn, missing })
     }
 }

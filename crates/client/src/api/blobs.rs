@@ -1,5 +1,7 @@
 //! Blob upload, download and status. A blob is an encrypted file that the nodes store for an offer or a share link.
 //! Transfers do not need the leader, so they start at a random node.
+//!
+//! The *driver* runs each transfer. It chooses the node for each attempt, tracks the progress, and retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,19 +39,19 @@ impl Cluster {
     /// Fails with [`ProblemCode::StorageFull`] if the nodes' disks are full.
     pub async fn upload_blob(&self, signer: &UserRequestSigner, blob: Bytes) -> Result<BlobRef, ClientError> {
         let hash = BodyHash::from_body(&blob);
-        let id = new_request_id();
+        let request_id = new_request_id();
         let transfer_time = Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
         let driver = &self.shared.driver;
-        let put = |Attempt { id: attempt, url, .. }| {
-            let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
+        let put = |Attempt { id: attempt_id, url, .. }| {
+            let authorization = signer.authorization("PUT", route::BLOBS, hash, request_id);
             let request = driver.pool.client().put(format!("{url}{}", route::BLOBS));
-            let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            let request = driver.with_upload(request, attempt, blob.clone());
+            let request = request.header("authorization", authorization).header(REQUEST_ID, request_id.to_string());
+            let request = driver.with_upload(request, attempt_id, blob.clone());
             async move {
                 let stored = http::send_for_json(request).await?;
-                // The response tells the driver that the whole upload has arrived. Its details matter only for image
-                // jobs.
-                driver.step(ClientInput::Progress(attempt, Progress::Response(ResponseHead::default())));
+                // Report the response, so that the driver knows that the whole upload has arrived. An empty
+                // `ResponseHead` is enough, because its fields matter only for image jobs.
+                driver.step(ClientInput::Progress(attempt_id, Progress::Response(ResponseHead::default())));
                 Ok(stored)
             }
         };
@@ -60,14 +62,16 @@ impl Cluster {
 
     /// Returns the retry rules for an upload that may take up to `transfer_time`.
     fn blob_upload_rules(&self, transfer_time: Duration) -> RetryRules {
-        let mut rules = RetryRules::new(&self.shared.settings, recovery);
+        let mut rules = RetryRules::new(&self.shared.settings, choose_recovery);
 
         // A connection can die while its node stays reachable, e.g. when this computer's address changes. An upload
-        // without progress is therefore hedged (sent a second time) after a quarter of the deadline.
+        // without progress is therefore hedged (sent a second time) after a quarter of the deadline, but no sooner
+        // than the attempt timeout.
         let hedge_delay = (rules.deadline / 4).max(self.shared.settings.attempt_timeout);
         rules.hedging = Hedging::OnSilenceOrAfter(hedge_delay);
 
-        // A stall timeout restarts whenever bytes move, but a fixed deadline must cover the whole transfer.
+        // With a stall timeout, the deadline restarts whenever bytes move. Without one, the deadline counts from the
+        // start, so it must also cover the transfer.
         rules.has_stall_timeout = self.has_stall_timeout;
         if !rules.has_stall_timeout {
             rules.deadline = rules.deadline.saturating_add(transfer_time);
@@ -87,13 +91,13 @@ impl Cluster {
     ) -> Result<Response, ClientError> {
         // The offer is an inbox item, which the protocol calls a "letter".
         let path = format!("{}?letter={item_number}&from={offset}", route::BLOBS);
-        let id = new_request_id();
+        let request_id = new_request_id();
         let get = |Attempt { url, .. }| {
-            let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), id);
+            let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), request_id);
             let request = self.shared.driver.pool.client().get(format!("{url}{path}"));
-            http::send(request.header("authorization", authorization).header(REQUEST_ID, id.to_string()))
+            http::send(request.header("authorization", authorization).header(REQUEST_ID, request_id.to_string()))
         };
-        self.call_blob_store(RetryRules::new(&self.shared.settings, recovery), CallKind::Request, get).await
+        self.call_blob_store(RetryRules::new(&self.shared.settings, choose_recovery), CallKind::Request, get).await
     }
 
     /// Returns how many of the referenced blobs a node stores, or `None` if its release does not report that.
@@ -115,14 +119,16 @@ impl Cluster {
     /// Returns the bucket in which the node at `url` stores images, or `None` if it uses a directory or does not say.
     pub async fn blob_bucket_at(&self, url: &str) -> Option<String> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{}?cached=true", route::STATUS));
-        self.query::<BlobStatus>(url, http::send_for_json(request)).await.ok()?.bucket
+        let status: BlobStatus = self.query(url, http::send_for_json(request)).await.ok()?;
+        status.bucket
     }
 
     async fn query_blob_status(&self, url: &str) -> Result<Option<BlobStatus>, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{}", route::STATUS));
         match self.query(url, http::send_for_json(request)).await {
+            Ok(status) => Ok(Some(status)),
             Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => Ok(None),
-            result => result.map(Some),
+            Err(error) => Err(error),
         }
     }
 
@@ -144,16 +150,16 @@ impl Cluster {
         // in the response, so that it ends when the response is dropped.
         let is_registered = response.extensions().get::<Arc<Registration>>().is_some();
         if !is_registered && let Some(bytes) = response.content_length() {
-            let download = driver.register(|id| ClientInput::Download(id, url.as_str().into(), bytes));
-            response.extensions_mut().insert(Arc::new(download));
+            let registration = driver.register(|id| ClientInput::Download(id, url.as_str().into(), bytes));
+            response.extensions_mut().insert(Arc::new(registration));
         }
 
         let read = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-        let chunk = driver.run_until(&url, Health::Silent, READ_TIMEOUT, read).await?;
+        let chunk = driver.run_while_healthy(&url, Health::Silent, READ_TIMEOUT, read).await?;
         if let Some(chunk) = &chunk
-            && let Some(download) = response.extensions().get::<Arc<Registration>>()
+            && let Some(registration) = response.extensions().get::<Arc<Registration>>()
         {
-            driver.step(ClientInput::Progress(download.id, Progress::Received(chunk.len() as u64)));
+            driver.step(ClientInput::Progress(registration.id, Progress::Received(chunk.len() as u64)));
         }
         Ok(chunk)
     }
@@ -191,8 +197,8 @@ impl Cluster {
     }
 
     fn blob_call_error(&self, failure: CallFailure) -> ClientError {
-        // If the transfer outlasted a node's time limit for connections, the usual advice to check that the nodes are
-        // running would be wrong.
+        // If the transfer outlasted a node's time limit for connections, the message names that setting and has its own
+        // hint. Bypass `call_error`, which could wrongly advise checking that the nodes are running.
         if let NodeRequestError::Broken(cause) = &failure.error
             && cause.contains(CONNECTION_LIMIT)
         {
@@ -203,7 +209,7 @@ impl Cluster {
 }
 
 /// Decides how a failed blob request continues. Another node may have the blob, or space for it.
-pub(super) fn recovery(error: &NodeRequestError) -> Recovery {
+pub(super) fn choose_recovery(error: &NodeRequestError) -> Recovery {
     match error.problem_code() {
         Some(ProblemCode::Busy | ProblemCode::Overloaded | ProblemCode::NoLeader) => Recovery::Backoff,
         Some(ProblemCode::NotFound | ProblemCode::StorageFull) => Recovery::NextNode,

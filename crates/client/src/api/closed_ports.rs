@@ -1,4 +1,7 @@
 //! Makes connections to a stopped local node fail within milliseconds. Windows would take two seconds to refuse them.
+//!
+//! [`fail_if_closed`] races each connection attempt against a check of the destination port. reqwest does not pass the
+//! destination to that function, so [`send`] stores it in a task-local variable.
 
 use std::error::Error;
 use std::io::ErrorKind;
@@ -12,7 +15,7 @@ use reqwest::{RequestBuilder, Response, Url};
 type ConnectError = Box<dyn Error + Send + Sync>;
 
 tokio::task_local! {
-    /// The destination of the current request. reqwest hides it from connector layers.
+    /// The destination of the current request, or `None` if its host name needs a DNS lookup.
     static DESTINATION: Option<SocketAddr>;
 }
 
@@ -20,7 +23,8 @@ tokio::task_local! {
 pub(super) async fn send(request: RequestBuilder) -> reqwest::Result<Response> {
     let (client, request) = request.build_split();
     let request = request?;
-    DESTINATION.scope(socket_address(request.url()), client.execute(request)).await
+    let destination = socket_address(request.url());
+    DESTINATION.scope(destination, client.execute(request)).await
 }
 
 fn socket_address(url: &Url) -> Option<SocketAddr> {
@@ -31,17 +35,20 @@ fn socket_address(url: &Url) -> Option<SocketAddr> {
     Some((ip, url.port_or_known_default()?).into())
 }
 
-/// Wraps one of reqwest's connection attempts, so that it fails as soon as its local port is known to be closed.
+/// Wraps one of reqwest's connection attempts, so that it fails as soon as the destination is known to be a closed
+/// port on this computer.
 pub(super) fn fail_if_closed<T>(
     attempt: impl Future<Output = Result<T, ConnectError>> + Send + 'static,
 ) -> BoxFuture<'static, Result<T, ConnectError>> {
-    let Ok(Some(address)) = DESTINATION.try_with(|address| *address) else { return attempt.boxed() };
+    let destination = DESTINATION.try_with(|destination| *destination).ok().flatten();
+    let Some(address) = destination else { return attempt.boxed() };
     let refusal = async move {
         net::wait_until_unbound(address).await;
-        // The kernel can forward a port to which no socket is bound, so the attempt may have connected and be in its
-        // TLS handshake. Only a refused connection proves that the port is closed.
+        // No socket is bound to the port, but the kernel may forward it elsewhere. In that case, `attempt` may have
+        // connected already and be in its TLS handshake. So open a second connection, and fail only if that is refused.
         match net::connect(address).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => error,
+            // Never finish, so that `attempt` decides the result.
             _ => std::future::pending().await,
         }
     };

@@ -19,12 +19,14 @@ use super::settings::{ClientSettings, NodeAddress};
 pub struct Cluster {
     pub(crate) shared: Arc<ClusterClientState>,
     pub(crate) placement: PlacementPolicy,
+    /// See [`Cluster::with_stall_timeout`].
     pub(crate) has_stall_timeout: bool,
 }
 
 /// State shared by all clones of a [`Cluster`].
 pub(crate) struct ClusterClientState {
     pub settings: Arc<ClientSettings>,
+    /// Sends the requests. Its `core` holds the per-node state, and decides when and where each request goes.
     pub driver: Arc<Driver>,
     pub upload_permits: Semaphore,
     /// The error of each address whose last query failed.
@@ -59,7 +61,7 @@ impl Cluster {
         Ok(Cluster { shared: Arc::new(shared), placement: PlacementPolicy::default(), has_stall_timeout: false })
     }
 
-    /// Adds a node for this client and its clones, which otherwise send jobs only to the addresses in their settings.
+    /// Adds a node to which this client and its clones may send jobs, in addition to the nodes in the settings.
     /// If the address has the ID of a known node, it replaces that node's address.
     ///
     /// # Errors
@@ -76,8 +78,8 @@ impl Cluster {
         Cluster { placement, ..self }
     }
 
-    /// Returns this client with `request_deadline` as a stall timeout for image jobs and uploads: they continue for as
-    /// long as bytes move. Existing clones are not affected.
+    /// Returns this client with a stall timeout for image jobs and uploads: `request_deadline` counts from the last
+    /// progress instead of from the start. Existing clones are not affected.
     #[must_use]
     pub fn with_stall_timeout(self) -> Cluster {
         Cluster { has_stall_timeout: true, ..self }
@@ -91,7 +93,12 @@ impl Cluster {
     /// Returns how many image jobs a program can usefully keep open: two per known worker, but from 4 to 16, to bound
     /// memory.
     pub fn batch_size(&self) -> usize {
-        self.shared.driver.core().workers().clamp(2, 8) * 2
+        const JOBS_PER_WORKER: usize = 2;
+        const MIN_BATCH_SIZE: usize = 4;
+        const MAX_BATCH_SIZE: usize = 16;
+
+        let workers = self.shared.driver.core().workers();
+        workers.saturating_mul(JOBS_PER_WORKER).clamp(MIN_BATCH_SIZE, MAX_BATCH_SIZE)
     }
 }
 

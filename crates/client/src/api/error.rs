@@ -1,4 +1,7 @@
 //! Client errors: [`NodeRequestError`] for a single attempt at one node, and [`ClientError`] for a whole call.
+//!
+//! A message has the form `CAUSE; hint: STEP; then STEP`, in which the steps are optional. A node's message describes
+//! only one attempt, so the client rewrites it if the call is still retrying or another attempt may have been applied.
 
 use std::error::Error;
 use std::io;
@@ -15,7 +18,7 @@ use rustls::CertificateError;
 use thiserror::Error;
 
 use super::loopback::is_loopback;
-use super::resolver::pending_lookup;
+use super::resolver::pending_lookup_error;
 
 /// The next step if nodes on other computers do not respond.
 pub(super) const REMOTE_NODES_ADVICE: &str =
@@ -145,13 +148,13 @@ impl NodeRequestError {
     }
 
     /// Classifies an error by the types and kinds of its causes, because the operating system's messages are localized.
-    fn from_cause(error: &(dyn Error + 'static), is_connect: bool) -> Self {
+    fn from_cause(error: &(dyn Error + 'static), failed_to_connect: bool) -> Self {
         let causes = successors(Some(error), |&cause| next_cause(cause));
         let root = causes.clone().last().unwrap_or(error);
         if let Some(rustls::Error::InvalidCertificate(defect)) = root.downcast_ref() {
             return NodeRequestError::Certificate(describe_defect(defect));
         }
-        if !is_connect {
+        if !failed_to_connect {
             return NodeRequestError::Broken(root.to_string());
         }
 
@@ -172,13 +175,14 @@ fn next_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + '
 }
 
 fn describe_defect(defect: &CertificateError) -> String {
-    let clock = format!("by this computer's clock, which shows {}; hint: correct the clock", format_utc(unix_millis()));
+    let clock_and_hint =
+        format!("by this computer's clock, which shows {}; hint: correct the clock", format_utc(unix_millis()));
     match defect {
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            format!("the node's certificate is not valid yet {clock}")
+            format!("the node's certificate is not valid yet {clock_and_hint}")
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            format!("the node's certificate has expired {clock}, or renew the certificate")
+            format!("the node's certificate has expired {clock_and_hint}, or renew the certificate")
         }
         CertificateError::UnknownIssuer => format!(
             "invalid peer certificate: {defect}, so the node belongs to another cluster; hint: if your cluster has \
@@ -195,14 +199,16 @@ fn describe_defect(defect: &CertificateError) -> String {
 /// Returns the hint to append if the node did not respond, and a slow DNS lookup or a changed address may be the cause.
 /// Returns an empty string otherwise.
 fn address_hint(address: &str, error: &NodeRequestError) -> String {
-    let is_silent = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Timeout(_));
-    if let Some(lookup) = pending_lookup(address)
-        && is_silent
-    {
-        return format!(" ({lookup}); hint: {SLOW_LOOKUP_ADVICE}");
+    let is_unresponsive = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Timeout(_));
+    let lookup_error = pending_lookup_error(address);
+    if !is_unresponsive {
+        return String::new();
+    }
+    if let Some(lookup_error) = lookup_error {
+        return format!(" ({lookup_error}); hint: {SLOW_LOOKUP_ADVICE}");
     }
     let is_remote = address.parse().is_ok_and(|url| !is_loopback(&url));
-    if is_silent && is_remote { format!("; hint: {REMOTE_NODES_ADVICE}") } else { String::new() }
+    if is_remote { format!("; hint: {REMOTE_NODES_ADVICE}") } else { String::new() }
 }
 
 /// The failure of a call to the cluster. Image jobs use [`JobError`](crate::JobError) instead.
@@ -267,11 +273,12 @@ impl ClientError {
                 (address, replace_last_step(&source.to_string(), advice))
             }
             ClientError::Exchange { address, source } if source.is_retryable() => {
-                let cause = source.without_outcome() + address_hint(&address, &source).as_str();
-                (address, describe_unknown_outcome(&cause, advice))
+                let message = source.without_outcome() + address_hint(&address, &source).as_str();
+                (address, describe_unknown_outcome(&message, advice))
             }
-            ClientError::NobodyAnswers { addresses, advice: remedy, .. } => {
-                (addresses, describe_unknown_outcome(&format!("no node responded; hint: {remedy}"), advice))
+            ClientError::NobodyAnswers { addresses, advice: existing_advice, .. } => {
+                let message = format!("no node responded; hint: {existing_advice}");
+                (addresses, describe_unknown_outcome(&message, advice))
             }
             other => return other,
         };
@@ -292,13 +299,12 @@ impl ClientError {
 fn describe_unknown_outcome(message: &str, advice: &str) -> String {
     let outcome = "but the request may still have been applied";
     match message.split_once("; hint: ") {
-        Some((cause, remedy)) => format!("{cause}, {outcome}; hint: {remedy}; then {advice}"),
+        Some((cause, existing_advice)) => format!("{cause}, {outcome}; hint: {existing_advice}; then {advice}"),
         None => format!("{message}, {outcome}; hint: {advice}"),
     }
 }
 
 /// Replaces the last step of a node's hint with `advice`, because only the client knows whether a retry is still safe.
-/// A message has the form `CAUSE; hint: STEP; then STEP`, in which the steps are optional.
 fn replace_last_step(message: &str, advice: &str) -> String {
     if let Some((start, _)) = message.rsplit_once("; then ") {
         return format!("{start}; then {advice}");

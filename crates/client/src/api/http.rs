@@ -22,13 +22,14 @@ const MAX_PROBLEM_BYTES: u64 = 64 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an idle connection stays in the pool. It is shorter than the nodes' idle timeout of 75 s.
 pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pool may keep at least this many idle connections per node.
-const MIN_POOL_SIZE: usize = 128;
+/// The limit on idle connections per node, unless the upload limit is higher.
+const DEFAULT_POOL_SIZE: usize = 128;
 
 /// Builds the shared HTTP client. It bounds the number of idle connections.
 ///
-/// It keeps reqwest's TCP keepalive and, on Linux, its `TCP_USER_TIMEOUT` of 30 s. If the peer acknowledges nothing,
-/// they close the connection regardless of the call's deadline. That limits how late the kernel can retransmit a write.
+/// Two of reqwest's defaults stay enabled on purpose: TCP keepalive and, on Linux, a `TCP_USER_TIMEOUT` of 30 s. They
+/// close a connection whose peer acknowledges nothing, even if the call's deadline is later. The kernel then stops
+/// retransmitting, so an old write request cannot reach a node much later.
 pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, ClientError> {
     let setup_error = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
     let tls = tls_config(&settings.credentials.authorities).map_err(|error| setup_error(&error))?;
@@ -43,8 +44,8 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .connect_timeout(CONNECT_TIMEOUT)
         .connector_layer(MapFutureLayer::new(closed_ports::fail_if_closed))
         .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-        // A smaller pool would close connections that the next burst of uploads has to reopen.
-        .pool_max_idle_per_host(settings.upload_limit.max(MIN_POOL_SIZE))
+        // Allow one idle connection per concurrent upload, so that the next burst of uploads need not reconnect.
+        .pool_max_idle_per_host(settings.upload_limit.max(DEFAULT_POOL_SIZE))
         .build()
         .map_err(|error| setup_error(&error))
 }

@@ -44,7 +44,9 @@ impl Cluster {
         let after = number.saturating_sub(1);
         let limit = 1;
         let page = self.inbox_page(signer, after, limit).await?;
-        Ok(page.letters.into_iter().next().filter(|item| item.number == number))
+        // If the item does not exist, the page may start with a later one.
+        let first_item = page.letters.into_iter().next();
+        Ok(first_item.filter(|item| item.number == number))
     }
 
     /// Returns up to `limit` items with numbers above `after`.

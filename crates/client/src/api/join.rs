@@ -30,34 +30,39 @@ impl Cluster {
         code: &JoinCode,
         addresses: &[HostAndPort],
     ) -> Result<(Cluster, HostAndPort), ClientError> {
-        let (settings, responding) = ClientSettings::from_fingerprint(addresses, code.authority).await?;
+        let ca_fingerprint = code.authority;
+        let (settings, first_responder) = ClientSettings::from_fingerprint(addresses, ca_fingerprint).await?;
         let settings = ClientSettings { request_deadline: JOIN_TIMEOUT, query_timeout: JOIN_TIMEOUT / 2, ..settings };
-        Ok((Cluster::new(settings)?, responding))
+        Ok((Cluster::new(settings)?, first_responder))
     }
 
     /// Fetches the secrets for `node`, or for an administrator's client if `node` is `None`.
     pub(crate) async fn redeem(&self, code: &JoinCode, node: Option<JoiningNode>) -> Result<JoinResponse, ClientError> {
         let body = http::to_json(&JoinRequest { secret: encode_secret(&code.secret), until: code.until, node })?;
-        let build =
-            |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::JOIN)).body(body.clone());
-        self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
+        let build_request = |node_url: &str| {
+            self.unsigned_request(Method::POST, &format!("{node_url}{}", route::JOIN)).body(body.clone())
+        };
+        self.call_leader_with(Hedging::OnSilence, build_request, http::read_json).await.map_err(|failure| failure.error)
     }
 
     /// Creates a join code, which replaces the previous one. Requires the admin token.
     pub(crate) async fn create_join_code(&self, ttl: Duration) -> Result<String, ClientError> {
         let for_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let body = http::to_json(&JoinCodeRequest { for_ms })?;
-        let build =
-            |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::JOIN_CODE)).body(body.clone());
-        // Each request creates a new code, so a second, concurrent request could invalidate the code that is returned.
-        let response = self.call_leader_with(Hedging::Never, build, http::read_json::<JoinCodeResponse>).await;
-        response.map(|response| response.code).map_err(|failure| failure.error)
+        let build_request = |node_url: &str| {
+            self.unsigned_request(Method::POST, &format!("{node_url}{}", route::JOIN_CODE)).body(body.clone())
+        };
+        // Do not send concurrent copies of the request (hedging). Each copy would create a new code, and could thus
+        // invalidate the code that is returned.
+        let result = self.call_leader_with(Hedging::Never, build_request, http::read_json::<JoinCodeResponse>).await;
+        result.map(|response| response.code).map_err(|failure| failure.error)
     }
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ClientError> {
-        let build = |base: &str| self.unsigned_request(Method::DELETE, &format!("{base}{}", route::JOIN_CODE));
-        // Do not send concurrent copies of the request (hedging), because a delayed copy could revoke a newer code.
-        self.call_leader_with(Hedging::Never, build, async |_| Ok(())).await.map_err(|failure| failure.error)
+        let build_request =
+            |node_url: &str| self.unsigned_request(Method::DELETE, &format!("{node_url}{}", route::JOIN_CODE));
+        // Do not hedge, because a delayed copy of the request could revoke a newer code.
+        self.call_leader_with(Hedging::Never, build_request, async |_| Ok(())).await.map_err(|failure| failure.error)
     }
 
     /// Asks all nodes at once for the cluster's identity. Returns the first response and its node's URL.

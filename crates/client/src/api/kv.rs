@@ -23,7 +23,7 @@ use super::client_core::{Health, Hedging};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader::{HEDGE_DELAY, RetriesExhausted};
+use super::leader::{HEDGE_DELAY, LeaderCallFailure};
 use super::node_calls::NodeStatusResult;
 use super::write_guard::WriteGuard;
 
@@ -44,7 +44,7 @@ pub enum ReadConsistency {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionedValue {
     pub bytes: Bytes,
-    /// The number of log entries that the response reflects.
+    /// The commit index of the read: the number of log entries that the response reflects.
     pub commit: u64,
     /// The ledger's revision at that index.
     pub revision: u64,
@@ -74,8 +74,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if an operation is rejected, or with [`ProblemCode::OutcomeUnknown`] if no
-    /// attempt succeeded but one may have been applied. Retries end 30 s after such an attempt, including any time that
-    /// the computer sleeps; observe the same limit if you call this again with the same ID.
+    /// attempt succeeded but one may have been applied. The cluster remembers request IDs only for a limited time, so
+    /// retries end 30 s after such an attempt, including any time that the computer sleeps. Observe the same limit if
+    /// you call this again with the same ID.
     pub async fn write(&self, id: RequestId, batch: &KvAtomicBatch) -> Result<KvWriteResponse, ClientError> {
         let guard = WriteGuard::default();
         let result = self.post_to_leader(Some(&guard), route::KV, Some(id), http::to_json(batch)?).await;
@@ -111,9 +112,9 @@ impl Cluster {
         path: &str,
         id: Option<RequestId>,
         body: Vec<u8>,
-    ) -> Result<T, RetriesExhausted> {
-        let build = |base: &str| {
-            let request = self.unsigned_request(Method::POST, &format!("{base}{path}"));
+    ) -> Result<T, LeaderCallFailure> {
+        let build_request = |node_url: &str| {
+            let request = self.unsigned_request(Method::POST, &format!("{node_url}{path}"));
             let request = request.header("content-type", "application/json").body(body.clone());
             match id {
                 Some(id) => request.header(job_route::REQUEST_ID, id.to_string()),
@@ -123,7 +124,8 @@ impl Cluster {
         // Wait 1 ms longer per KiB before hedging (also sending the request to another node). A large body takes longer
         // to send, and every hedge would write it to the log again.
         let transfer_time = Duration::from_millis(body.len() as u64 / 1024);
-        self.call_guarded(guard, Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time), build, http::read_json).await
+        let hedging = Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time);
+        self.call_leader_guarded(guard, hedging, build_request, http::read_json).await
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
@@ -140,8 +142,8 @@ impl Cluster {
     pub async fn look_up(&self, key: &str, consistency: ReadConsistency) -> Result<KvLookupResult, ClientError> {
         let Some(path) = route::key_to_path(key) else { return self.look_up_in_list(key, consistency).await };
         let path = format!("{path}{}", stale_query(consistency, '?'));
-        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
-        match self.call_leader(build, parse_value).await {
+        let build_request = |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{path}"));
+        match self.call_leader(build_request, parse_value).await {
             Ok(value) => Ok(KvLookupResult { commit: value.commit, revision: value.revision, value: Some(value) }),
             Err(ClientError::Exchange { source: NodeRequestError::Refused(problem), .. })
                 if problem.code == ProblemCode::NotFound =>
@@ -156,8 +158,8 @@ impl Cluster {
         }
     }
 
-    /// Looks up a key that cannot be expressed as a URL path ([`route::key_to_path`]) with a prefix scan, in which the
-    /// key itself sorts first.
+    /// Looks up a key that cannot be expressed as a URL path. Lists the keys that have `key` as their prefix: if `key`
+    /// exists, it is the first of them.
     async fn look_up_in_list(&self, key: &str, consistency: ReadConsistency) -> Result<KvLookupResult, ClientError> {
         let after = None;
         let limit = 1;
@@ -186,11 +188,11 @@ impl Cluster {
         consistency: ReadConsistency,
     ) -> Result<KvListResponse, ClientError> {
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let after = after.map_or(String::new(), |after| format!("&after={}", encode(after)));
+        let after_query = after.map_or(String::new(), |after| format!("&after={}", encode(after)));
         let stale = stale_query(consistency, '&');
-        let path = format!("{}?prefix={}&limit={limit}{after}{stale}", route::KV, encode(prefix));
-        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
-        self.call_leader(build, http::read_json).await
+        let path = format!("{}?prefix={}&limit={limit}{after_query}{stale}", route::KV, encode(prefix));
+        let build_request = |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{path}"));
+        self.call_leader(build_request, http::read_json).await
     }
 
     /// Returns each node's address and the hash of its applied state. Queries the same nodes as
@@ -227,8 +229,8 @@ impl Cluster {
             return Err(error.clone());
         }
         let request = http::send_for_json(self.unsigned_request(Method::GET, &format!("{}{path}", report.address)));
-        let limit = self.shared.settings.query_timeout.max(MIN_INSPECTION_TIMEOUT);
-        let result = self.shared.driver.run_until(&report.address, Health::Lost, limit, request).await;
+        let timeout = self.shared.settings.query_timeout.max(MIN_INSPECTION_TIMEOUT);
+        let result = self.shared.driver.run_while_healthy(&report.address, Health::Lost, timeout, request).await;
         result.map_err(|error| error.to_string())
     }
 }

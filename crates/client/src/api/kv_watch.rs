@@ -35,7 +35,7 @@ pub struct KvWatchStream {
     prefix: String,
     /// The last fully received revision.
     last_revision: Option<u64>,
-    /// The index of the current node, modulo the number of nodes.
+    /// Selects the current node. Each failover increments it, and `current_url` wraps it around the list of nodes.
     node_index: usize,
     /// The current connection, if any.
     response: Option<Response>,
@@ -45,11 +45,11 @@ pub struct KvWatchStream {
     has_reported_outage: bool,
     /// Received bytes that do not yet form a complete event.
     buffer: Vec<u8>,
-    /// Changes of a revision that may be incomplete. They are released together, so that a reconnect neither drops nor
-    /// duplicates any.
-    pending: Vec<KvWatchEvent>,
+    /// Changes of the revision that is still arriving. They are held back, because the next node would send them again
+    /// after a failover.
+    pending_changes: Vec<KvWatchEvent>,
     /// Changes of complete revisions that the caller has not taken yet.
-    ready: VecDeque<KvWatchEvent>,
+    ready_changes: VecDeque<KvWatchEvent>,
 }
 
 impl Cluster {
@@ -65,8 +65,8 @@ impl Cluster {
             connected_at: None,
             has_reported_outage: false,
             buffer: Vec::new(),
-            pending: Vec::new(),
-            ready: VecDeque::new(),
+            pending_changes: Vec::new(),
+            ready_changes: VecDeque::new(),
         }
     }
 }
@@ -80,16 +80,16 @@ impl KvWatchStream {
     /// or too large, which failing over would not fix.
     pub async fn next(&mut self) -> Result<KvWatchEvent, ClientError> {
         loop {
-            if let Some(change) = self.ready.pop_front() {
+            if let Some(change) = self.ready_changes.pop_front() {
                 return Ok(change);
             }
-            let url = self.address();
+            let url = self.current_url();
             let Some(response) = &mut self.response else {
                 self.connect_with_retries().await?;
                 continue;
             };
             let read = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-            let result = self.cluster.shared.driver.run_until(&url, Health::Silent, READ_TIMEOUT, read).await;
+            let result = self.cluster.shared.driver.run_while_healthy(&url, Health::Silent, READ_TIMEOUT, read).await;
             match result {
                 Ok(Some(chunk)) => self.receive_chunk(&chunk)?,
                 // The node is down or unresponsive. Resume from the last revision on another node.
@@ -101,10 +101,10 @@ impl KvWatchStream {
     /// Buffers a chunk and parses the events that it completes. An invalid event closes the connection.
     fn receive_chunk(&mut self, chunk: &[u8]) -> Result<(), ClientError> {
         // The two newlines that end an event may be split across chunks, so rescan the last byte.
-        let scanned = self.buffer.len().saturating_sub(1);
+        let search_start = self.buffer.len().saturating_sub(1);
         self.buffer.extend_from_slice(chunk);
-        if let Err(source) = self.parse_events(scanned) {
-            let address = self.address();
+        if let Err(source) = self.parse_events(search_start) {
+            let address = self.current_url();
             self.fail_over();
             return Err(ClientError::Exchange { address, source });
         }
@@ -114,14 +114,15 @@ impl KvWatchStream {
     fn report_outage(&mut self, reason: &str) {
         if !self.has_reported_outage {
             self.has_reported_outage = true;
-            (self.cluster.shared.settings.on_wait)(reason);
+            let on_wait = self.cluster.shared.settings.on_wait;
+            on_wait(reason);
         }
     }
 
     fn fail_over(&mut self) {
         self.response = None;
         self.buffer.clear();
-        self.pending.clear();
+        self.pending_changes.clear();
         self.node_index += 1;
     }
 
@@ -152,8 +153,8 @@ impl KvWatchStream {
         let cluster = &self.cluster;
         let shared = &cluster.shared;
         let send = |url: NodeUrl| http::send(cluster.unsigned_request(Method::GET, &format!("{url}{path}")));
-        let rules = RetryRules::new(&shared.settings, recovery);
-        let preferred = Some(self.address().into());
+        let rules = RetryRules::new(&shared.settings, choose_recovery);
+        let preferred = Some(self.current_url().into());
         match shared.driver.request(rules, preferred, send).await {
             Ok((url, response)) => {
                 self.node_index = shared.index_of(&url).unwrap_or_default();
@@ -161,23 +162,24 @@ impl KvWatchStream {
                 self.response = Some(response);
                 Ok(())
             }
-            Err(failure) if failure.error.is_retryable() => Err(cluster.unreachable_error(Some(&failure.error))),
+            // This becomes `NobodyAnswers`, the error that `connect_with_retries` waits out.
+            Err(failure) if failure.error.is_retryable() => Err(cluster.no_response_error(Some(&failure.error))),
             Err(failure) => Err(cluster.call_error(failure)),
         }
     }
 
-    fn address(&self) -> String {
+    fn current_url(&self) -> String {
         let nodes = self.cluster.shared.nodes();
         nodes[self.node_index % nodes.len()].url.clone()
     }
 
-    /// Parses complete events from the buffer. The first `scanned` bytes are known to contain no terminator, which
+    /// Parses complete events from the buffer. No terminator begins before `search_start`. Skipping those bytes
     /// avoids rescanning a long event for every chunk.
-    fn parse_events(&mut self, mut scanned: usize) -> Result<(), NodeRequestError> {
-        while let Some(offset) = find_terminator(&self.buffer[scanned..]) {
-            let event_len = scanned + offset + EVENT_TERMINATOR.len();
+    fn parse_events(&mut self, mut search_start: usize) -> Result<(), NodeRequestError> {
+        while let Some(offset) = find_terminator(&self.buffer[search_start..]) {
+            let event_len = search_start + offset + EVENT_TERMINATOR.len();
             let event: Vec<u8> = self.buffer.drain(..event_len).collect();
-            scanned = 0;
+            search_start = 0;
             self.handle_event(&String::from_utf8_lossy(&event))?;
         }
         if self.buffer.len() > MAX_EVENT_BYTES {
@@ -194,16 +196,16 @@ impl KvWatchStream {
         if let Some(data) = field("data: ") {
             let change = serde_json::from_str(data)
                 .map_err(|error| NodeRequestError::BadAnswer(format!("invalid change event: {error}")))?;
-            self.pending.push(change);
+            self.pending_changes.push(change);
         }
 
         // A line that starts with a colon is a comment, in which the node reports its state.
         let comment = field(": ");
         match comment {
             Some(route::WATCH_WITHOUT_QUORUM) => {
-                self.report_outage(&format!("{} has no quorum; trying the other nodes", self.address()));
+                self.report_outage(&format!("{} has no quorum; trying the other nodes", self.current_url()));
             }
-            // Every stream starts with this comment, even on a node without a quorum.
+            // Every stream starts with this comment, even on a node without a quorum, so it does not end an outage.
             Some("watching") => {}
             // Any other event ends an outage.
             _ => self.has_reported_outage = false,
@@ -212,7 +214,7 @@ impl KvWatchStream {
         // Everything up to this revision has been received.
         if let Some(revision) = field("id: ").and_then(|id| id.parse().ok()) {
             self.last_revision = Some(revision);
-            self.ready.extend(self.pending.drain(..));
+            self.ready_changes.extend(self.pending_changes.drain(..));
         }
         Ok(())
     }
@@ -223,6 +225,6 @@ fn find_terminator(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Decides how to continue after a failed attempt to open the stream.
-fn recovery(error: &NodeRequestError) -> Recovery {
+fn choose_recovery(error: &NodeRequestError) -> Recovery {
     if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail }
 }

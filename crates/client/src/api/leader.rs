@@ -1,8 +1,8 @@
-//! Routes requests to the leader: remembers it, follows redirects, and decides which errors another node can avoid.
+//! Routes requests to the leader: remembers it, follows redirects, and decides which errors to retry.
 //!
 //! A call consists of attempts at single nodes, starting at the leader hint: the URL of the last known leader. A hedge
-//! is an attempt that starts while another is still open. The caller supplies two functions: `build` creates the
-//! request for a node's base URL, and `read` decodes a successful response.
+//! is an attempt that starts while another is still open. The caller supplies two functions: `build_request` creates
+//! the request for a node's base URL, and `read_response` decodes a successful response.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::write_guard::WriteGuard;
 
-/// How long a request waits at a live node before it is also sent to another one. A leader that is cut off from its
-/// peers still responds to liveness checks, so it looks live. After this delay, its peers have elected another leader.
+/// How long a request waits at a responsive node before it is also sent to another one. A leader that is partitioned
+/// from its peers still responds to liveness checks, but cannot commit. This delay gives its peers time to replace it.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
-/// The start of the error message for a redirect to another scheme.
+/// The start of the error message for an unsafe redirect: one that switches between `https` and `http`.
 const UNSAFE_REDIRECT: &str = "not following the redirect to";
 
 impl Cluster {
@@ -29,10 +29,10 @@ impl Cluster {
     /// returned.
     pub(super) async fn call_leader<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
-        build: impl Fn(&str) -> RequestBuilder + Sync,
-        read: impl Fn(Response) -> Read + Sync,
+        build_request: impl Fn(&str) -> RequestBuilder + Sync,
+        read_response: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, ClientError> {
-        self.call_leader_with(Hedging::OnSilenceOrAfter(HEDGE_DELAY), build, read)
+        self.call_leader_with(Hedging::OnSilenceOrAfter(HEDGE_DELAY), build_request, read_response)
             .await
             .map_err(|failure| failure.error)
     }
@@ -41,61 +41,57 @@ impl Cluster {
     pub(super) async fn call_leader_with<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
         hedging: Hedging,
-        build: impl Fn(&str) -> RequestBuilder + Sync,
-        read: impl Fn(Response) -> Read + Sync,
-    ) -> Result<T, RetriesExhausted> {
+        build_request: impl Fn(&str) -> RequestBuilder + Sync,
+        read_response: impl Fn(Response) -> Read + Sync,
+    ) -> Result<T, LeaderCallFailure> {
         let no_guard = None;
-        self.call_guarded(no_guard, hedging, build, read).await
+        self.call_leader_guarded(no_guard, hedging, build_request, read_response).await
     }
 
     /// Like [`call_leader_with`](Self::call_leader_with). The cluster remembers most writes' request IDs only for a
     /// limited time. Such a write needs a `guard`, which ends the call before a retry could apply it again.
-    pub(super) async fn call_guarded<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
+    pub(super) async fn call_leader_guarded<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
         guard: Option<&WriteGuard>,
         hedging: Hedging,
-        build: impl Fn(&str) -> RequestBuilder + Sync,
-        read: impl Fn(Response) -> Read + Sync,
-    ) -> Result<T, RetriesExhausted> {
+        build_request: impl Fn(&str) -> RequestBuilder + Sync,
+        read_response: impl Fn(Response) -> Read + Sync,
+    ) -> Result<T, LeaderCallFailure> {
         let shared = &*self.shared;
-        let mut rules = RetryRules::new(&shared.settings, recovery);
+        let mut rules = RetryRules::new(&shared.settings, choose_recovery);
         rules.hedging = hedging;
         // Cap the backoff at its initial value, because every millisecond of backoff prolongs a failover.
         rules.backoff_cap = shared.settings.back_off_base.min(rules.backoff_cap);
 
-        // All attempts share these functions, so `send` must capture references to them.
-        let build = &build;
-        let read = &read;
+        // Each attempt's `async move` block takes what it captures, so give it references, which can be copied.
+        let build_request = &build_request;
+        let read_response = &read_response;
         let send = move |url: NodeUrl| async move {
-            let request = send_attempt(guard, &url, build(&url));
-            let response = match hedging {
+            let attempt = send_attempt(guard, &url, build_request(&url));
+            let attempt_result = match hedging {
                 // Without a hedge, the only way to leave a hung node is to abandon the attempt.
-                Hedging::Never => shared.driver.run_until(&url, Health::Lost, rules.deadline, request).await,
-                _ => request.await,
+                Hedging::Never => shared.driver.run_while_healthy(&url, Health::Lost, rules.deadline, attempt).await,
+                _ => attempt.await,
             };
-            let response = match response {
-                Ok(response) => response,
-                Err(error) => return Err(self.update_hint_after_error(&url, error)),
-            };
-            let leader = self.reported_leader(&response);
-            Ok((leader, read(response).await?))
+            let response = attempt_result.map_err(|error| self.handle_attempt_error(&url, error))?;
+            let reported_leader = self.reported_leader(&response);
+            let value = read_response(response).await?;
+            Ok((reported_leader, value))
         };
 
         let hint = shared.leader_url.lock().clone();
         let result = tokio::select! {
             biased;
             result = shared.driver.request(rules, hint, send) => result,
-            error = stopped_by(guard) => return Err(RetriesExhausted { error, outcome_unknown: true }),
+            error = stopped_by(guard) => return Err(LeaderCallFailure { error, outcome_unknown: true }),
         };
-        match result {
-            Ok((responder, (reported_leader, value))) => {
-                *shared.leader_url.lock() = Some(reported_leader.unwrap_or(responder));
-                Ok(value)
-            }
-            Err(failure) => {
-                Err(RetriesExhausted { outcome_unknown: failure.outcome_unknown, error: self.call_error(failure) })
-            }
-        }
+        let (responder, attempt_output) = result.map_err(|failure| LeaderCallFailure {
+            outcome_unknown: failure.outcome_unknown,
+            error: self.call_error(failure),
+        })?;
+        let (reported_leader, value) = attempt_output;
+        *shared.leader_url.lock() = Some(reported_leader.unwrap_or(responder));
+        Ok(value)
     }
 
     /// Returns the URL of the last known leader, or of the node that served the last call.
@@ -113,11 +109,11 @@ impl Cluster {
 
     /// Updates the leader hint after an error from the node at `url`. Returns the same error, except that an unsafe
     /// redirect is replaced by a final error.
-    fn update_hint_after_error(&self, url: &str, error: NodeRequestError) -> NodeRequestError {
+    fn handle_attempt_error(&self, url: &str, error: NodeRequestError) -> NodeRequestError {
         let mut hint = self.shared.leader_url.lock();
         // Another request may have replaced the hint already, in which case it must not be cleared.
         let is_hinted_node = hint.as_deref() == Some(url);
-        match recovery(&error) {
+        match choose_recovery(&error) {
             // Requests carry credentials, so a node must not be able to redirect the client from TLS to plain HTTP.
             Recovery::Redirect(leader) if scheme(&leader) != scheme(url) => {
                 if is_hinted_node {
@@ -159,13 +155,13 @@ async fn stopped_by(guard: Option<&WriteGuard>) -> ClientError {
 }
 
 /// The final error of a request to the leader.
-pub(super) struct RetriesExhausted {
+pub(super) struct LeaderCallFailure {
     pub error: ClientError,
     /// Whether an attempt may have been applied.
     pub outcome_unknown: bool,
 }
 
-impl RetriesExhausted {
+impl LeaderCallFailure {
     /// Converts to the error for a write. `advice` is the next step if its outcome is unknown.
     pub fn into_write_error(self, advice: &str) -> ClientError {
         if self.outcome_unknown { self.error.into_outcome_unknown(advice) } else { self.error }
@@ -173,14 +169,8 @@ impl RetriesExhausted {
 }
 
 /// Decides how a call to the leader continues after a failed attempt.
-fn recovery(error: &NodeRequestError) -> Recovery {
-    if !error.is_retryable() {
-        return Recovery::Fail;
-    }
-    // `update_hint_after_error` turns an unsafe redirect into this error, which would otherwise be retried.
-    if let NodeRequestError::BadAnswer(detail) = error
-        && detail.starts_with(UNSAFE_REDIRECT)
-    {
+fn choose_recovery(error: &NodeRequestError) -> Recovery {
+    if !error.is_retryable() || is_unsafe_redirect(error) {
         return Recovery::Fail;
     }
     let NodeRequestError::Refused(problem) = error else { return Recovery::NextNode };
@@ -190,14 +180,20 @@ fn recovery(error: &NodeRequestError) -> Recovery {
             None => Recovery::Backoff,
         },
         // A node requests a retry delay if it expects to have a quorum soon. Otherwise, another node may have a quorum.
-        ProblemCode::NoQuorum if error.retry_after().is_none() => Recovery::NextNode,
+        ProblemCode::NoQuorum if error.retry_after().is_some() => Recovery::Backoff,
+        ProblemCode::NoQuorum => Recovery::NextNode,
         // A node in standby does not know the leader.
         ProblemCode::NotActive => Recovery::NextNode,
         _ => Recovery::Backoff,
     }
 }
 
+/// Recognizes the error with which `handle_attempt_error` replaces an unsafe redirect.
+fn is_unsafe_redirect(error: &NodeRequestError) -> bool {
+    matches!(error, NodeRequestError::BadAnswer(detail) if detail.starts_with(UNSAFE_REDIRECT))
+}
+
 /// Returns the URL's scheme: `http` or `https`.
-fn scheme(address: &str) -> &str {
-    address.split_once("://").map_or("", |(scheme, _)| scheme)
+fn scheme(url: &str) -> &str {
+    url.split_once("://").map_or("", |(scheme, _)| scheme)
 }

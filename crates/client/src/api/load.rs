@@ -1,4 +1,4 @@
-//! Calls that add load to a node and explain the loads in past elections.
+//! Calls about node load: add artificial load to a node, and fetch the candidates' loads in past elections.
 
 use std::time::Duration;
 
@@ -57,15 +57,17 @@ impl Cluster {
             join_all(queries).await.into_iter().filter_map(Result::ok).collect();
 
         // Use the history that ends with the highest term. Empty histories sort first.
-        histories.sort_by_key(|history| history.last().map(|details| details.result.coordinator.term));
-        let mut latest = histories.pop().ok_or_else(|| self.unavailable_error())?;
+        histories.sort_by_key(|history| history.last().map(|record| record.result.coordinator.term));
+        let mut latest_history = histories.pop().ok_or_else(|| self.unavailable_error())?;
 
         // Only the winner of an election has the breakdown of the loads, so copy it from the other nodes' histories.
-        for other in histories.into_iter().flatten().filter(|other| !other.load_parts.is_empty()) {
-            if let Some(details) = latest.iter_mut().find(|details| details.result == other.result) {
-                details.load_parts = other.load_parts;
+        let other_records = histories.into_iter().flatten();
+        for winner_record in other_records.filter(|record| !record.load_parts.is_empty()) {
+            let same_election = latest_history.iter_mut().find(|record| record.result == winner_record.result);
+            if let Some(record) = same_election {
+                record.load_parts = winner_record.load_parts;
             }
         }
-        Ok(latest)
+        Ok(latest_history)
     }
 }

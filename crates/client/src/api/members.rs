@@ -20,13 +20,16 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader::RetriesExhausted;
+use super::leader::LeaderCallFailure;
 
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How often a change is sent, each time with the latest commit index as its precondition. The two retries allow for
-/// two harmless changes of that index: the change adds its own learner, and another command changes a different node.
+/// The maximum number of times that a change is sent, each time with the latest commit index as its precondition.
+/// That index can advance for two harmless reasons, and each gets one retry:
+///
+/// - The change itself has added its node as a learner.
+/// - Another command has changed a different node.
 const MAX_PRECONDITION_ATTEMPTS: usize = 3;
 
 impl Cluster {
@@ -61,7 +64,8 @@ impl Cluster {
         self.change_members_from(&self.members().await?, change).await
     }
 
-    /// Like [`change_members`](Self::change_members), provided that the affected node is still as in `seen`.
+    /// Like [`change_members`](Self::change_members), but based on `seen`, a membership that the caller has read
+    /// earlier. The change applies only if its node has not changed since then.
     ///
     /// If a response is lost, the retry fails its precondition although the change may have been applied. After a
     /// rejection, this method therefore reads the membership to check whether the change is complete or can continue.
@@ -74,22 +78,23 @@ impl Cluster {
         change: &MembershipChangeRequest,
     ) -> Result<MembershipChangeResponse, ClientError> {
         let body = http::to_json(change)?;
-        let mut commit = seen.commit;
+        let mut expected_commit = seen.commit;
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let RetriesExhausted { error, outcome_unknown } = match self.send_change(&body, commit).await {
+            let LeaderCallFailure { error, outcome_unknown } = match self.send_change(&body, expected_commit).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            if !matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::NotFound)) {
+            let is_rejected = matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::NotFound));
+            if !is_rejected {
                 return Err(error);
             }
-            let members = self.members().await?;
-            match progress(change, seen, &members, outcome_unknown) {
+            let current = self.members().await?;
+            match progress(change, seen, &current, outcome_unknown) {
                 ChangeProgress::Done => {
                     let done = format!("{} node {}: done", change.change, change.node);
-                    return Ok(MembershipChangeResponse { done, members });
+                    return Ok(MembershipChangeResponse { done, members: current });
                 }
                 ChangeProgress::Superseded => return Err(error),
                 ChangeProgress::Pending => {
@@ -97,21 +102,25 @@ impl Cluster {
                     if !may_retry {
                         return Err(error);
                     }
-                    commit = members.commit;
+                    expected_commit = current.commit;
                 }
             }
         }
     }
 
-    /// Sends a change for the membership with this commit index. Nodes before 0.7.0 ignore the header.
-    async fn send_change(&self, body: &[u8], commit: u64) -> Result<MembershipChangeResponse, RetriesExhausted> {
-        let build = |base: &str| {
-            self.unsigned_request(Method::POST, &format!("{base}{}", route::MEMBERS))
+    /// Sends a change with `expected_commit` as its precondition. Nodes before 0.7.0 ignore the precondition.
+    async fn send_change(
+        &self,
+        body: &[u8],
+        expected_commit: u64,
+    ) -> Result<MembershipChangeResponse, LeaderCallFailure> {
+        let build_request = |node_url: &str| {
+            self.unsigned_request(Method::POST, &format!("{node_url}{}", route::MEMBERS))
                 .header("content-type", "application/json")
-                .header(route::IF_MEMBERSHIP, commit)
+                .header(route::IF_MEMBERSHIP, expected_commit)
                 .body(body.to_vec())
         };
-        self.call_leader_with(Hedging::Never, build, http::read_json).await
+        self.call_leader_with(Hedging::Never, build_request, http::read_json).await
     }
 }
 
@@ -139,14 +148,16 @@ fn progress(
     current: &MemberList,
     outcome_unknown: bool,
 ) -> ChangeProgress {
-    // `is_applied_in` is not enough: for a replacement at the same address, it is true even before the change. So first
-    // check that the node's incarnations or addresses have changed.
-    if affected_members(change, seen) != affected_members(change, current) {
+    // Ask `is_applied_in` only if the node has changed. For a replacement, it looks for any voter at the new address,
+    // so it would mistake the old node for the new one if both have the same address.
+    let has_node_changed = affected_members(change, seen) != affected_members(change, current);
+    if has_node_changed {
         return if change.is_applied_in(current) { ChangeProgress::Done } else { ChangeProgress::Superseded };
     }
     let is_listed = current.members.iter().any(|member| member.node == change.node);
     if outcome_unknown && !is_listed {
-        // An earlier attempt may have added the node, and another command may have removed it since.
+        // An earlier attempt may have added the node, and another command may have removed it since. A retry would
+        // undo that removal.
         return ChangeProgress::Superseded;
     }
     ChangeProgress::Pending

@@ -38,8 +38,10 @@ impl NetworkLinkFaults {
         }
     }
 
-    /// Cuts one direction of a link at both ends. The OS of `from` still accepts probes from `to`, so `to` needs its
-    /// own entry in order to treat those probes as timeouts.
+    /// Cuts the direction from `from` to `to`, and records the cut at both ends.
+    ///
+    /// The cut is only simulated, so the sender's operating system still accepts the receiver's probes. The receiver
+    /// must therefore know about the cut too, and treat those probes as timeouts.
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         self.entry(from, to).cut_out = true;
         self.entry(to, from).cut_in = true;
@@ -54,10 +56,13 @@ impl NetworkLinkFaults {
 
     /// Returns the faults to send to `node`.
     pub fn for_node(&self, node: NodeId) -> Vec<NetworkLinkFault> {
-        self.0
-            .iter()
-            .filter(|((owner, _), fault)| *owner == node && !fault.is_none())
-            .map(|(_, fault)| *fault)
-            .collect()
+        let mut faults = Vec::new();
+        for (&(link_end, _peer), fault) in &self.0 {
+            let has_effect = !fault.is_none();
+            if link_end == node && has_effect {
+                faults.push(*fault);
+            }
+        }
+        faults
     }
 }

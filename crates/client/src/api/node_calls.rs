@@ -1,6 +1,8 @@
 //! Calls that target individual nodes: status, events, and fault injection for nodes and network links.
 //!
-//! These calls cannot fail over. If a node has moved, the client learns its new address from the status of its peers.
+//! These calls cannot fail over. If a node has moved, the client uses its *advertised* URL: the address that the other
+//! nodes list for it in their status.
+//!
 //! The client also records each node's last query error, to explain a call that no node served.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +32,7 @@ use super::client_core::{CallFailure, Health};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError, REMOTE_NODES_ADVICE, SLOW_LOOKUP_ADVICE};
 use super::http;
-use super::resolver::pending_lookup;
+use super::resolver::pending_lookup_error;
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A status query gives up on a silent node after this time if the node's peers have lost contact with it too.
@@ -113,12 +115,13 @@ impl Cluster {
         // Query the addresses that only the peers know.
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
         let untried = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
-        let extra_reports = join_all(untried.map(|(node, address)| self.query_advertised_node(node, address))).await;
+        let advertised_reports =
+            join_all(untried.map(|(node, address)| self.query_advertised_node(node, address))).await;
 
-        // If a node is unresponsive at its configured address, keep only the report for its peer-reported address, even
+        // If a node is unresponsive at its configured address, keep only the report for its advertised address, even
         // if that query failed too.
-        reports.retain(|report| !has_moved(report, &extra_reports));
-        for report in extra_reports {
+        reports.retain(|report| !has_moved(report, &advertised_reports));
+        for report in advertised_reports {
             if report.result.is_ok()
                 && let Some(node) = report.node
             {
@@ -145,32 +148,34 @@ impl Cluster {
     }
 
     async fn query_configured_nodes(&self) -> Vec<NodeStatusResult> {
-        let peers: Mutex<Vec<PeerStatus>> = Mutex::default();
-        join_all(self.shared.nodes().iter().map(|node| self.query_configured_node(node, &peers))).await
+        let peer_views: Mutex<Vec<PeerStatus>> = Mutex::default();
+        join_all(self.shared.nodes().iter().map(|node| self.query_configured_node(node, &peer_views))).await
     }
 
-    async fn query_configured_node(&self, node: &NodeAddress, peers: &Mutex<Vec<PeerStatus>>) -> NodeStatusResult {
+    async fn query_configured_node(&self, node: &NodeAddress, peer_views: &Mutex<Vec<PeerStatus>>) -> NodeStatusResult {
         let address = node.url.clone();
-        match self.query_status(node, peers).await {
+        match self.query_status(node, peer_views).await {
             Ok(status) => NodeStatusResult { address, node: Some(status.node), result: Ok(status) },
             Err(error) => NodeStatusResult { address, node: node.node, result: Err(error.to_string()) },
         }
     }
 
-    /// Queries one node's status. `peers` collects what the nodes report about each other, which distinguishes a hung
-    /// node from one whose link to this client is slow.
+    /// Queries one node's status. The concurrent queries share `peer_views`, to which each adds what its node reports
+    /// about the others. A silent node is hung if the others have lost contact with it too. Otherwise, its link to this
+    /// client may just be slow.
     async fn query_status(
         &self,
         node: &NodeAddress,
-        peers: &Mutex<Vec<PeerStatus>>,
+        peer_views: &Mutex<Vec<PeerStatus>>,
     ) -> Result<NodeStatus, NodeRequestError> {
         let start = now();
         // This future resolves only if both this client and the node's peers find the node silent.
         let confirmed_hang = async {
             tokio::time::sleep(HUNG_NODE_TIMEOUT).await;
-            self.shared.driver.wait_for(&node.url, Health::Silent).await;
-            let is_confirmed = have_lost_contact(&peers.lock(), node);
+            self.shared.driver.wait_until_unhealthy(&node.url, Health::Silent).await;
+            let is_confirmed = have_lost_contact(&peer_views.lock(), node);
             if !is_confirmed {
+                // Never finish, so that the query below decides the result.
                 pending::<()>().await;
             }
         };
@@ -184,7 +189,7 @@ impl Cluster {
             }
         };
         self.shared.set_id(&node.url, status.node);
-        peers.lock().extend_from_slice(&status.peers);
+        peer_views.lock().extend_from_slice(&status.peers);
         Ok(status)
     }
 
@@ -221,6 +226,7 @@ impl Cluster {
             }
             ping_started_at = now();
             let time_left = deadline.since(ping_started_at);
+            // If the deadline interrupts this ping, return the previous ping's error.
             if let Ok(new_result) = tokio::time::timeout(time_left, self.ping_any()).await {
                 result = new_result;
             }
@@ -395,8 +401,11 @@ impl Cluster {
         Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
     }
 
-    /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if
-    /// there is one, then the response of an inactive node, and otherwise an error that lists all addresses.
+    /// Explains a query that no node served. Returns the first of these that exists:
+    ///
+    /// 1. A [non-retryable error](Self::non_retryable_error).
+    /// 2. The response of an inactive node.
+    /// 3. An error that lists all addresses.
     pub fn unavailable_error(&self) -> ClientError {
         if let Some(error) = self.non_retryable_error() {
             return error;
@@ -407,13 +416,13 @@ impl Cluster {
             }
         }
         let cause = self.last_errors().next().map(|(_, error)| error);
-        self.unreachable_error(cause.as_ref())
+        self.no_response_error(cause.as_ref())
     }
 
     /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
     /// this client.
     pub fn non_retryable_error(&self) -> Option<ClientError> {
-        let (address, source) = self.last_errors().find(|(_, error)| is_final(error))?;
+        let (address, source) = self.last_errors().find(|(_, error)| is_permanent_rejection(error))?;
         Some(ClientError::Exchange { address, source })
     }
 
@@ -429,16 +438,16 @@ impl Cluster {
     pub(super) fn call_error(&self, failure: CallFailure) -> ClientError {
         match failure.url {
             Some(url) => ClientError::Exchange { address: url.to_string(), source: failure.error },
-            None => self.unreachable_error(Some(&failure.error)),
+            None => self.no_response_error(Some(&failure.error)),
         }
     }
 
     /// Builds the error that lists all node addresses and one underlying cause.
-    pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
-        if let Some(lookup) = self.shared.nodes().iter().find_map(|node| pending_lookup(&node.url)) {
+    pub(super) fn no_response_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
+        if let Some(lookup_error) = self.shared.nodes().iter().find_map(|node| pending_lookup_error(&node.url)) {
             return ClientError::NobodyAnswers {
                 addresses: self.shared.address_list(),
-                why: lookup.to_string(),
+                why: lookup_error.to_string(),
                 advice: SLOW_LOOKUP_ADVICE,
             };
         }
@@ -457,6 +466,7 @@ impl Cluster {
         if let Some(url) = self.known_url(node) {
             return Ok(url);
         }
+        // A status query records the IDs and URLs that it learns, so a second lookup may succeed.
         let reports = self.status().await;
         if let Some(url) = self.known_url(node) {
             return Ok(url);
@@ -505,12 +515,12 @@ impl Cluster {
         url: &str,
         request: impl Future<Output = Result<T, NodeRequestError>>,
     ) -> Result<T, NodeRequestError> {
-        self.shared.driver.run_until(url, Health::Lost, self.shared.settings.query_timeout, request).await
+        self.shared.driver.run_while_healthy(url, Health::Lost, self.shared.settings.query_timeout, request).await
     }
 }
 
-/// Returns the URLs that the responding nodes report for all other nodes, which may have moved or may not be
-/// configured.
+/// Returns the URLs that the responding nodes report for the nodes that have not responded. Those may have moved,
+/// or may not be configured.
 fn advertised_urls(reports: &[NodeStatusResult]) -> BTreeMap<NodeId, String> {
     let responsive: BTreeSet<NodeId> =
         reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
@@ -530,25 +540,26 @@ fn advertised_urls(reports: &[NodeStatusResult]) -> BTreeMap<NodeId, String> {
     urls
 }
 
-/// Whether the query in `report` failed, and `extra_reports` has the same node at another address.
-fn has_moved(report: &NodeStatusResult, extra_reports: &[NodeStatusResult]) -> bool {
+/// Whether the query in `report` failed, and `advertised_reports` has the same node at another address.
+fn has_moved(report: &NodeStatusResult, advertised_reports: &[NodeStatusResult]) -> bool {
     let Some(node) = report.node else { return false };
-    report.result.is_err() && extra_reports.iter().any(|other| other.node == Some(node))
+    report.result.is_err() && advertised_reports.iter().any(|other| other.node == Some(node))
 }
 
-/// Whether at least one other node reports on `node`, and none has had a recent heartbeat from it. `peers` holds the
-/// peer lists of all nodes that have responded.
-fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
-    let address = node.url.split_once("://").map(|(_, address)| address);
-    let is_about_node = |peer: &&PeerStatus| Some(peer.node) == node.node || peer.address.as_deref() == address;
-    let reports = peers.iter().filter(is_about_node);
+/// Whether at least one other node reports on `node`, and none has had a recent heartbeat from it. `peer_views` holds
+/// the peer lists of all nodes that have responded.
+fn have_lost_contact(peer_views: &[PeerStatus], node: &NodeAddress) -> bool {
+    let node_id = node.node;
+    let host_and_port = node.url.split_once("://").map(|(_scheme, rest)| rest);
+    let is_about_node = |peer: &&PeerStatus| Some(peer.node) == node_id || peer.address.as_deref() == host_and_port;
+    let views = peer_views.iter().filter(is_about_node);
     // A node that has never been seen counts as silent forever.
-    let shortest_silence_ms = reports.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min();
+    let shortest_silence_ms = views.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min();
     shortest_silence_ms.is_some_and(|silence_ms| silence_ms >= LOST_CONTACT_MS)
 }
 
 /// Whether the error shows that a node is running, but that retrying will not make it serve this client.
-fn is_final(error: &NodeRequestError) -> bool {
+fn is_permanent_rejection(error: &NodeRequestError) -> bool {
     match error {
         NodeRequestError::Refused(problem) => !problem.code.is_retryable(),
         NodeRequestError::Certificate(_) => true,

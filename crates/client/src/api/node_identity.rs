@@ -18,23 +18,23 @@ pub(super) fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientC
     }
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
-    let clusters: Vec<String> = ca_certs.iter().filter_map(cluster_name_from_ca).collect();
-    if clusters.is_empty() {
+    let trusted_clusters: Vec<String> = ca_certs.iter().filter_map(cluster_name_from_ca).collect();
+    if trusted_clusters.is_empty() {
+        // None of the CAs names a cluster, so certificates can only be checked against addresses.
         return Ok(builder.with_root_certificates(roots).with_no_client_auth());
     }
-    let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+    let standard_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .map_err(|error| Error::General(error.to_string()))?;
-    let verifier = NodeVerifier { standard, clusters };
+    let verifier = NodeVerifier { standard_verifier, trusted_clusters };
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
 /// Runs the standard verification, but checks a node's certificate against its node name instead of its address.
 #[derive(Debug)]
 struct NodeVerifier {
-    standard: Arc<WebPkiServerVerifier>,
-    /// The names of the trusted clusters.
-    clusters: Vec<String>,
+    standard_verifier: Arc<WebPkiServerVerifier>,
+    trusted_clusters: Vec<String>,
 }
 
 impl NodeVerifier {
@@ -42,7 +42,7 @@ impl NodeVerifier {
     fn trusted_node_name(&self, certificate: &CertificateDer<'_>) -> Option<ServerName<'static>> {
         let name = certified_node_name(certificate)?;
         let (_, cluster) = parse_node_name(&name)?;
-        if !self.clusters.iter().any(|trusted| trusted == cluster) {
+        if !self.trusted_clusters.iter().any(|trusted| trusted == cluster) {
             return None;
         }
         ServerName::try_from(name).ok()
@@ -59,8 +59,8 @@ impl ServerCertVerifier for NodeVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let node_name = self.trusted_node_name(certificate);
-        let name = node_name.as_ref().unwrap_or(address);
-        self.standard.verify_server_cert(certificate, intermediates, name, ocsp_response, now)
+        let expected_name = node_name.as_ref().unwrap_or(address);
+        self.standard_verifier.verify_server_cert(certificate, intermediates, expected_name, ocsp_response, now)
     }
 
     fn verify_tls12_signature(
@@ -69,7 +69,7 @@ impl ServerCertVerifier for NodeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.standard.verify_tls12_signature(message, certificate, signature)
+        self.standard_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -78,10 +78,10 @@ impl ServerCertVerifier for NodeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.standard.verify_tls13_signature(message, certificate, signature)
+        self.standard_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.standard.supported_verify_schemes()
+        self.standard_verifier.supported_verify_schemes()
     }
 }

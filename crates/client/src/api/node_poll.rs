@@ -12,7 +12,8 @@ use reqwest::header::HeaderMap;
 
 use super::{Cluster, NodeRequestError, http};
 
-/// A node rounds its `Date` header down to seconds, and refreshes it twice per second.
+/// A node rounds its `Date` header down to seconds, and refreshes it twice per second. The header can therefore lag
+/// behind the clock by one second plus half a second.
 const MAX_DATE_AGE_MS: u64 = 1500;
 
 /// A node's status, and the time on its clock.
@@ -58,6 +59,7 @@ pub async fn fetch_new_events(
     last: Option<&NodeEvent>,
 ) -> Result<Vec<NodeEvent>, NodeRequestError> {
     if let Some(last) = last {
+        // Request `last` itself again, because comparing it reveals a restart.
         let events = cluster.events_at(address, last.seq).await?;
         if let Some(new_events) = events_after(last, events) {
             return Ok(new_events);
@@ -70,10 +72,10 @@ pub async fn fetch_new_events(
 /// Returns the events after `last`, given the node's `events` from that sequence number onward. Returns `None` if a
 /// restart has reset the sequence numbers.
 fn events_after(last: &NodeEvent, mut events: Vec<NodeEvent>) -> Option<Vec<NodeEvent>> {
-    // A node that has not reached the sequence number of `last` has restarted.
+    // An empty list means that the node has restarted, and has not reached the sequence number of `last` again.
     let first = events.first()?;
     if first.seq != last.seq {
-        // The node has evicted `last`, so all of these events are new.
+        // The node keeps only recent events and has dropped `last`, so all of these events are new.
         return Some(events);
     }
     if first != last {

@@ -17,7 +17,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::error::{ClientError, NodeRequestError};
-use super::resolver::{Resolver, pending_lookup, without_port};
+use super::resolver::{Resolver, pending_lookup_error, without_port};
 use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 
 /// Timeout for each node. All nodes are contacted concurrently.
@@ -41,11 +41,11 @@ impl ClientSettings {
         nodes: &[HostAndPort],
         fingerprint: CertificateFingerprint,
     ) -> Result<(ClientSettings, HostAndPort), ClientError> {
-        let (ca_cert, responding) = find_ca(nodes, fingerprint).await?;
+        let (ca_cert, first_responder) = find_ca(nodes, fingerprint).await?;
         let nodes = nodes.iter().map(|address| NodeAddress { node: None, url: https_url(address) }).collect();
         let credentials = ClientCredentials { authorities: vec![ca_cert], ..ClientCredentials::default() };
         let settings = ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) };
-        Ok((settings, responding))
+        Ok((settings, first_responder))
     }
 }
 
@@ -73,14 +73,14 @@ async fn find_ca(
 /// Returns the error to report if no node has presented the CA. `failures` holds each node's URL and error.
 fn ca_not_found_error(nodes: &[HostAndPort], mut failures: Vec<(String, NodeRequestError)>) -> ClientError {
     // A certificate error is more informative than a connection error.
-    let mismatch = failures.iter().position(|(_, error)| matches!(error, NodeRequestError::Certificate(_)));
-    if let Some(index) = mismatch {
+    let certificate_failure = failures.iter().position(|(_, error)| matches!(error, NodeRequestError::Certificate(_)));
+    if let Some(index) = certificate_failure {
         let (address, source) = failures.swap_remove(index);
         return ClientError::Exchange { address, source };
     }
 
-    let why = if let Some(lookup) = failures.iter().find_map(|(url, _)| pending_lookup(url)) {
-        lookup.to_string()
+    let why = if let Some(lookup_error) = failures.iter().find_map(|(url, _)| pending_lookup_error(url)) {
+        lookup_error.to_string()
     } else if let Some((_, error)) = failures.first() {
         error.to_string()
     } else {
@@ -104,11 +104,13 @@ async fn fetch_ca(
     }
 
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let schemes = provider.signature_verification_algorithms.supported_schemes();
-    let verifier = Arc::new(PinnedCaVerifier { fingerprint, schemes, outcome: Mutex::default() });
+    let signature_schemes = provider.signature_verification_algorithms.supported_schemes();
+    let verifier = Arc::new(PinnedCaVerifier { fingerprint, signature_schemes, outcome: Mutex::default() });
 
     let url = https_url(address);
-    let response = http_client(provider, verifier.clone())?.get(format!("{url}{LIVEZ}")).send().await;
+    let client = http_client(provider, verifier.clone())?;
+    // The request only serves to start a handshake, during which the verifier records its outcome.
+    let request_result = client.get(format!("{url}{LIVEZ}")).send().await;
 
     // The verifier aborts every handshake, so the request's error matters only if no chain was received.
     let outcome = std::mem::take(&mut *verifier.outcome.lock());
@@ -119,7 +121,7 @@ async fn fetch_ca(
                            a new code";
             Err(NodeRequestError::Certificate(message.to_owned()))
         }
-        CaSearch::NoChainReceived => match response {
+        CaSearch::NoChainReceived => match request_result {
             Err(error) => Err(NodeRequestError::from_transport(&error)),
             Ok(_) => Err(NodeRequestError::Connection("the server presented no certificate".to_owned())),
         },
@@ -147,7 +149,7 @@ fn http_client(provider: Arc<CryptoProvider>, verifier: Arc<PinnedCaVerifier>) -
 #[derive(Debug)]
 struct PinnedCaVerifier {
     fingerprint: CertificateFingerprint,
-    schemes: Vec<SignatureScheme>,
+    signature_schemes: Vec<SignatureScheme>,
     outcome: Mutex<CaSearch>,
 }
 
@@ -202,6 +204,6 @@ impl ServerCertVerifier for PinnedCaVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.schemes.clone()
+        self.signature_schemes.clone()
     }
 }

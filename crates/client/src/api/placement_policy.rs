@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// How a client chooses the node for an image job. All policies retry and fail over in the same way.
 ///
-/// `RoundRobin` and `Single` are baselines for measuring what load balancing gains. They do not announce their jobs,
-/// so the coordinator does not count them as placements.
+/// `RoundRobin` and `Single` are baselines for measuring what load balancing gains. With them, the client does not ask
+/// the coordinator where to run a job, so the coordinator's count of placements omits those jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlacementPolicy {

@@ -1,4 +1,7 @@
 //! Relays: connections through a node between users whose machines cannot reach each other directly.
+//!
+//! An image's owner opens a relay without an item number, and waits on that node. A recipient then opens a relay on
+//! the same node with the number of the owner's offer (an inbox item), and the node joins the two connections.
 
 use std::time::Duration;
 
@@ -25,8 +28,8 @@ impl Cluster {
     /// starting from a random one.
     pub async fn pick_relay_node(&self, signer: &UserRequestSigner) -> Option<NodeId> {
         let shared = &self.shared;
-        // Reading a node's status requires the admin token, but the relay handshake also returns the node ID.
-        // The connection itself is discarded.
+        // The node's ID is in its status, but reading that requires the admin token. The relay handshake also returns
+        // the ID, so open a relay and discard the connection.
         let item_number = None;
         let open = move |url: NodeUrl| async move { self.open_relay_at(&url, signer, item_number).await };
         let rules = RetryRules::new(&shared.settings, |_| Recovery::NextNode);
@@ -44,52 +47,52 @@ impl Cluster {
         node: NodeId,
         item_number: Option<u64>,
     ) -> Result<Upgraded, ClientError> {
-        let known = self.shared.address_list();
-        let mut last_error = ClientError::UnknownNode { node, known };
-        for known_node in &self.shared.nodes() {
-            let should_try = match known_node.node {
+        let is_connecting_to_owner = item_number.is_some();
+        let mut last_error = ClientError::UnknownNode { node, known: self.shared.address_list() };
+        for candidate in &self.shared.nodes() {
+            let should_try = match candidate.node {
                 Some(id) => id == node,
                 // When connecting to an owner, it is cheap to try nodes with unknown IDs: a node rejects the request
                 // immediately if the owner is not waiting there.
-                None => item_number.is_some(),
+                None => is_connecting_to_owner,
             };
             if should_try {
-                match self.open_relay_at(&known_node.url, signer, item_number).await {
+                match self.open_relay_at(&candidate.url, signer, item_number).await {
                     Ok((_, stream)) => return Ok(stream),
-                    Err(source) => last_error = ClientError::Exchange { address: known_node.url.clone(), source },
+                    Err(source) => last_error = ClientError::Exchange { address: candidate.url.clone(), source },
                 }
             }
         }
         Err(last_error)
     }
 
-    /// Performs the WebSocket handshake with the node at `address`. Returns the node's ID and the connection.
+    /// Performs the WebSocket handshake with the node at `url`. Returns the node's ID and the connection.
     async fn open_relay_at(
         &self,
-        address: &str,
+        url: &str,
         signer: &UserRequestSigner,
         item_number: Option<u64>,
     ) -> Result<(NodeId, Upgraded), NodeRequestError> {
         // The protocol calls an inbox item a "letter".
         let query = item_number.map_or_else(String::new, |item_number| format!("?letter={item_number}"));
         let path = format!("{}{query}", route::RELAY);
-        let id = new_request_id();
-        let request = self.shared.driver.pool.client().get(format!("{address}{path}"));
+        let request_id = new_request_id();
+        let request = self.shared.driver.pool.client().get(format!("{url}{path}"));
         let request = request
             .header(CONNECTION, "upgrade")
             .header(UPGRADE, "websocket")
             // Proxies require this header and the next (RFC 6455).
             .header(SEC_WEBSOCKET_VERSION, "13")
-            .header(SEC_WEBSOCKET_KEY, BASE64_STANDARD.encode(id.0))
-            .header("authorization", signer.authorization("GET", &path, BodyHash::from_body(&[]), id))
-            .header(REQUEST_ID, id.to_string());
+            .header(SEC_WEBSOCKET_KEY, BASE64_STANDARD.encode(request_id.0))
+            .header("authorization", signer.authorization("GET", &path, BodyHash::from_body(&[]), request_id))
+            .header(REQUEST_ID, request_id.to_string());
         let upgrade = async {
             let response = http::send(request).await?;
-            let node = response.headers().get(NODE).and_then(|node| node.to_str().ok()?.parse().ok());
+            let node = response.headers().get(NODE).and_then(|value| value.to_str().ok()?.parse().ok());
             let node = node.ok_or_else(|| NodeRequestError::BadAnswer("the node ID header is missing".to_owned()))?;
             let stream = response.upgrade().await.map_err(|error| NodeRequestError::from_transport(&error))?;
             Ok((node, stream))
         };
-        self.shared.driver.run_until(address, Health::Lost, RELAY_OPEN_TIMEOUT, upgrade).await
+        self.shared.driver.run_while_healthy(url, Health::Lost, RELAY_OPEN_TIMEOUT, upgrade).await
     }
 }

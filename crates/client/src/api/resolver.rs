@@ -23,7 +23,7 @@ impl Resolve for Resolver {
 }
 
 /// Returns an error if the URL's host name has not been resolved yet.
-pub(super) fn pending_lookup(url: &str) -> Option<DnsLookupError> {
+pub(super) fn pending_lookup_error(url: &str) -> Option<DnsLookupError> {
     let url = Url::parse(url).ok()?;
     let host = url.host_str()?;
     dns::pending_lookup_error(&without_port(host))

@@ -42,7 +42,7 @@ impl Cluster {
         cluster: ClusterId,
         members: &BTreeSet<MemberId>,
     ) -> Option<RunningNode> {
-        match self.get_patiently::<NodeStatus>(address, route::STATUS).await {
+        match self.get_with_full_timeout::<NodeStatus>(address, route::STATUS).await {
             Ok(status) => {
                 let is_member = members.contains(&MemberId { node: status.node, incarnation: status.incarnation });
                 let is_same_cluster = status.cluster_id == Some(cluster.to_string());
@@ -51,14 +51,16 @@ impl Cluster {
             }
             Err(NodeRequestError::Connection(_) | NodeRequestError::Timeout(_)) => None,
             Err(_) => {
-                // The cluster ID is available even without the admin token, or when this client cannot parse the node's
-                // status format.
-                let identity = self.get_patiently::<ClusterIdentityResponse>(address, sharing_api::route::IDENTITY);
-                let may_hold_data = match identity.await {
+                // Something is listening, but its status is unavailable, e.g. because this client lacks the admin token
+                // or cannot parse the format. The identity route reports the cluster ID in both cases.
+                let identity_result: Result<ClusterIdentityResponse, _> =
+                    self.get_with_full_timeout(address, sharing_api::route::IDENTITY).await;
+                let may_hold_data = match identity_result {
                     Ok(identity) => identity.cluster_id == cluster,
-                    // A node that also rejects this request, e.g. because it is busy, may belong to the cluster. The
-                    // exception is a node without a cluster ID, which belongs to none yet.
-                    Err(NodeRequestError::Refused(problem)) => problem.code != ProblemCode::NoClusterId,
+                    // This node belongs to no cluster yet.
+                    Err(NodeRequestError::Refused(problem)) if problem.code == ProblemCode::NoClusterId => false,
+                    // Any other rejection, e.g. by a busy node, may come from a node of the cluster.
+                    Err(NodeRequestError::Refused(_)) => true,
                     Err(_) => false,
                 };
                 may_hold_data.then(|| RunningNode { address: address.to_owned(), node: None })
@@ -66,8 +68,9 @@ impl Cluster {
         }
     }
 
-    /// Waits for the whole query timeout even if the node is silent, because mistaking it for stopped is unsafe.
-    async fn get_patiently<T: DeserializeOwned>(&self, url: &str, path: &str) -> Result<T, NodeRequestError> {
+    /// Fetches JSON. Unlike other queries, it does not give up early on a silent node, because mistaking a running node
+    /// for a stopped one is unsafe.
+    async fn get_with_full_timeout<T: DeserializeOwned>(&self, url: &str, path: &str) -> Result<T, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{path}"));
         let limit = self.shared.settings.query_timeout;
         timeout(limit, http::send_for_json(request)).await.unwrap_or(Err(NodeRequestError::Timeout(limit)))

@@ -9,18 +9,24 @@ use image_cloud_base::protocol::job::route::LIVEZ;
 
 use super::settings::NodeAddress;
 
-/// Connect timeout, and response timeout for a local node. A node that is simulating a failure never responds.
+/// Timeout for connecting, and for each read. Reads need one because a node that simulates a failure never responds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The maximum number of bytes read from a response to a probe.
 const MAX_RESPONSE_BYTES: u64 = 4096;
 
+#[derive(PartialEq)]
+enum Scheme {
+    Http,
+    Https,
+}
+
 /// Switches all addresses from `http` to `https` if the first responding node uses TLS. All nodes of a cluster use the
 /// same scheme.
 pub fn detect_scheme(nodes: &mut [NodeAddress]) {
     let mut plaintext_hosts = nodes.iter().filter_map(|node| node.url.strip_prefix("http://"));
-    let cluster_uses_tls = plaintext_hosts.find_map(uses_tls).unwrap_or(false);
-    if cluster_uses_tls {
+    let detected_scheme = plaintext_hosts.find_map(probe_scheme);
+    if detected_scheme == Some(Scheme::Https) {
         for node in nodes {
             if let Some(host) = node.url.strip_prefix("http://") {
                 node.url = format!("https://{host}");
@@ -34,6 +40,7 @@ pub fn is_node_at(host: &str) -> bool {
     let Some(stream) = send_liveness_probe(host) else { return false };
     let mut response = Vec::new();
     let result = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
+    // A node responds with the body "live", which follows the empty line after the headers.
     result.is_ok() && response.ends_with(b"\r\n\r\nlive\n")
 }
 
@@ -45,12 +52,14 @@ pub fn is_reachable(url: &str) -> bool {
 
 /// Detects TLS by sending a plaintext request, to which a TLS server responds with an alert or by closing the
 /// connection. Returns `None` if no server responds.
-fn uses_tls(host: &str) -> Option<bool> {
+fn probe_scheme(host: &str) -> Option<Scheme> {
+    let mut stream = send_liveness_probe(host)?;
     let mut prefix = [0; 4];
-    match send_liveness_probe(host)?.read(&mut prefix) {
+    match stream.read(&mut prefix) {
         // A plaintext response starts with "HTTP", of which only the first byte may have arrived.
-        Ok(len) => Some(!prefix[..len].starts_with(b"H")),
-        Err(error) if error.kind() == ErrorKind::ConnectionReset => Some(true),
+        Ok(len) if prefix[..len].starts_with(b"H") => Some(Scheme::Http),
+        Ok(_) => Some(Scheme::Https),
+        Err(error) if error.kind() == ErrorKind::ConnectionReset => Some(Scheme::Https),
         Err(_) => None,
     }
 }

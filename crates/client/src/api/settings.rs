@@ -64,9 +64,10 @@ impl NodeAddress {
         config.nodes.iter().map(address).collect()
     }
 
-    /// Returns the addresses of the members that a node on this computer last knew.
+    /// Returns the member addresses that a node on this computer has saved in `joined`.
     pub(crate) fn from_joined_node(config: &ClusterConfig, joined: &JoinedNode) -> Vec<NodeAddress> {
-        // Another node may have one of these addresses by now, so the IDs are taken from the responses.
+        // Another node may have one of these addresses by now, so omit the saved IDs. The client learns the current
+        // IDs from the responses.
         let mut urls: Vec<String> = joined.nodes.iter().map(|node| config.url(node)).collect();
         urls.sort();
         urls.dedup();
@@ -100,15 +101,15 @@ pub struct ClientSettings {
     pub nodes: Vec<NodeAddress>,
     /// Overall deadline for a request, including retries and any wait for capacity on the client's network link.
     pub request_deadline: Duration,
-    /// The grace period of an image job at a responsive node. After this time, the client also sends the job to another
-    /// node if it predicts a much earlier result there. The first attempt is not aborted.
+    /// How long an image job runs at a responsive node before the client may also send it to a second node. The first
+    /// attempt is not aborted.
     ///
-    /// A job that has made no progress for `max(attempt_timeout, request_deadline / 2)` needs no such prediction, and
-    /// may be sent to any other node.
+    /// The client normally does so only if it predicts a much earlier result at the second node. If the job has made no
+    /// progress for `max(attempt_timeout, request_deadline / 2)`, any other node qualifies.
     pub attempt_timeout: Duration,
     /// The soft limit for an *announcement*: the request that describes a job to the nodes, and asks the coordinator
-    /// where to run it. After this time, the request stays open, but its node is probed, and a client without
-    /// measurements chooses among the nodes that have responded.
+    /// where to run it. After this time, the request stays open, but the client probes its node to see if it is alive.
+    /// A client that has no measurements yet then chooses among the nodes that have responded.
     pub announce_timeout: Duration,
     /// The hard limit for an announcement. After this time, the request is aborted if its node also ignores probes.
     pub announce_hang: Duration,
@@ -218,14 +219,15 @@ fn existing_path(path: PathBuf) -> Option<PathBuf> {
 ///
 /// For a cluster on other machines, falls back to a secrets bundle that was copied to the working directory.
 pub fn credentials_directory(config: &ClusterConfig) -> PathBuf {
-    let configured = config.secrets_directory();
-    let is_local = config.nodes.iter().all(|node| node.http.is_loopback());
-    if is_local || config.secrets.is_some() || configured.exists() {
-        return configured;
+    let configured_directory = config.secrets_directory();
+    let is_local_cluster = config.nodes.iter().all(|node| node.http.is_loopback());
+    let is_set_explicitly = config.secrets.is_some();
+    if is_local_cluster || is_set_explicitly || configured_directory.exists() {
+        return configured_directory;
     }
     let node_bundles = config.nodes.iter().map(|node| PathBuf::from(format!("node-{}", node.id)));
     let mut candidates = node_bundles.chain([PathBuf::from("secrets/operator"), PathBuf::from(".")]);
-    candidates.find(|directory| directory.join(CA_CERT_FILE).exists()).unwrap_or(configured)
+    candidates.find(|directory| directory.join(CA_CERT_FILE).exists()).unwrap_or(configured_directory)
 }
 
 impl ClientSettings {

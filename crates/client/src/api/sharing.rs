@@ -29,8 +29,9 @@ use super::write_guard::WriteGuard;
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
     pub async fn identity(&self) -> Result<ClusterIdentityResponse, ClientError> {
-        let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{}", route::IDENTITY));
-        self.call_leader(build, http::read_json).await
+        let build_request =
+            |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{}", route::IDENTITY));
+        self.call_leader(build_request, http::read_json).await
     }
 
     /// Returns all users, ordered by ID. Without a signer, the request uses the admin token.
@@ -75,8 +76,8 @@ impl Cluster {
         match signer {
             Some(signer) => self.send_signed(signer, id, Method::GET, &path, Vec::new()).await,
             None => {
-                let build = |base: &str| self.unsigned_request(Method::GET, &format!("{base}{path}"));
-                self.call_leader(build, http::read_json).await
+                let build_request = |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{path}"));
+                self.call_leader(build_request, http::read_json).await
             }
         }
     }
@@ -116,31 +117,31 @@ impl Cluster {
         name: Option<&str>,
     ) -> Result<InvitationResponse, ClientError> {
         let body = to_json(&InvitationRequest { for_ms: ttl_ms, name: name.map(str::to_owned) })?;
-        let build = |base: &str| {
-            let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::INVITATIONS));
+        let build_request = |node_url: &str| {
+            let request = self.unsigned_request(Method::POST, &format!("{node_url}{}", route::INVITATIONS));
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
         // Nodes before 0.3.0 do not deduplicate invitations, so each attempt that arrives creates another one. A second
         // node is therefore tried only if the first one is silent, and not if it is merely slow.
-        self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
+        self.call_leader_with(Hedging::OnSilence, build_request, http::read_json).await.map_err(|failure| failure.error)
     }
 
     /// Removes a user from the cluster. Requires the admin token.
     pub async fn remove_user(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ClientError> {
         let path = route::USER.replace("{user}", &user.to_string());
-        let build = |base: &str| {
-            self.unsigned_request(Method::DELETE, &format!("{base}{path}")).header(REQUEST_ID, id.to_string())
+        let build_request = |node_url: &str| {
+            self.unsigned_request(Method::DELETE, &format!("{node_url}{path}")).header(REQUEST_ID, id.to_string())
         };
-        self.call_leader(build, http::read_json).await
+        self.call_leader(build_request, http::read_json).await
     }
 
     /// Allows a user who has lost their keys to register the same name again within a week. Requires the admin token.
     pub async fn reset_user_keys(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ClientError> {
         let path = route::USER.replace("{user}", &user.to_string());
-        let build = |base: &str| {
-            self.unsigned_request(Method::POST, &format!("{base}{path}")).header(REQUEST_ID, id.to_string())
+        let build_request = |node_url: &str| {
+            self.unsigned_request(Method::POST, &format!("{node_url}{path}")).header(REQUEST_ID, id.to_string())
         };
-        self.call_leader(build, http::read_json).await
+        self.call_leader(build_request, http::read_json).await
     }
 
     /// Performs an action on an image's rights, such as a view, a grant or a lease (views reserved for offline use).
@@ -185,7 +186,7 @@ impl Cluster {
             Ok(body) => body,
             Err(error) => return (Vec::new(), Err(error)),
         };
-        let on_attempt = |base: &str| attempted_urls.lock().push(base.to_owned());
+        let on_attempt = |node_url: &str| attempted_urls.lock().push(node_url.to_owned());
         let call = SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, guard: None };
         let result = self.run_signed_call(call, on_attempt).await;
 
@@ -253,8 +254,8 @@ impl Cluster {
         self.send_signed(signer, id, Method::POST, path, to_json(body)?).await
     }
 
-    /// Posts a signed request that is safe to retry at any time. That holds for reads, and for actions on an image,
-    /// because the image's record stores their request IDs.
+    /// Posts a signed request without a [`WriteGuard`], which would limit how long it is retried. Reads need no such
+    /// limit. Nor do actions on an image: its record stores their request IDs, so even a late retry is recognized.
     async fn post_without_write_guard<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
@@ -293,9 +294,9 @@ impl Cluster {
     ) -> Result<(String, T), ClientError> {
         let SignedCall { signer, id, method, path, body, guard } = call;
         let hash = BodyHash::from_body(&body);
-        let build = |base: &str| -> RequestBuilder {
-            on_attempt(base);
-            let request = self.shared.driver.pool.client().request(method.clone(), format!("{base}{path}"));
+        let build_request = |node_url: &str| -> RequestBuilder {
+            on_attempt(node_url);
+            let request = self.shared.driver.pool.client().request(method.clone(), format!("{node_url}{path}"));
             let request = request
                 .header("authorization", signer.authorization(method.as_str(), path, hash, id))
                 .header(REQUEST_ID, id.to_string());
@@ -306,7 +307,9 @@ impl Cluster {
             }
         };
         let hedging = Hedging::OnSilenceOrAfter(HEDGE_DELAY);
-        self.call_guarded(guard, hedging, build, read_url_and_json::<T>).await.map_err(|failure| failure.error)
+        self.call_leader_guarded(guard, hedging, build_request, read_url_and_json::<T>)
+            .await
+            .map_err(|failure| failure.error)
     }
 }
 
@@ -332,6 +335,7 @@ async fn read_url_and_json<T: DeserializeOwned>(response: reqwest::Response) -> 
 fn move_responder_last(attempted_urls: &mut [String], responder: &str) {
     let origin = |url: &str| reqwest::Url::parse(url).ok().map(|url| url.origin());
     if let Some(index) = attempted_urls.iter().rposition(|url| origin(url) == origin(responder)) {
+        // Rotating moves the first element of the slice to its end.
         attempted_urls[index..].rotate_left(1);
     }
 }

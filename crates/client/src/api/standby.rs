@@ -66,8 +66,8 @@ impl Cluster {
     pub async fn remaining_voters(&self, node: NodeId) -> Result<RemainingVoters, ClientError> {
         let members = self.members().await?;
         let reports = self.status().await;
-        let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
-        let voters: BTreeSet<NodeId> = voters.map(|voter| voter.node).collect();
+        let voting_members = members.members.iter().filter(|member| member.role == MemberRole::Voter);
+        let voters: BTreeSet<NodeId> = voting_members.map(|voter| voter.node).collect();
 
         // Injected link faults may partition the remaining voters. Only the largest partition counts.
         let mut cut_peers_by_voter = BTreeMap::new();
@@ -79,21 +79,24 @@ impl Cluster {
             }
         }
         let partitions = network_faults::find_partitions(&cut_peers_by_voter);
-        let taking_part = partitions.into_iter().max_by_key(BTreeSet::len).unwrap_or_default();
+        let largest_partition = partitions.into_iter().max_by_key(BTreeSet::len).unwrap_or_default();
 
         // A cluster that has not been initialized has no voters and therefore no quorum to lose.
-        let majority = if voters.is_empty() { 0 } else { majority(voters.len()) };
-        Ok(RemainingVoters { taking_part, majority, voters: voters.len() })
+        let quorum_size = if voters.is_empty() { 0 } else { majority(voters.len()) };
+        Ok(RemainingVoters { taking_part: largest_partition, majority: quorum_size, voters: voters.len() })
     }
 
-    /// Returns whether so many of `voters` have been shut down since they were counted that the rest lack a quorum.
-    /// Unresponsive voters do not count as shut down.
+    /// Rechecks an earlier result of [`remaining_voters`](Self::remaining_voters). Returns `true` if the voters that
+    /// have not been shut down in the meantime lack a quorum. Unresponsive voters do not count as shut down.
     pub async fn has_lost_quorum_since(&self, voters: &RemainingVoters) -> bool {
-        let RemainingVoters { taking_part, majority, .. } = voters;
+        let previously_available = &voters.taking_part;
         let reports = self.status().await;
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-        let leaving = statuses.filter(|status| is_leaving(status) && taking_part.contains(&status.node)).count();
-        taking_part.len() < majority + leaving
+        let shut_down_count = statuses
+            .filter(|status| is_stopping_or_in_standby(status) && previously_available.contains(&status.node))
+            .count();
+        let voters_needed = voters.majority + shut_down_count;
+        previously_available.len() < voters_needed
     }
 
     /// Waits a few seconds for a node other than `node` to become the coordinator, and returns it.
@@ -130,16 +133,18 @@ impl Cluster {
     /// # Errors
     /// See [`shut_down`](Self::shut_down).
     pub async fn restart(&self, node: NodeId) -> Result<NodeRestartOutcome, ClientError> {
-        let NodeControlResponse { stood_by, .. } = self.send_standby_command(node, route::RESTART).await?;
+        let NodeControlResponse { stood_by: was_in_standby, .. } =
+            self.send_standby_command(node, route::RESTART).await?;
         let deadline = now() + STATE_CHANGE_TIMEOUT;
-        // A node accepts jobs before it has caught up, and cannot catch up without a coordinator.
         loop {
             let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
+            // The node cannot catch up without a coordinator, so do not wait for that.
             if status.coordinator.is_none() {
-                return Ok(NodeRestartOutcome { stood_by, has_caught_up: false });
+                return Ok(NodeRestartOutcome { stood_by: was_in_standby, has_caught_up: false });
             }
+            // An Active node accepts jobs, but has caught up only once it can also serve reads and writes.
             if self.ready_for_store(node).await.is_ok() {
-                return Ok(NodeRestartOutcome { stood_by, has_caught_up: true });
+                return Ok(NodeRestartOutcome { stood_by: was_in_standby, has_caught_up: true });
             }
             if now() >= deadline {
                 let seconds = STATE_CHANGE_TIMEOUT.as_secs();
@@ -193,7 +198,7 @@ impl Cluster {
 /// Returns whether a node is an active member that is in contact with a quorum.
 fn is_participating(status: &NodeStatus) -> bool {
     let has_quorum = status.without_quorum_ms.is_none();
-    has_quorum && !is_leaving(status) && !status.is_outsider
+    has_quorum && !is_stopping_or_in_standby(status) && !status.is_outsider
 }
 
 /// Returns the peers from which injected faults cut a node off.
@@ -201,7 +206,6 @@ fn cut_peers(status: &NodeStatus) -> BTreeSet<NodeId> {
     status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer).collect()
 }
 
-/// Returns whether a node is in standby or draining its jobs before entering it.
-fn is_leaving(status: &NodeStatus) -> bool {
+fn is_stopping_or_in_standby(status: &NodeStatus) -> bool {
     status.stands_by || status.state == NodeState::Stopping
 }

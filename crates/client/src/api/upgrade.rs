@@ -16,7 +16,8 @@ impl Cluster {
     /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) while
     /// any member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ClientError> {
-        let build = |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::UPGRADE));
-        self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
+        let build_request =
+            |node_url: &str| self.unsigned_request(Method::POST, &format!("{node_url}{}", route::UPGRADE));
+        self.call_leader_with(Hedging::OnSilence, build_request, http::read_json).await.map_err(|failure| failure.error)
     }
 }

@@ -1,4 +1,6 @@
 //! Runs a job as a call of the client's core, which decides where and when to send it. Each attempt is one [`upload`].
+//!
+//! A job's deadline normally counts from its start. With a *stall timeout*, it counts from the last progress instead.
 
 use std::time::Duration;
 
@@ -27,36 +29,36 @@ impl Cluster {
     /// # Errors
     /// Fails like [`Cluster::run`].
     pub async fn run_timed(&self, job: Job) -> Result<(JobOutput, Option<JobTimes>), JobError> {
-        let shared = &*self.shared;
+        let client = &*self.shared;
         let started_at = now();
-        let rules = RetryRules { has_stall_timeout: self.has_stall_timeout, ..RetryRules::for_job(&shared.settings) };
-        let job_error = |attempts, last| JobError { id: job.id, attempts, last, took: now().since(started_at) };
+        let rules = RetryRules { has_stall_timeout: self.has_stall_timeout, ..RetryRules::for_job(&client.settings) };
+        let job_error = |attempts, error| JobError { id: job.id, attempts, last: error, took: now().since(started_at) };
         validate_usernames(&job.work).map_err(|error| job_error(Vec::new(), error))?;
 
-        // One permit covers all attempts. Otherwise, uploads to a hung node could hold all permits, and block the
-        // attempts that should replace them.
         // A stall timeout limits only the time without progress, so it does not limit the wait for a permit.
         let permit_timeout = if self.has_stall_timeout { Duration::MAX } else { rules.deadline };
-        let Ok(Ok(_permit)) = timeout(permit_timeout, shared.upload_permits.acquire()).await else {
+        // Permits limit concurrent jobs. If each attempt needed its own, uploads to a hung node could hold
+        // all permits and block the attempts that should replace them. So one permit covers all attempts of a job.
+        let Ok(Ok(_permit)) = timeout(permit_timeout, client.upload_permits.acquire()).await else {
             return Err(job_error(Vec::new(), NodeRequestError::Timeout(rules.deadline)));
         };
 
         let spec = CallSpec {
-            kind: CallKind::Job(announced(&job), self.placement),
+            kind: CallKind::Job(to_announced_job(&job), self.placement),
             rules,
             // The wait for a permit counts toward a fixed deadline, but not toward a stall timeout.
             started_at: if self.has_stall_timeout { now() } else { started_at },
             preferred: None,
         };
-        let (result, outcome) = shared.driver.call(spec, |attempt| upload(shared, &job, attempt)).await;
+        let (result, outcome) = client.driver.call(spec, |attempt| upload(client, &job, attempt)).await;
         let attempts = outcome.attempts;
         let total = now().since(started_at);
         let JobUploadResponse { image, node: reported_node, job_time, repeated, queue_and_work } = match result {
             Ok((_, response)) => response,
             Err(failure) => return Err(job_error(attempts, failure.error)),
         };
-        if let Some(url) = outcome.trial {
-            tokio::spawn(self.clone().run_trial(job, url));
+        if let Some(slow_node_url) = outcome.trial {
+            tokio::spawn(self.clone().run_trial(job, slow_node_url));
         }
 
         let times = break_down_time(total, outcome.link_wait, &attempts, queue_and_work);
@@ -68,7 +70,7 @@ impl Cluster {
     /// Sends a copy of a job to a node that seems slow, to measure that node again. The result is discarded.
     async fn run_trial(self, job: Job, url: NodeUrl) {
         let spec = CallSpec {
-            kind: CallKind::Trial(announced(&job)),
+            kind: CallKind::Trial(to_announced_job(&job)),
             rules: RetryRules::for_job(&self.shared.settings),
             started_at: now(),
             preferred: Some(url),
@@ -86,8 +88,8 @@ fn break_down_time(
 ) -> Option<JobTimes> {
     let (queue, work) = queue_and_work?;
     let successful = attempts.last()?;
-    // `announce` is the part of the attempt that was spent choosing a node.
-    let request_time = successful.took.saturating_sub(successful.announce);
+    let time_choosing_node = successful.announce;
+    let request_time = successful.took.saturating_sub(time_choosing_node);
     let on_link_or_node = (request_time + link_wait).min(total);
     let placement = total - on_link_or_node;
     let transfer = on_link_or_node.saturating_sub(queue + work);
@@ -95,7 +97,7 @@ fn break_down_time(
 }
 
 /// Describes a job without its image, as it is announced to the nodes.
-fn announced(job: &Job) -> AnnouncedJob {
+fn to_announced_job(job: &Job) -> AnnouncedJob {
     let request =
         EncryptionRequest { request_id: job.id, operation: job.work.operation(), size_bytes: job.image.len() as u64 };
     AnnouncedJob { request, signer: job.work.signer().cloned() }

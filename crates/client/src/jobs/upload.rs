@@ -47,11 +47,11 @@ pub(super) struct JobUploadResponse {
 
 /// Performs one attempt of a job, and reports its progress to the client's core.
 pub(super) async fn upload(
-    shared: &ClusterClientState,
+    client_state: &ClusterClientState,
     job: &Job,
     attempt: Attempt,
 ) -> Result<JobUploadResponse, NodeRequestError> {
-    let request = upload_request(shared, job, &attempt)?;
+    let request = upload_request(client_state, job, &attempt)?;
     let response = http::send(request).await?;
 
     let headers = response.headers();
@@ -61,30 +61,31 @@ pub(super) async fn upload(
     let repeated = header(headers, route::REPEATED) == Some("true");
     let content_length = response.content_length();
 
-    let report_progress = |progress| shared.driver.step(ClientInput::Progress(attempt.id, progress));
+    let report_progress = |progress| client_state.driver.step(ClientInput::Progress(attempt.id, progress));
     // Without a length, assume that the output is as large as the input.
     let expected_bytes = content_length.unwrap_or(job.image.len() as u64);
     let head = ResponseHead { bytes: expected_bytes, node, report: parse_node_report(headers), queue_and_work };
     report_progress(Progress::Response(head));
 
     let on_chunk = |bytes| report_progress(Progress::Received(bytes as u64));
-    let body = http::read_body_with(response, shared.settings.answer_limit, buffers::with_capacity, on_chunk).await?;
+    let body =
+        http::read_body_with(response, client_state.settings.answer_limit, buffers::with_capacity, on_chunk).await?;
     // Only a buffer of known length came from the buffer pool, to which `freeze` returns it after use.
     let image = if content_length.is_some() { buffers::freeze(body) } else { Bytes::from(body) };
     Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
 }
 
 fn upload_request(
-    shared: &ClusterClientState,
+    client_state: &ClusterClientState,
     job: &Job,
     attempt: &Attempt,
 ) -> Result<RequestBuilder, NodeRequestError> {
-    let driver = &shared.driver;
+    let driver = &client_state.driver;
     let url = job_url(&attempt.url, job)?;
     let request = driver.pool.client().post(url.clone());
     let request = match signature(&url, job) {
         Some(signature) => request.header("authorization", signature),
-        None => shared.settings.credentials.apply(url.as_str(), request),
+        None => client_state.settings.credentials.apply(url.as_str(), request),
     };
     let mut request = request
         .header(route::REQUEST_ID, job.id.to_string())
@@ -99,7 +100,7 @@ fn upload_request(
 
 /// Signs the upload if the job has a signer. Signatures expire after two minutes, so each attempt is signed separately.
 fn signature(url: &Url, job: &Job) -> Option<String> {
-    let (signer, body) = match &job.work {
+    let (signer, body_hash) = match &job.work {
         JobSpec::SealOwned(_, ImageOwnershipTerms { signer, body, .. }) => (signer, *body),
         JobSpec::SignedLabel(_, signer) => (signer, BodyHash::from_body(&job.image)),
         JobSpec::Seal(_) | JobSpec::Label(_) => return None,
@@ -108,7 +109,7 @@ fn signature(url: &Url, job: &Job) -> Option<String> {
         Some(query) => format!("{}?{query}", url.path()),
         None => url.path().to_owned(),
     };
-    Some(signer.authorization("POST", &path, body, job.id))
+    Some(signer.authorization("POST", &path, body_hash, job.id))
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -126,14 +127,14 @@ fn queue_and_work_times(headers: &HeaderMap) -> Option<(Duration, Duration)> {
     Some((queue, work))
 }
 
-fn job_url(url: &str, job: &Job) -> Result<Url, NodeRequestError> {
-    let (route, params) = match &job.work {
-        JobSpec::Seal(form) => (route::SEAL, seal_params(*form, &job.name)),
-        JobSpec::SealOwned(form, ImageOwnershipTerms { to, expires, leases_returnable, .. }) => {
-            let mut params = seal_params(*form, &job.name);
-            if !to.is_empty() {
-                let rights: Vec<String> = to.iter().map(|(user, views)| format!("{user}={views}")).collect();
-                params.push(("to", rights.join(",")));
+fn job_url(node_url: &str, job: &Job) -> Result<Url, NodeRequestError> {
+    let (path, params) = match &job.work {
+        JobSpec::Seal(encoding) => (route::SEAL, seal_params(*encoding, &job.name)),
+        JobSpec::SealOwned(encoding, ImageOwnershipTerms { to: recipients, expires, leases_returnable, .. }) => {
+            let mut params = seal_params(*encoding, &job.name);
+            if !recipients.is_empty() {
+                let quotas: Vec<String> = recipients.iter().map(|(user, views)| format!("{user}={views}")).collect();
+                params.push(("to", quotas.join(",")));
             }
             if let Some(UnixMillis(millis)) = expires {
                 params.push(("expires", millis.to_string()));
@@ -147,16 +148,16 @@ fn job_url(url: &str, job: &Job) -> Result<Url, NodeRequestError> {
             (route::LABEL, vec![("to", label.usernames.join(",")), ("quota", label.quota.to_string())])
         }
     };
-    Url::parse_with_params(&format!("{url}{route}"), params)
-        .map_err(|error| NodeRequestError::BadAnswer(format!("invalid URL {url}: {error}")))
+    Url::parse_with_params(&format!("{node_url}{path}"), params)
+        .map_err(|error| NodeRequestError::BadAnswer(format!("invalid URL {node_url}: {error}")))
 }
 
-fn seal_params(form: SealedImageEncoding, name: &str) -> Vec<(&'static str, String)> {
-    let form = match form {
+fn seal_params(encoding: SealedImageEncoding, name: &str) -> Vec<(&'static str, String)> {
+    let encoding_name = match encoding {
         SealedImageEncoding::Compact => "compact",
         SealedImageEncoding::Stored => "stored",
     };
-    vec![("form", form.to_owned()), ("name", name.to_owned())]
+    vec![("form", encoding_name.to_owned()), ("name", name.to_owned())]
 }
 
 /// Rejects user names that cannot be encoded. Label names are comma-separated, so a name containing a comma would be

@@ -22,36 +22,43 @@ use crate::node_runner::NodeRunnerError;
 /// A callback that moves the data directory's contents to `old-N`.
 type MoveAside<'a> = Box<dyn FnMut() -> Result<(), JoinError> + 'a>;
 
+/// Whether this process has locked the data directory.
+enum DirectoryLock<'a> {
+    /// The callback owns the lock.
+    Held(MoveAside<'a>),
+    Unavailable {
+        reason: String,
+    },
+}
+
 /// The contents of the data directory.
 pub struct ExistingData<'a> {
     /// The members whose data the directory holds.
     members: Vec<MemberId>,
-    /// Whether the contents may be moved aside.
-    pub(super) can_move: bool,
-    /// The callback, which owns the directory's lock, or the reason why the directory could not be locked.
-    move_aside: Result<MoveAside<'a>, String>,
+    pub(super) may_move_aside: bool,
+    lock: DirectoryLock<'a>,
 }
 
 impl<'a> ExistingData<'a> {
     /// A directory with the data of `members`, which stays locked until `move_aside` is dropped.
     pub fn locked(
         members: Vec<MemberId>,
-        can_move: bool,
+        may_move_aside: bool,
         move_aside: impl FnMut() -> Result<(), JoinError> + 'a,
     ) -> Self {
-        ExistingData { members, can_move, move_aside: Ok(Box::new(move_aside)) }
+        ExistingData { members, may_move_aside, lock: DirectoryLock::Held(Box::new(move_aside)) }
     }
 
     /// A directory that is in use or damaged. The command fails with `reason`, unless it finds a usage error first.
     pub fn unavailable(reason: String) -> Self {
-        ExistingData { members: Vec::new(), can_move: false, move_aside: Err(reason) }
+        ExistingData { members: Vec::new(), may_move_aside: false, lock: DirectoryLock::Unavailable { reason } }
     }
 
     /// Fails if the directory could not be locked.
     pub(super) fn require_lock(&self) -> Result<(), JoinError> {
-        match &self.move_aside {
-            Ok(_) => Ok(()),
-            Err(reason) => Err(JoinError::Unavailable(reason.clone())),
+        match &self.lock {
+            DirectoryLock::Held(_) => Ok(()),
+            DirectoryLock::Unavailable { reason } => Err(JoinError::Unavailable(reason.clone())),
         }
     }
 
@@ -66,8 +73,8 @@ impl<'a> ExistingData<'a> {
         let nodes =
             config.node_directories().map_err(|source| NodeRunnerError::File { path: config.data.clone(), source })?;
         let is_empty = nodes.is_empty() && !config.secrets_directory().exists();
-        if !is_empty && !self.can_move {
-            return Err(occupied(config));
+        if !is_empty && !self.may_move_aside {
+            return Err(other_cluster_error(config));
         }
         self.require_lock()
     }
@@ -79,17 +86,17 @@ impl<'a> ExistingData<'a> {
             .any(|member| self.members.contains(&MemberId { node: member.node, incarnation: member.incarnation }))
     }
 
-    /// Installs the secrets that `fill` writes. The previous contents are moved aside only after `fill` succeeds.
+    /// Installs a new secrets directory. The previous contents are moved aside only after `write_secrets` succeeds.
     pub(super) fn replace(
         &mut self,
         config: &ClusterConfig,
-        fill: impl FnOnce(&SecretDirectory) -> Result<(), SecretsError>,
+        write_secrets: impl FnOnce(&SecretDirectory) -> Result<(), SecretsError>,
     ) -> Result<(), JoinError> {
         shared_files::create_atomically(&config.secrets_directory(), |directory| {
-            fill(directory)?;
+            write_secrets(directory)?;
             self.require_lock()?;
-            if self.can_move
-                && let Ok(move_aside) = &mut self.move_aside
+            if self.may_move_aside
+                && let DirectoryLock::Held(move_aside) = &mut self.lock
             {
                 move_aside()?;
             }
@@ -99,7 +106,7 @@ impl<'a> ExistingData<'a> {
 }
 
 /// Returns the error for a data directory that belongs to another cluster.
-pub(super) fn occupied(config: &ClusterConfig) -> JoinError {
+pub(super) fn other_cluster_error(config: &ClusterConfig) -> JoinError {
     JoinError::Usage(format!(
         "{} belongs to another cluster; hint: stop its nodes and add --start-over, which keeps the old data, or run this \
          command in another directory",
@@ -151,12 +158,12 @@ pub(super) fn earlier_nodes(config: &ClusterConfig, code: &JoinCode) -> Vec<Conf
     nodes
 }
 
-/// Merges the cluster keys of the earlier nodes into the directory `new`, because they may be the only copies. The
+/// Merges the cluster keys of the earlier nodes into `destination`, because they may be the only copies. The
 /// latest of those nodes determines which keys are marked as retired.
 pub(super) fn copy_earlier_keys(
     config: &ClusterConfig,
     code: &JoinCode,
-    new: &SecretDirectory,
+    destination: &SecretDirectory,
 ) -> Result<(), SecretsError> {
     let names = [CLUSTER_KEY_FILE, OLD_KEYS_FILE];
     for path in earlier_secrets(config, code) {
@@ -165,7 +172,7 @@ pub(super) fn copy_earlier_keys(
             continue;
         }
         let contents = shared_files::read(&path, &names)?;
-        shared_files::write(new, &names, &contents)?;
+        shared_files::write(destination, &names, &contents)?;
     }
     Ok(())
 }

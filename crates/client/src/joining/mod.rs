@@ -4,6 +4,7 @@
 //! and the node's record together. [`finish_joining`] adds the running node to the membership. The second step does not
 //! need the join code, so it can resume whenever the node starts.
 
+mod admission;
 mod contact;
 mod existing_data;
 mod node;
@@ -17,8 +18,9 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError};
 use image_cloud_base::protocol::join::JoinCode;
 
+pub use self::admission::finish_joining;
 pub use self::existing_data::ExistingData;
-pub use self::node::{NodeLocation, finish_joining, prepare_first_node, prepare_node};
+pub use self::node::{NodeLocation, prepare_first_node, prepare_node};
 use crate::keystore::KeyStore;
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, ClientError, ClientSettings, Cluster, selection};
@@ -75,7 +77,8 @@ impl JoinError {
 pub async fn join_as_administrator(code: &JoinCode, store: &KeyStore) -> Result<ClusterConnectionDetails, JoinError> {
     let (cluster, _) = contact::contact(code).await?;
     // Redeeming the code without a node returns the secrets for an administrator's client.
-    let response = cluster.redeem(code, None).await?;
+    let joining_node = None;
+    let response = cluster.redeem(code, joining_node).await?;
     let identity = cluster.identity().await?;
     store.save_admin_files(identity.cluster_id, &response.secrets)?;
     store.remember_cluster(&cluster, &identity)?;

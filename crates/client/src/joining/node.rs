@@ -1,4 +1,4 @@
-//! Prepares the data directory of a new node, and makes the node a voter.
+//! Prepares the data directory of a new node. Once the node runs, `admission.rs` makes it a voter.
 //!
 //! The node's record, a [`JoinedNode`], holds its addresses and the stage that its join has reached. If the directory
 //! already has a record, repeating the command resumes that node: it keeps its ID, and only its addresses are updated.
@@ -7,7 +7,7 @@
 //! that address with `--address`.
 //!
 //! The stage is `Create`, `Add` or `Replace` until the node is a voter, and then `Done`. The directory's old contents
-//! may be moved aside (`can_move`), e.g. with `--start-over`. *Redeeming* a join code returns the cluster's secrets and
+//! may be moved aside, e.g. with `--start-over`. *Redeeming* a join code returns the cluster's secrets and
 //! members, and also assigns a node ID if the request describes a joining node.
 
 use std::collections::BTreeMap;
@@ -22,17 +22,13 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::join::{JoinCode, JoiningNode, RELEASE};
-use image_cloud_base::protocol::membership::{
-    MAX_MEMBERS, MemberAddresses, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
-};
+use image_cloud_base::protocol::membership::{MAX_MEMBERS, MemberAddresses, MemberStatus};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::JoinError;
 use super::contact::contact;
-use super::existing_data::{ExistingData, copy_earlier_keys, earlier_nodes, is_same_cluster, occupied};
-use super::{JoinError, connect};
-use crate::node_runner::SelectedCluster;
-use crate::{ClientSettings, Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
+use super::existing_data::{ExistingData, copy_earlier_keys, earlier_nodes, is_same_cluster};
 
 /// The HTTP port of the first node on a computer.
 const FIRST_PORT: u16 = 8001;
@@ -45,12 +41,6 @@ const UNKNOWN_NODE_ID: NodeId = NodeId(u16::MAX);
 
 /// Timeout for connecting to a member's port. It covers one lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Number of failed attempts after which [`finish_joining`] reports the error. The first few may precede the node's
-/// start, or collide with another join.
-const QUIET_ATTEMPTS: u32 = 15;
 
 /// Where a new node listens.
 #[derive(Clone, Copy, Debug)]
@@ -82,55 +72,55 @@ pub fn prepare_first_node(
     mut data: ExistingData<'_>,
 ) -> Result<JoinedNode, JoinError> {
     // Data that may be moved aside is replaced instead of resumed.
-    let existing = if data.can_move { None } else { JoinedNode::load(config)? };
+    let existing = if data.may_move_aside { None } else { JoinedNode::load(config)? };
     match existing {
-        Some(joined) if joined.stage == JoinStage::Create || can_repeat_create(config, &joined, location) => {
+        Some(record) if record.stage == JoinStage::Create || can_repeat_create(config, &record, location) => {
             data.require_lock()?;
             // `create` has no join code, and contacts no cluster.
             let detected_host = None;
             let code_addresses = &[];
-            return resume(config, joined, location, detected_host, code_addresses);
+            return resume(config, record, location, detected_host, code_addresses);
         }
-        Some(joined) => {
+        Some(record) => {
             return Err(JoinError::Usage(format!(
                 "{} already holds node {id} of a cluster; hint: start it with `cloud-node {id}`, and print a new join \
                  code with `cloud-node code`; hint: for a new cluster, add --start-over, which keeps the old data",
                 config.data.display(),
-                id = joined.id()
+                id = record.id()
             )));
         }
         None => data.require_empty_or_movable(config)?,
     }
 
-    let other_members = &[];
-    let (addresses, _sockets) = bind(config, location, other_members)?;
+    let members_to_avoid = &[];
+    let (addresses, _sockets) = bind(config, location, members_to_avoid)?;
     let node = configured_node(NodeId(1), addresses);
-    let joined = JoinedNode {
+    let record = JoinedNode {
         has_one_address: Some(location.is_explicit),
         stage: JoinStage::Create,
         preferred: node.clone(),
         nodes: vec![node],
     };
-    data.replace(config, |directory| joined.save(directory))?;
-    Ok(joined)
+    data.replace(config, |directory| record.save(directory))?;
+    Ok(record)
 }
 
 /// Whether the node has finished joining.
-fn is_voter(joined: &JoinedNode) -> bool {
-    joined.stage == JoinStage::Done
+pub(super) fn is_voter(record: &JoinedNode) -> bool {
+    record.stage == JoinStage::Done
 }
 
 /// Whether `create` may resume a node that is already a voter. It may while no other node has joined, or in order to
 /// set or clear node 1's `--address`.
-fn can_repeat_create(config: &ClusterConfig, joined: &JoinedNode, location: NodeLocation) -> bool {
-    if !is_voter(joined) {
+fn can_repeat_create(config: &ClusterConfig, record: &JoinedNode, location: NodeLocation) -> bool {
+    if !is_voter(record) {
         return false;
     }
-    let is_only_node = joined.nodes.len() == 1;
-    let was_explicit = joined.has_one_address == Some(true);
-    let changes_address = joined.id() == NodeId(1) && (location.is_explicit || was_explicit);
+    let is_only_node = record.nodes.len() == 1;
+    let was_explicit = record.has_one_address == Some(true);
+    let changes_address = record.id() == NodeId(1) && (location.is_explicit || was_explicit);
     let is_allowed = is_only_node || changes_address;
-    is_allowed && config.node_directory(joined.id()).exists()
+    is_allowed && config.node_directory(record.id()).exists()
 }
 
 /// Prepares a node for the cluster in `code`, as a new member or in place of a lost one. If the data directory already
@@ -148,16 +138,16 @@ pub async fn prepare_node(
     let existing = load_node_to_keep(config, code, replaces, &data).await?;
     match &existing {
         None => data.require_empty_or_movable(config)?,
-        Some(joined) if can_resume(config, joined, replaces)? => {
+        Some(record) if can_resume(config, record, replaces)? => {
             data.require_lock()?;
             // A voter skips contacting the cluster: it finds its peers by itself, and they may be waiting for it.
             let mut detected_host = None;
-            if !is_voter(joined)
+            if !is_voter(record)
                 && let Ok((_, host)) = contact(code).await
             {
                 detected_host = host;
             }
-            return resume(config, joined.clone(), location, detected_host, &code.nodes);
+            return resume(config, record.clone(), location, detected_host, &code.nodes);
         }
         // The node cannot be resumed, so it joins again below, in the same directory.
         Some(_) => data.require_lock()?,
@@ -165,6 +155,7 @@ pub async fn prepare_node(
 
     let (cluster, detected_host) = contact(code).await?;
     let location = location.corrected_by(detected_host);
+    // The code is redeemed twice. The first time only lists the members, whose ports the new node must avoid.
     let no_joining_node = None;
     let mut members = cluster.redeem(code, no_joining_node).await?.members;
     if replaces.is_none() {
@@ -174,7 +165,8 @@ pub async fn prepare_node(
     let peers: Vec<ConfiguredNode> = members.iter().filter_map(parse_member).collect();
     check_peer_ports(&peers).await?;
 
-    // The cluster connects to both sockets, to detect a firewall.
+    // The second time assigns the node ID. The sockets stay open, because the cluster connects to them to detect a
+    // firewall.
     let (addresses, _sockets) = bind(config, location, &peers)?;
     let joining = JoiningNode {
         release: RELEASE.to_owned(),
@@ -189,7 +181,7 @@ pub async fn prepare_node(
 
     let node = configured_node(id, addresses);
     let stage = if replaces.is_some() { JoinStage::Replace } else { JoinStage::Add };
-    let joined = JoinedNode {
+    let record = JoinedNode {
         stage,
         has_one_address: Some(location.is_explicit),
         preferred: node.clone(),
@@ -197,14 +189,14 @@ pub async fn prepare_node(
     };
     if existing.is_some() {
         let directory = SecretDirectory::open(&config.secrets_directory())?;
-        save_node(&directory, &response.secrets, &joined)?;
+        save_node(&directory, &response.secrets, &record)?;
     } else {
         data.replace(config, |directory| {
             copy_earlier_keys(config, code, directory)?;
-            save_node(directory, &response.secrets, &joined)
+            save_node(directory, &response.secrets, &record)
         })?;
     }
-    Ok(joined)
+    Ok(record)
 }
 
 /// Returns the record of the data directory's node, if that node belongs to the cluster of `code` and is to be kept.
@@ -219,24 +211,25 @@ async fn load_node_to_keep(
     if !is_same_cluster(&config.secrets_directory(), code) {
         return Ok(None);
     }
-    let Some(joined) = JoinedNode::load(config)? else { return Ok(None) };
-    if !data.can_move {
-        return Ok(Some(joined));
+    let Some(record) = JoinedNode::load(config)? else { return Ok(None) };
+    if !data.may_move_aside {
+        return Ok(Some(record));
     }
-    if is_voter(&joined) && replaces == Some(joined.id()) {
+    if is_voter(&record) && replaces == Some(record.id()) {
         return Ok(None);
     }
     match list_members(code).await {
-        Ok(members) if data.belongs_to_any(&members) => Ok(Some(joined)),
+        Ok(members) if data.belongs_to_any(&members) => Ok(Some(record)),
         Ok(_) => Ok(None),
         // Without a response, the node is kept: the cluster may need it for a quorum.
-        Err(_) => Ok(Some(joined)),
+        Err(_) => Ok(Some(record)),
     }
 }
 
 async fn list_members(code: &JoinCode) -> Result<Vec<MemberStatus>, JoinError> {
     let (cluster, _) = contact(code).await?;
-    Ok(cluster.redeem(code, None).await?.members)
+    let no_joining_node = None;
+    Ok(cluster.redeem(code, no_joining_node).await?.members)
 }
 
 /// Fails if one of `members` used to run in this data directory. The new node must then replace that member.
@@ -247,17 +240,17 @@ fn check_not_already_member(
     data: &ExistingData<'_>,
     members: &[MemberStatus],
 ) -> Result<(), JoinError> {
-    let earlier = if data.can_move { earlier_nodes(config, code) } else { Vec::new() };
+    let earlier = if data.may_move_aside { earlier_nodes(config, code) } else { Vec::new() };
     for member in members.iter().filter_map(parse_member) {
         let ran_here = match existing {
-            Some(joined) => joined.id() == member.id,
+            Some(record) => record.id() == member.id,
             // Check the address too, because another computer may have replaced an earlier node and taken its ID.
             None => earlier.contains(&member) && local_ip(&member.http).is_some(),
         };
         if ran_here {
             let id = member.id;
             let directory = config.data.display();
-            let option = if data.can_move { " --start-over" } else { "" };
+            let option = if data.may_move_aside { " --start-over" } else { "" };
             return Err(JoinError::Usage(format!(
                 "the data of node {id} is missing from {directory}; hint: run `cloud-node join --replace {id}{option}`"
             )));
@@ -276,24 +269,25 @@ fn local_ip(address: &HostAndPort) -> Option<IpAddr> {
 fn save_node(
     directory: &SecretDirectory,
     secrets: &BTreeMap<String, String>,
-    joined: &JoinedNode,
+    record: &JoinedNode,
 ) -> Result<(), SecretsError> {
     shared_files::write(directory, NODE_FILES, secrets)?;
-    joined.save(directory)
+    record.save(directory)
 }
 
-/// Whether `joined` can be resumed. A voter that has lost its data or is being replaced must join again instead.
-fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<NodeId>) -> Result<bool, JoinError> {
-    let data = config.data.display();
-    let id = joined.id();
-    let has_lost_data = is_voter(joined) && !config.node_directory(id).exists();
+/// Whether the node can be resumed. A voter that has lost its data or is being replaced must join again instead.
+fn can_resume(config: &ClusterConfig, record: &JoinedNode, replaces: Option<NodeId>) -> Result<bool, JoinError> {
+    let directory = config.data.display();
+    let id = record.id();
+    let has_lost_data = is_voter(record) && !config.node_directory(id).exists();
     match replaces {
         Some(other) if other != id => Err(JoinError::Usage(format!(
-            "{data} holds node {id}, not node {other}; hint: omit --replace, or run this command in another directory"
+            "{directory} holds node {id}, not node {other}; hint: omit --replace, or run this command in another \
+             directory"
         ))),
         None => Ok(!has_lost_data),
         // `--replace` names this node. That resumes an unfinished join, but makes a voter join again.
-        Some(_) => Ok(!is_voter(joined)),
+        Some(_) => Ok(!is_voter(record)),
     }
 }
 
@@ -301,34 +295,34 @@ fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<Node
 /// because the cluster may have moved.
 fn resume(
     config: &ClusterConfig,
-    mut joined: JoinedNode,
+    mut record: JoinedNode,
     location: NodeLocation,
     detected_host: Option<IpAddr>,
     code_addresses: &[HostAndPort],
 ) -> Result<JoinedNode, JoinError> {
-    let previous_host = local_ip(&joined.preferred.http);
+    let previous_host = local_ip(&record.preferred.http);
     let mut location = location.corrected_by(detected_host.or(previous_host));
     if location.port.is_none() {
-        location.port = Some(joined.preferred.http.port());
+        location.port = Some(record.preferred.http.port());
     }
     // Bind only to check that the ports are available. The sockets close immediately.
     let members_to_avoid = &[];
     let (addresses, _) = bind(config, location, members_to_avoid)?;
 
-    joined.has_one_address = Some(location.is_explicit);
-    joined.preferred = configured_node(joined.id(), addresses);
-    joined.nodes.retain(|node| node.id != joined.preferred.id);
-    joined.nodes.insert(0, joined.preferred.clone());
-    if !is_voter(&joined) {
+    record.has_one_address = Some(location.is_explicit);
+    record.preferred = configured_node(record.id(), addresses);
+    record.nodes.retain(|node| node.id != record.preferred.id);
+    record.nodes.insert(0, record.preferred.clone());
+    if !is_voter(&record) {
         for http in code_addresses {
-            let is_known = joined.nodes.iter().any(|node| node.http == *http);
+            let is_known = record.nodes.iter().any(|node| node.http == *http);
             if !is_known {
-                joined.nodes.push(ConfiguredNode { id: UNKNOWN_NODE_ID, http: http.clone(), peer: None });
+                record.nodes.push(ConfiguredNode { id: UNKNOWN_NODE_ID, http: http.clone(), peer: None });
             }
         }
     }
-    joined.save(&SecretDirectory::open(&config.secrets_directory())?)?;
-    Ok(joined)
+    record.save(&SecretDirectory::open(&config.secrets_directory())?)?;
+    Ok(record)
 }
 
 /// Listens on the new node's ports, avoiding those that are recorded for `members`.
@@ -381,7 +375,7 @@ fn bind_ports(
     Ok((addresses, sockets))
 }
 
-async fn accepts_connections(address: &HostAndPort) -> bool {
+pub(super) async fn accepts_connections(address: &HostAndPort) -> bool {
     timeout(PROBE_TIMEOUT, TcpStream::connect(address.to_string())).await.is_ok_and(|stream| stream.is_ok())
 }
 
@@ -410,74 +404,4 @@ fn parse_member(member: &MemberStatus) -> Option<ConfiguredNode> {
 
 fn configured_node(id: NodeId, addresses: MemberAddresses) -> ConfiguredNode {
     ConfiguredNode { id, http: addresses.http, peer: Some(addresses.peer) }
-}
-
-/// Asks the cluster to admit the node that is starting on this computer, until the node records that it is a voter.
-/// Returns the number of members. Calls `on_error` whenever the reason for the delay changes.
-///
-/// # Errors
-/// Fails if the node's record is unreadable, or another member is running with its ID.
-pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str)) -> Result<usize, JoinError> {
-    let mut failures = 0;
-    let mut reported = String::new();
-    loop {
-        let Some(joined) = JoinedNode::load(&selected.config)? else { return Err(occupied(&selected.config)) };
-        // A resumed node's record says `Done` before the node has started, so also wait until it listens.
-        if is_voter(&joined) && accepts_connections(&joined.current().http).await {
-            return Ok(joined.nodes.len());
-        }
-
-        let change = match joined.stage {
-            JoinStage::Done | JoinStage::Create => None,
-            JoinStage::Add => Some(MembershipChangeKind::Add),
-            JoinStage::Replace => Some(MembershipChangeKind::Replace),
-        };
-        if let Some(change) = change
-            && let Err(error) = request_admission(selected, change, joined.current()).await
-        {
-            if error.is_usage_error() {
-                return Err(error);
-            }
-            failures += 1;
-            if failures >= QUIET_ATTEMPTS && reported != error.to_string() {
-                reported = error.to_string();
-                on_error(&reported);
-            }
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Asks the other members to make `node` a voter, and waits for the change to complete.
-async fn request_admission(
-    selected: &SelectedCluster,
-    change: MembershipChangeKind,
-    node: &ConfiguredNode,
-) -> Result<(), JoinError> {
-    let request = MembershipChangeRequest {
-        change,
-        node: node.id,
-        address: Some(node.http.clone()),
-        peer_address: Some(node.peer_address()),
-        wait_ms: None,
-    };
-    let own_url = selected.config.url(node);
-    let mut settings = ClientSettings::clone(&connect(selected)?.shared.settings);
-    settings.request_deadline = request.catch_up_timeout() + MEMBERSHIP_CHANGE_TIMEOUT;
-    settings.nodes.retain(|other| other.url != own_url);
-    let cluster = Cluster::new(settings)?;
-
-    // The node that is being replaced may have returned, or another computer may have joined with this ID first.
-    for report in cluster.status().await {
-        let Ok(status) = &report.result else { continue };
-        let is_member_with_same_id = status.node == node.id && !status.is_outsider;
-        if is_member_with_same_id && report.address != own_url {
-            return Err(JoinError::Usage(format!(
-                "node {} is already running at {}; hint: run `cloud-node join --start-over`",
-                node.id, report.address
-            )));
-        }
-    }
-    cluster.change_members(&request).await?;
-    Ok(())
 }

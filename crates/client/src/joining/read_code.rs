@@ -38,7 +38,8 @@ pub async fn read_code(file: Option<&Path>, prompt: impl Fn(&str)) -> Result<Pas
 }
 
 fn read_code_file(path: &Path) -> Result<PastedCode, JoinError> {
-    if contains_code(&path.to_string_lossy()) {
+    let is_code_instead_of_path = contains_code(&path.to_string_lossy());
+    if is_code_instead_of_path {
         let message = "a code on the command line is visible to other users and saved in your shell history; hint: run \
                        the command without it, and paste the code at the prompt";
         return Err(JoinError::Usage(message.to_owned()));

@@ -36,55 +36,61 @@ impl KeyStore {
         cluster: ClusterId,
         files: &BTreeMap<String, String>,
     ) -> Result<(), SecretsError> {
-        shared_files::write(&self.0.child(&directory_name(cluster))?, CLIENT_FILES, files)
+        shared_files::write(&self.directory().child(&directory_name(cluster))?, CLIENT_FILES, files)
     }
 
     /// Returns the directory with the cluster's admin token, if this machine administers it.
     pub(crate) fn admin_directory(&self, cluster: ClusterId) -> Option<PathBuf> {
-        let directory = self.0.path(&directory_name(cluster));
+        let directory = self.directory().path(&directory_name(cluster));
         directory.join(ADMIN_TOKEN_FILE).exists().then_some(directory)
     }
 
     /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. If
     /// `urls` is not empty, only those addresses are tried. Blocks for up to two seconds per cluster.
     ///
-    /// If no node responds, falls back to the first cluster that the tried addresses identify unambiguously.
+    /// If no node responds, falls back to the first administered cluster whose record is the only one that lists any of
+    /// the tried addresses.
     pub fn find_administered(
         &self,
         clusters: &[ClusterConnectionDetails],
         urls: &[String],
     ) -> Option<AdministeredCluster> {
         let mut fallback = None;
-        for joined in clusters {
-            let Some(directory) = self.admin_directory(joined.cluster) else { continue };
-            let tried_urls = if urls.is_empty() { &joined.nodes } else { urls };
-            if let Some(nodes) = self.refresh(joined, tried_urls) {
+        for record in clusters {
+            let Some(directory) = self.admin_directory(record.cluster) else { continue };
+            let tried_urls = if urls.is_empty() { &record.nodes } else { urls };
+            if let Some(nodes) = self.refresh_member_urls(record, tried_urls) {
                 return Some(AdministeredCluster { nodes, directory });
             }
-            if fallback.is_none() && is_only_cluster_at(tried_urls, joined, clusters) {
-                fallback = Some(AdministeredCluster { nodes: joined.nodes.clone(), directory });
+            if fallback.is_none() && is_only_cluster_at(tried_urls, record, clusters) {
+                fallback = Some(AdministeredCluster { nodes: record.nodes.clone(), directory });
             }
         }
         fallback
     }
 
-    /// Asks the nodes at `urls` for the members' addresses, and records them.
-    pub(crate) fn refresh(&self, joined: &ClusterConnectionDetails, urls: &[String]) -> Option<Vec<String>> {
-        let (responding, identity) = query_identity(joined.authorities(), urls)?;
-        if identity.cluster_id != joined.cluster {
+    /// Asks the nodes at `urls` for the members' addresses, saves them in the cluster's record, and returns them.
+    /// Returns `None` if no node responds, or if the response comes from another cluster.
+    pub(crate) fn refresh_member_urls(
+        &self,
+        record: &ClusterConnectionDetails,
+        urls: &[String],
+    ) -> Option<Vec<String>> {
+        let (responding_url, identity) = query_identity(record.authorities(), urls)?;
+        if identity.cluster_id != record.cluster {
             return None;
         }
 
-        let mut updated = joined.clone();
+        let mut updated = record.clone();
         updated.nodes = identity.nodes;
         // Keep the address that responded. The membership lacks it if the node has just moved or is behind a proxy.
-        if !updated.nodes.contains(&responding) {
-            updated.nodes.push(responding);
+        if !updated.nodes.contains(&responding_url) {
+            updated.nodes.push(responding_url);
         }
         updated.nodes.retain(|url| url.starts_with("https:"));
         updated.nodes.sort();
         updated.nodes.dedup();
-        if updated != *joined
+        if updated != *record
             && let Err(error) = self.save_cluster(&updated)
         {
             log::warn!("cannot save the cluster's addresses: {error}");

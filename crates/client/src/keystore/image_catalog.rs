@@ -14,8 +14,8 @@ use super::{KeyStore, UserIdentity};
 
 /// The subdirectory of the user's key directory that holds the catalog.
 const CATALOG_DIRECTORY: &str = "pictures";
-/// The subdirectory for retired entries: images that have left their share link. Commands no longer see them, but their
-/// headers may be needed to repeat a revocation.
+/// The subdirectory for retired entries: images that were removed from their share link. Commands no longer see them,
+/// but their headers may be needed to repeat a revocation.
 const RETIRED_DIRECTORY: &str = "retired";
 
 /// The record of an image that was sealed on this machine.
@@ -94,9 +94,9 @@ impl UserIdentity {
 
     /// Hides an image's entry from commands. The entry is not deleted, because restoring a backup undoes a revocation
     /// and revoking again may require the header.
-    pub(crate) fn retire_record(&self, image: ImageId) -> Result<(), SecretsError> {
-        let Some(record) = self.catalog_entry(image)? else { return Ok(()) };
-        self.save_retired_record(&record)?;
+    pub(crate) fn retire_catalog_entry(&self, image: ImageId) -> Result<(), SecretsError> {
+        let Some(entry) = self.catalog_entry(image)? else { return Ok(()) };
+        self.save_retired_entry(&entry)?;
         self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())
     }
 
@@ -111,9 +111,9 @@ impl UserIdentity {
         None
     }
 
-    pub(crate) fn save_retired_record(&self, record: &CatalogEntry) -> Result<(), SecretsError> {
-        let json = encode_entry(record.clone());
-        self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &json)
+    pub(crate) fn save_retired_entry(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
+        let json = encode_entry(entry.clone());
+        self.directory.child(RETIRED_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
 
     /// Returns all of the user's catalog entries.
@@ -141,9 +141,10 @@ impl KeyStore {
     /// Returns the catalog entries of all local users whose image ID starts with `prefix`.
     pub fn catalog_entries(&self, prefix: &str) -> Result<Vec<CatalogEntry>, SecretsError> {
         let mut entries = Vec::new();
-        for cluster in subdirectories(&self.0)? {
-            for user in subdirectories(&cluster)? {
-                entries.extend(read_entries_with_prefix(prefix, &user)?.all()?);
+        for cluster_directory in subdirectories(self.directory())? {
+            for user_directory in subdirectories(&cluster_directory)? {
+                let user_entries = read_entries_with_prefix(prefix, &user_directory)?.all()?;
+                entries.extend(user_entries);
             }
         }
         Ok(entries)

@@ -21,7 +21,8 @@ const FILE_SUFFIX: &str = ".json";
 /// Checks that all records point to the same servers: each must share an address with the first.
 ///
 /// Several records can have the same address if a server was reinstalled, or if two networks use the same private
-/// addresses. They may thus describe different clusters, so the caller must trust the CA of only one record.
+/// addresses. Records that pass this check may thus still describe different clusters, so the caller must trust the CA
+/// of only one of them.
 ///
 /// # Errors
 /// Returns all records if one of them shares no address with the first.
@@ -38,7 +39,7 @@ impl KeyStore {
     /// Returns the clusters that this machine has joined.
     pub fn clusters(&self) -> Result<Vec<ClusterConnectionDetails>, SecretsError> {
         let mut clusters = Vec::new();
-        for name in self.0.names()? {
+        for name in self.directory().names()? {
             if is_record_name(&name) {
                 clusters.push(self.read_cluster(&name)?);
             }
@@ -50,21 +51,21 @@ impl KeyStore {
     /// Returns the connection details for `cluster`, if this machine has joined it.
     pub fn find_cluster(&self, cluster: ClusterId) -> Result<Option<ClusterConnectionDetails>, SecretsError> {
         let name = record_name(cluster);
-        if !self.0.names()?.contains(&name) {
+        if !self.directory().names()?.contains(&name) {
             return Ok(None);
         }
-        let joined = self.read_cluster(&name)?;
+        let record = self.read_cluster(&name)?;
         // The file name holds only a prefix of the cluster ID, so compare the whole ID.
-        if joined.cluster != cluster || joined.nodes.is_empty() {
+        if record.cluster != cluster || record.nodes.is_empty() {
             return Ok(None);
         }
-        Ok(Some(joined))
+        Ok(Some(record))
     }
 
     /// Returns when `cluster` was last joined with an invitation, in Unix milliseconds. Earlier releases did not record
     /// that time, so this falls back to when the last user was added, or else to 0.
     pub(crate) fn invited_at(&self, cluster: ClusterId) -> u64 {
-        let text = std::fs::read_to_string(self.0.path(&invited_at_name(cluster))).unwrap_or_default();
+        let text = std::fs::read_to_string(self.directory().path(&invitation_time_file(cluster))).unwrap_or_default();
         match text.trim().parse() {
             Ok(unix_ms) => unix_ms,
             Err(_) => self.last_user_added_at(cluster).unwrap_or(0),
@@ -73,7 +74,7 @@ impl KeyStore {
 
     /// Returns the modification time of the directory that holds the cluster's users, in Unix milliseconds.
     fn last_user_added_at(&self, cluster: ClusterId) -> Option<u64> {
-        let directory = self.0.path(&KeyStore::cluster_dir_name(cluster));
+        let directory = self.directory().path(&KeyStore::cluster_dir_name(cluster));
         let modified = directory.metadata().ok()?.modified().ok()?;
         let since_epoch = modified.duration_since(UNIX_EPOCH).ok()?;
         Some(since_epoch.as_millis() as u64)
@@ -81,22 +82,25 @@ impl KeyStore {
 
     /// Records `cluster` as the one most recently joined with an invitation, even if the clock has been set back.
     pub(crate) fn record_invitation(&self, cluster: ClusterId) -> Result<(), SecretsError> {
-        let _lock = self.0.lock()?;
-        let mut latest = 0;
-        for recorded in self.clusters().unwrap_or_default().iter().map(|joined| joined.cluster) {
+        let _lock = self.directory().lock()?;
+        let mut latest_invited_at = 0;
+        for record in self.clusters().unwrap_or_default() {
+            let file_name = invitation_time_file(record.cluster);
             // A cluster without a recorded time is dated by its directory's modification time. Save that time now,
             // because adding a user later would make that cluster look like the most recent one.
-            if recorded != cluster && !self.0.has(&invited_at_name(recorded)) {
-                self.0.write(&invited_at_name(recorded), &self.invited_at(recorded).to_string())?;
+            if record.cluster != cluster && !self.directory().has(&file_name) {
+                let modified_at = self.invited_at(record.cluster);
+                self.directory().write(&file_name, &modified_at.to_string())?;
             }
-            latest = latest.max(self.invited_at(recorded));
+            latest_invited_at = latest_invited_at.max(self.invited_at(record.cluster));
         }
-        let invited_at = unix_millis().max(latest.saturating_add(1));
-        self.0.write(&invited_at_name(cluster), &invited_at.to_string())
+        let after_all_others = latest_invited_at.saturating_add(1);
+        let invited_at = unix_millis().max(after_all_others);
+        self.directory().write(&invitation_time_file(cluster), &invited_at.to_string())
     }
 
     fn read_cluster(&self, name: &str) -> Result<ClusterConnectionDetails, SecretsError> {
-        let path = self.0.path(name);
+        let path = self.directory().path(name);
         serde_json::from_str(&read_secret(&path)?).map_err(|_| damaged(&path, "cluster record"))
     }
 
@@ -104,6 +108,7 @@ impl KeyStore {
     pub fn remember_cluster(&self, cluster: &Cluster, identity: &ClusterIdentityResponse) -> Result<(), SecretsError> {
         let settings = &cluster.shared.settings;
         let has_tls = |url: &String| url.starts_with("https:");
+        // The leader hint is the URL of the leader, or of the node that served the last call.
         let Some(responding_url) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
         let advertised_urls: Vec<String> = identity.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
         let nodes = if advertised_urls.contains(&responding_url) {
@@ -129,14 +134,14 @@ impl KeyStore {
     }
 
     /// Durably saves a cluster's connection details.
-    pub(crate) fn save_cluster(&self, joined: &ClusterConnectionDetails) -> Result<(), SecretsError> {
-        let json = serde_json::to_string(joined).expect("cluster record should serialize to JSON");
-        let _lock = self.0.lock()?;
-        self.0.write(&record_name(joined.cluster), &json)
+    pub(crate) fn save_cluster(&self, record: &ClusterConnectionDetails) -> Result<(), SecretsError> {
+        let json = serde_json::to_string(record).expect("cluster record should serialize to JSON");
+        let _lock = self.directory().lock()?;
+        self.directory().write(&record_name(record.cluster), &json)
     }
 }
 
-fn invited_at_name(cluster: ClusterId) -> String {
+fn invitation_time_file(cluster: ClusterId) -> String {
     format!("{}.invited", KeyStore::cluster_dir_name(cluster))
 }
 

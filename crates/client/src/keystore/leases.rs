@@ -114,10 +114,11 @@ impl<'a> ViewLeaseStore<'a> {
         use_key: impl FnOnce(&ViewKey) -> Result<T, E>,
     ) -> Result<(T, u64), E> {
         let _lock = self.directory.lock().map_err(ViewLeaseError::Store)?;
-        self.check_keys()?;
+        self.require_current_keys()?;
         let mut stored = self.read(image)?.ok_or(ViewLeaseError::None)?;
         let index = lease_to_spend(&stored.leases, now)?;
-        let output = use_key(&stored.released)?;
+        let view_key = &stored.released;
+        let output = use_key(view_key)?;
         stored.leases[index].left -= 1;
         self.write(image, &stored)?;
         Ok((output, stored.views_left(now)))
@@ -185,11 +186,12 @@ impl<'a> ViewLeaseStore<'a> {
 
     /// Reseals all leases to the user's new key. Returns the store's file lock, which prevents other processes from
     /// writing a lease under the old key.
-    pub(super) fn lock_and_reseal(&self, recipient_key: &PublicKey) -> Result<File, ViewLeaseError> {
+    pub(super) fn lock_and_reseal(&self, encryption_key: &PublicKey) -> Result<File, ViewLeaseError> {
         let lock = self.directory.lock()?;
-        for image in self.directory.names()?.iter().filter_map(|name| name.parse().ok()) {
+        for name in self.directory.names()? {
+            let Ok(image) = name.parse::<ImageId>() else { continue };
             match self.read(image) {
-                Ok(Some(stored)) => self.write_sealed_to(image, &stored, recipient_key)?,
+                Ok(Some(stored)) => self.write_sealed_to(image, &stored, encryption_key)?,
                 Ok(None) => {}
                 // An unreadable lease is already unusable and must not block the rotation of compromised keys.
                 Err(error @ ViewLeaseError::Unreadable { .. }) => log::warn!("{error}"),
@@ -222,7 +224,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Fails if another process has replaced the user's keys.
-    fn check_keys(&self) -> Result<(), ViewLeaseError> {
+    fn require_current_keys(&self) -> Result<(), ViewLeaseError> {
         if self.identity.is_current()? {
             return Ok(());
         }
@@ -230,7 +232,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     fn write(&self, image: ImageId, stored: &StoredViewLeases) -> Result<(), ViewLeaseError> {
-        self.check_keys()?;
+        self.require_current_keys()?;
         let encryption_key = self.identity.signer().keys().agreement;
         self.write_sealed_to(image, stored, &encryption_key)
     }
@@ -239,23 +241,24 @@ impl<'a> ViewLeaseStore<'a> {
         &self,
         image: ImageId,
         stored: &StoredViewLeases,
-        recipient_key: &PublicKey,
+        encryption_key: &PublicKey,
     ) -> Result<(), ViewLeaseError> {
         let unreadable = || ViewLeaseError::Unreadable { image };
         let plaintext = zeroize::Zeroizing::new(codec::encode(stored).map_err(|_| unreadable())?);
-        let sealed = seal(&plaintext, recipient_key, &self.seal_context(image)).ok_or_else(unreadable)?;
+        let sealed = seal(&plaintext, encryption_key, &self.seal_context(image)).ok_or_else(unreadable)?;
         Ok(self.directory.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))?)
     }
 }
 
 /// Returns the index of the earliest-expiring valid lease that has views left.
 fn lease_to_spend(leases: &[OfflineViewLease], now: UnixMillis) -> Result<usize, ViewLeaseError> {
-    let non_empty = || leases.iter().enumerate().filter(|(_, lease)| lease.left > 0);
-    let valid = non_empty().filter(|(_, lease)| lease.until > now).min_by_key(|(_, lease)| lease.until);
-    if let Some((index, _)) = valid {
+    let with_views_left = || leases.iter().enumerate().filter(|(_, lease)| lease.left > 0);
+    let unexpired = with_views_left().filter(|(_, lease)| lease.until > now);
+    let next_to_expire = unexpired.min_by_key(|(_, lease)| lease.until);
+    if let Some((index, _)) = next_to_expire {
         return Ok(index);
     }
-    match non_empty().map(|(_, lease)| lease.until).max() {
+    match with_views_left().map(|(_, lease)| lease.until).max() {
         Some(expired_at) => Err(ViewLeaseError::Expired { until: expired_at }),
         None => Err(ViewLeaseError::Spent),
     }

@@ -5,6 +5,9 @@
 //! New keys are written under a temporary name (`registering.toml`, `rotating.toml`) before they are sent to the
 //! cluster, and renamed once the cluster has accepted them. A crash therefore never leaves a user without keys. If two
 //! sets of keys exist, the cluster determines which is current.
+//!
+//! A *rotation* gives a user new keys. Those keys are *pending* until the rotation finishes, and the old ones are then
+//! kept as *replaced* keys.
 
 mod administered_clusters;
 mod image_catalog;
@@ -66,7 +69,7 @@ pub struct UserIdentity {
     signer: UserRequestSigner,
     passphrase: Option<Passphrase>,
     /// The new private keys of a pending rotation.
-    next: Option<UserPrivateKeys>,
+    pending_keys: Option<UserPrivateKeys>,
     /// Replaced keys, newest first. They unseal older data, and become current again if the cluster is restored from an
     /// older backup. Loaded lazily because passphrase key derivation is slow.
     replaced: OnceLock<Vec<UserPrivateKeys>>,
@@ -96,7 +99,8 @@ impl KeyStore {
 
     fn user_directory(&self, cluster: ClusterId, name: &str) -> Result<SecretDirectory, SecretsError> {
         let parent = self.0.child(&KeyStore::cluster_dir_name(cluster))?;
-        if safe_stem(name) == name {
+        let is_safe_file_name = safe_stem(name) == name;
+        if is_safe_file_name {
             return parent.child(name);
         }
         // Names such as `..`, `bob.` and `aux` are not usable file names on every system, so they are escaped. Earlier
@@ -113,11 +117,11 @@ impl KeyStore {
     /// # Errors
     /// Fails if the store cannot be read or is accessible to other accounts.
     pub fn names(&self, cluster: ClusterId) -> Result<Vec<String>, SecretsError> {
-        let name = KeyStore::cluster_dir_name(cluster);
-        if !self.0.has(&name) {
+        let directory_name = KeyStore::cluster_dir_name(cluster);
+        if !self.0.has(&directory_name) {
             return Ok(Vec::new());
         }
-        let directory = self.0.child(&name)?;
+        let directory = self.0.child(&directory_name)?;
         let mut names = Vec::new();
         for entry in directory.names()? {
             let path = directory.path(&entry).join(IDENTITY_FILE);
@@ -169,15 +173,17 @@ impl KeyStore {
                 && !file.is_encrypted()
             {
                 // The first attempt had no passphrase, so encrypt its keys now.
-                file = UserIdentityFile::new(cluster, file.user, name, &*file.secret(None)?, Some(passphrase))?;
+                let old_passphrase = None;
+                file =
+                    UserIdentityFile::new(cluster, file.user, name, &*file.secret(old_passphrase)?, Some(passphrase))?;
                 directory.write(REGISTERING_FILE, &file.text())?;
             }
             return UserIdentity::unlock(directory, file, prompt);
         }
-        let bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
-        let secret = UserPrivateKeys::from_bytes(&bytes);
+        let key_bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
+        let secret = UserPrivateKeys::from_bytes(&key_bytes);
         let user = secret.public().user();
-        let file = UserIdentityFile::new(cluster, user, name, &bytes, passphrase)?;
+        let file = UserIdentityFile::new(cluster, user, name, &key_bytes, passphrase)?;
         directory.write(REGISTERING_FILE, &file.text())?;
         let signer = UserRequestSigner::new(cluster, user, secret);
         Ok(UserIdentity {
@@ -185,7 +191,7 @@ impl KeyStore {
             file,
             signer,
             passphrase: passphrase.cloned(),
-            next: None,
+            pending_keys: None,
             replaced: OnceLock::new(),
         })
     }
@@ -204,8 +210,8 @@ impl KeyStore {
         if directory.has(IDENTITY_FILE) {
             return Err(SecretsError::KeysExist { path: directory.path(IDENTITY_FILE) });
         }
-        if let Some(joined) = file.joined.take() {
-            self.save_cluster(&joined)?;
+        if let Some(connection_details) = file.joined.take() {
+            self.save_cluster(&connection_details)?;
         }
         directory.write(IDENTITY_FILE, &file.text())?;
         Ok(file)
@@ -220,14 +226,14 @@ impl UserIdentity {
         prompt: PassphrasePrompt<'_>,
     ) -> Result<UserIdentity, SecretsError> {
         let passphrase = if file.is_encrypted() { Some(prompt(&file.name)?) } else { None };
-        let next_secret = if directory.has(ROTATING_FILE) {
+        let pending_keys = if directory.has(ROTATING_FILE) {
             Some(read_keys(&directory.path(ROTATING_FILE), passphrase.as_ref())?)
         } else {
             None
         };
-        let current = decrypt_keys(&file, passphrase.as_ref())?;
-        let signer = UserRequestSigner::new(file.cluster, file.user, current);
-        Ok(UserIdentity { directory, file, signer, passphrase, next: next_secret, replaced: OnceLock::new() })
+        let current_keys = decrypt_keys(&file, passphrase.as_ref())?;
+        let signer = UserRequestSigner::new(file.cluster, file.user, current_keys);
+        Ok(UserIdentity { directory, file, signer, passphrase, pending_keys, replaced: OnceLock::new() })
     }
 
     pub fn signer(&self) -> &UserRequestSigner {
@@ -250,12 +256,12 @@ impl UserIdentity {
 
     /// The new public keys of a pending rotation.
     pub fn next(&self) -> Option<UserPublicKeys> {
-        self.next.as_ref().map(UserPrivateKeys::public)
+        self.pending_keys.as_ref().map(UserPrivateKeys::public)
     }
 
     /// A signer that uses the new keys of a pending rotation.
     pub fn next_signer(&self) -> Option<UserRequestSigner> {
-        Some(UserRequestSigner::new(self.signer.cluster, self.signer.user, self.next.clone()?))
+        Some(UserRequestSigner::new(self.signer.cluster, self.signer.user, self.pending_keys.clone()?))
     }
 
     /// Returns the file names in a subdirectory, without creating it.
@@ -271,8 +277,8 @@ impl UserIdentity {
     /// Returns every key that the user's data may be sealed to: current, pending and replaced.
     pub fn secrets(&self) -> impl Iterator<Item = &UserPrivateKeys> {
         // The replaced keys are slow to load, so load them only if the iteration reaches them.
-        let previous = iter::once_with(|| self.replaced()).flatten();
-        iter::once(self.signer.secret()).chain(&self.next).chain(previous)
+        let replaced_keys = iter::once_with(|| self.replaced()).flatten();
+        iter::once(self.signer.secret()).chain(&self.pending_keys).chain(replaced_keys)
     }
 
     /// Returns the file names of the replaced keys, newest first.
@@ -317,8 +323,8 @@ impl UserIdentity {
         if user != self.user() {
             let cluster = self.signer.cluster;
             let secret = self.signer.secret().clone();
-            let bytes = zeroize::Zeroizing::new(secret.to_bytes());
-            self.file = UserIdentityFile::new(cluster, user, &self.file.name, &bytes, self.passphrase.as_ref())?;
+            let key_bytes = zeroize::Zeroizing::new(secret.to_bytes());
+            self.file = UserIdentityFile::new(cluster, user, &self.file.name, &key_bytes, self.passphrase.as_ref())?;
             self.directory.write(REGISTERING_FILE, &self.file.text())?;
             self.signer = UserRequestSigner::new(cluster, user, secret);
         }
@@ -340,13 +346,13 @@ impl UserIdentity {
         if self.directory.has(ROTATING_FILE) {
             return Err(SecretsError::KeysExist { path: self.directory.path(ROTATING_FILE) });
         }
-        let bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
+        let key_bytes = zeroize::Zeroizing::new(random_bytes::<SECRET_BYTES>()?);
         let UserIdentityFile { cluster, user, name, .. } = &self.file;
-        let file = UserIdentityFile::new(*cluster, *user, name, &bytes, self.passphrase.as_ref())?;
+        let file = UserIdentityFile::new(*cluster, *user, name, &key_bytes, self.passphrase.as_ref())?;
         self.directory.write(ROTATING_FILE, &file.text())?;
-        let next_secret = UserPrivateKeys::from_bytes(&bytes);
-        let public_keys = next_secret.public();
-        self.next = Some(next_secret);
+        let pending_keys = UserPrivateKeys::from_bytes(&key_bytes);
+        let public_keys = pending_keys.public();
+        self.pending_keys = Some(pending_keys);
         Ok(public_keys)
     }
 
@@ -356,7 +362,7 @@ impl UserIdentity {
     /// # Errors
     /// Fails on an I/O error or if a lease cannot be read.
     pub fn finish_rotation(&mut self) -> Result<(), ViewLeaseError> {
-        let Some(next_secret) = self.next.clone() else { return Ok(()) };
+        let Some(pending_keys) = self.pending_keys.clone() else { return Ok(()) };
         let _lock = self.directory.lock()?;
         // Another process may have finished this rotation and started the next one.
         let replaced_error = || ViewLeaseError::KeysReplaced { name: self.file.name.clone() };
@@ -364,22 +370,22 @@ impl UserIdentity {
             return Err(replaced_error());
         }
         let file = read_identity_file(&self.directory.path(ROTATING_FILE))?;
-        if decrypt_keys(&file, self.passphrase.as_ref())? != next_secret {
+        if decrypt_keys(&file, self.passphrase.as_ref())? != pending_keys {
             return Err(replaced_error());
         }
 
         // Reseal the leases to the new keys. The leases stay locked until those keys are current.
         let leases = ViewLeaseStore::open(self)?;
-        let encryption_key = next_secret.public().agreement;
+        let encryption_key = pending_keys.public().agreement;
         let _lease_lock = leases.lock_and_reseal(&encryption_key)?;
 
         // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
         let replaced_name = format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis());
         self.directory.write(&replaced_name, &self.file.text())?;
         self.directory.rename(ROTATING_FILE, IDENTITY_FILE)?;
-        self.signer = UserRequestSigner::new(file.cluster, file.user, next_secret);
+        self.signer = UserRequestSigner::new(file.cluster, file.user, pending_keys);
         self.file = file;
-        self.next = None;
+        self.pending_keys = None;
         self.replaced = OnceLock::new();
         Ok(())
     }
@@ -400,8 +406,8 @@ fn read_keys(path: &Path, passphrase: Option<&Passphrase>) -> Result<UserPrivate
 }
 
 fn decrypt_keys(file: &UserIdentityFile, passphrase: Option<&Passphrase>) -> Result<UserPrivateKeys, SecretsError> {
-    let bytes = file.secret(passphrase)?;
-    Ok(UserPrivateKeys::from_bytes(&bytes))
+    let key_bytes = file.secret(passphrase)?;
+    Ok(UserPrivateKeys::from_bytes(&key_bytes))
 }
 
 fn read_identity_file(path: &Path) -> Result<UserIdentityFile, SecretsError> {

@@ -17,7 +17,7 @@ use super::records::{Records, read_record};
 const NOTES_DIRECTORY: &str = "permissions";
 
 impl UserIdentity {
-    /// Durably notes the counters that a user or a share link has after the owner's latest change.
+    /// Durably notes the view balance that a user or a share link has after the owner's latest change.
     pub(crate) fn note_permission(
         &self,
         image: ImageId,

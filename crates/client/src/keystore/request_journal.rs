@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::UserIdentity;
 
+const JOURNAL_DIRECTORY: &str = "journal";
+
 /// The maximum number of bytes read from an entry.
 const MAX_ENTRY_BYTES: u64 = 4096;
 
@@ -51,7 +53,7 @@ impl RequestJournalEntry {
         action: ImageRightsAction,
         new_id: RequestId,
     ) -> Result<RequestJournalEntry, SecretsError> {
-        let directory = identity.directory.child("journal")?;
+        let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
         let name = entry_name(image, action);
         let mut file = directory.open_locked(&name)?;
         // A new attempt makes the request pending again, so clear any earlier denial.
@@ -60,25 +62,35 @@ impl RequestJournalEntry {
             directory.remove(&marker)?;
         }
         let io_error = |source| SecretsError::Unusable { path: directory.path(&name), source };
-        // Entries are written before the request is sent, so a torn entry was never used and can be overwritten.
-        if let Some(RequestJournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
-            return Ok(RequestJournalEntry { directory, name, id, action, is_repeated: true, file });
+        if let Some(pending) = read_record(&mut file).map_err(io_error)? {
+            return Ok(RequestJournalEntry {
+                directory,
+                name,
+                id: pending.id,
+                action: pending.action,
+                is_repeated: true,
+                file,
+            });
         }
+        // The file is new, or a crash left it partly written. A request is sent only after its entry is complete, so a
+        // partial entry was never used and can be overwritten.
         write_record(&mut file, &RequestJournalRecord { id: new_id, action }).map_err(io_error)?;
         Ok(RequestJournalEntry { directory, name, id: new_id, action, is_repeated: false, file })
     }
 
     /// Whether a view of `image` was requested and not denied, but the image has not been displayed or saved yet.
     pub fn has_pending_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
-        let directory = identity.directory.child("journal")?;
-        let name = image.to_string();
+        let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
+        let name = entry_name(image, ImageRightsAction::View);
         let has_entry = std::fs::metadata(directory.path(&name)).is_ok_and(|metadata| metadata.len() > 0);
         Ok(has_entry && !directory.has(&denial_marker(&name)))
     }
 
     /// Whether the last request for a view of `image` was denied.
     pub(crate) fn has_denied_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
-        Ok(identity.directory.child("journal")?.has(&denial_marker(&image.to_string())))
+        let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
+        let name = entry_name(image, ImageRightsAction::View);
+        Ok(directory.has(&denial_marker(&name)))
     }
 
     /// Records that the view was denied, and keeps its ID for the next attempt.
@@ -93,10 +105,11 @@ impl RequestJournalEntry {
         action: ImageRightsAction,
         id: RequestId,
     ) -> Result<(), SecretsError> {
-        let path = identity.directory.child("journal")?.path(&entry_name(image, action));
+        let path = identity.directory.child(JOURNAL_DIRECTORY)?.path(&entry_name(image, action));
         // Check without the lock first, because `acquire` would create an entry if there is none.
-        let record = File::open(path).and_then(|mut file| read_record(&mut file));
-        if !matches!(record, Ok(Some(record)) if record.id == id) {
+        let read_result = File::open(path).and_then(|mut file| read_record(&mut file));
+        let Ok(Some(pending)) = read_result else { return Ok(()) };
+        if pending.id != id {
             return Ok(());
         }
         // Another process may have replaced the entry before it was locked.
@@ -134,7 +147,7 @@ fn write_record(file: &mut File, record: &RequestJournalRecord) -> std::io::Resu
     sync_file(file)
 }
 
-/// Returns `None` if the file is empty or the record is torn.
+/// Returns `None` if the file is empty or the record is only partly written.
 fn read_record(file: &mut File) -> std::io::Result<Option<RequestJournalRecord>> {
     let mut bytes = Vec::new();
     file.take(MAX_ENTRY_BYTES).read_to_end(&mut bytes)?;

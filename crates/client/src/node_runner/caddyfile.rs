@@ -37,7 +37,7 @@ pub fn caddyfile_path(config: &ClusterConfig) -> PathBuf {
 pub fn update_caddyfile(config: &ClusterConfig, address: &LinkAddress) -> Result<CaddyfileUpdate, NodeRunnerError> {
     let path = caddyfile_path(config);
     let body = render(config, address);
-    let header = header(&body);
+    let header = checksum_header(&body);
     let text = format!("{header}\n{body}");
     let existing = match fs::read(&path) {
         Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
@@ -55,35 +55,36 @@ pub fn update_caddyfile(config: &ClusterConfig, address: &LinkAddress) -> Result
         return Ok(CaddyfileUpdate::Written);
     }
 
-    let beside = path.with_extension("new");
-    if fs::read_to_string(&beside).is_ok_and(|existing| existing.contains(&header)) {
+    // Leave the user's file alone, and write the update next to it.
+    let update_path = path.with_extension("new");
+    if fs::read_to_string(&update_path).is_ok_and(|earlier_update| earlier_update.contains(&header)) {
         return Ok(CaddyfileUpdate::Unchanged);
     }
-    write_file(&beside, &text)?;
-    Ok(CaddyfileUpdate::WrittenBeside(beside))
+    write_file(&update_path, &text)?;
+    Ok(CaddyfileUpdate::WrittenBeside(update_path))
 }
 
-fn header(body: &str) -> String {
+fn checksum_header(body: &str) -> String {
     let hash = blake3::hash(body.as_bytes()).to_hex();
     format!("# Written by `cloud-node up`, which updates this file until you edit it. Checksum: {}", &hash[..16])
 }
 
 fn is_unedited(text: &str) -> bool {
-    text.split_once('\n').is_some_and(|(first_line, body)| first_line == header(body))
+    text.split_once('\n').is_some_and(|(first_line, body)| first_line == checksum_header(body))
 }
 
 fn render(config: &ClusterConfig, address: &LinkAddress) -> String {
     let upstreams: Vec<String> = config.nodes.iter().filter_map(|node| upstream_address(config, node)).collect();
     // If the address has a path, redirect `/path` to `/path/`, because the share page uses relative URLs. Requests
     // outside the path get a 404.
-    let handle = match address.path() {
+    let routing_directives = match address.path() {
         "" => "handle".to_owned(),
         path => format!("redir {path} {path}/ 308\n\thandle {{\n\t\trespond 404\n\t}}\n\thandle_path {path}/*"),
     };
     TEMPLATE
         .replace("@ADDRESS@", &address.to_string())
         .replace("@ORIGIN@", &address.origin())
-        .replace("@HANDLE@", &handle)
+        .replace("@HANDLE@", &routing_directives)
         .replace("@UPSTREAMS@", &upstreams.join(" "))
 }
 

@@ -45,7 +45,9 @@ impl CombinedNodeLog {
         thread::Builder::new().name(format!("log-{node}")).spawn(move || {
             let mut output = BufReader::new(output);
             let mut line = Vec::new();
-            while let Ok(bytes_read) = output.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
+            loop {
+                let mut bounded_output = output.by_ref().take(MAX_LINE_BYTES);
+                let Ok(bytes_read) = bounded_output.read_until(b'\n', &mut line) else { break };
                 if bytes_read == 0 {
                     break;
                 }
@@ -93,7 +95,7 @@ impl CombinedNodeLog {
 pub struct RotatingLogFile {
     path: PathBuf,
     file: File,
-    bytes: u64,
+    size: u64,
 }
 
 impl RotatingLogFile {
@@ -103,27 +105,33 @@ impl RotatingLogFile {
     /// Opens the file for appending, creating it if necessary.
     pub fn open(path: &Path) -> io::Result<RotatingLogFile> {
         let file = File::options().create(true).append(true).open(path)?;
-        let bytes = file.metadata()?.len();
-        Ok(RotatingLogFile { path: path.to_owned(), file, bytes })
+        let size = file.metadata()?.len();
+        Ok(RotatingLogFile { path: path.to_owned(), file, size })
+    }
+
+    /// Renames the file and opens a new one. The rename can fail, e.g. on Windows while a program follows the log. The
+    /// same file is then reopened, and the next write tries again.
+    fn rotate(&mut self) -> io::Result<()> {
+        let old = self.path.with_added_extension("old");
+        let renamed = std::fs::rename(&self.path, &old);
+        if let Err(error) = renamed
+            && self.size > 2 * RotatingLogFile::MAX_BYTES
+        {
+            let notice = format!("runner | log truncated: cannot rename it to {}: {error}\n", old.display());
+            std::fs::write(&self.path, notice)?;
+        }
+        *self = RotatingLogFile::open(&self.path)?;
+        Ok(())
     }
 }
 
 impl Write for RotatingLogFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.bytes > RotatingLogFile::MAX_BYTES {
-            // On Windows, a program that follows the log prevents the rename. The next write tries again.
-            let old = self.path.with_added_extension("old");
-            let renamed = std::fs::rename(&self.path, &old);
-            if let Err(error) = renamed
-                && self.bytes > 2 * RotatingLogFile::MAX_BYTES
-            {
-                let notice = format!("runner | log truncated: cannot rename it to {}: {error}\n", old.display());
-                std::fs::write(&self.path, notice)?;
-            }
-            *self = RotatingLogFile::open(&self.path)?;
+        if self.size > RotatingLogFile::MAX_BYTES {
+            self.rotate()?;
         }
         let written = self.file.write(bytes)?;
-        self.bytes += written as u64;
+        self.size += written as u64;
         Ok(written)
     }
 

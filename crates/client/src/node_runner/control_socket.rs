@@ -140,8 +140,8 @@ async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<Node
     let (reader, mut writer) = tokio::io::split(stream);
     let Some(request_json) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
     let (progress, mut progress_lines) = channel::<String>(MAX_QUEUED_LINES);
-    // The runner's process waits for this `Arc` to be dropped before it exits. Move only a reference into `execute`, so
-    // that the process stays alive until the final response is written.
+    // Before the process exits, it waits for each connection to drop its `Arc` of the runner. If `execute` owned the
+    // `Arc`, the process could exit before the final response is written. So `execute` gets only a reference.
     let runner = &runner;
     let execute = async move {
         let success = match serde_json::from_str(&request_json) {
@@ -208,15 +208,17 @@ pub async fn send_request(
 ) -> io::Result<Option<bool>> {
     let stream = match connect_local(&directory.join(SOCKET_FILE)).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
-        stream => stream?,
+        Err(error) => return Err(error),
+        Ok(stream) => stream,
     };
     let (reader, mut writer) = tokio::io::split(stream);
-    let mut line = serde_json::to_vec(request)?;
-    line.push(b'\n');
-    writer.write_all(&line).await?;
+    let mut request_json = serde_json::to_vec(request)?;
+    request_json.push(b'\n');
+    writer.write_all(&request_json).await?;
+
     let mut reader = BufReader::new(reader);
-    while let Some(line) = next_line(&mut reader).await? {
-        match serde_json::from_str(&line)? {
+    while let Some(response_json) = next_line(&mut reader).await? {
+        match serde_json::from_str(&response_json)? {
             RunnerControlResponse::Line(line) => on_line(&line),
             RunnerControlResponse::Done(success) => return Ok(Some(success)),
         }

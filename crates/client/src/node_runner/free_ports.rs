@@ -66,8 +66,8 @@ fn reserve_node_ports(http: u16, peer: u16) -> Option<[UdpSocket; 3]> {
     Some([reserve(http)?, reserve(peer)?, reserve(http + SHARE_LINK_PORT_OFFSET)?])
 }
 
-/// Reserves a port if it is free. The reservation comes first, because probing a port that is reserved for a starting
-/// node could make that node's bind fail.
+/// Reserves a port if it is free. Testing the TCP port occupies it briefly, which could make a starting node's bind
+/// fail. The UDP reservation therefore comes first: it fails for such a node's port, so that port is never tested.
 fn reserve(port: u16) -> Option<UdpSocket> {
     let reservation = UdpSocket::bind(loopback(port)).ok()?;
     let is_free = TcpListener::bind(loopback(port)).is_ok();

@@ -35,7 +35,8 @@ impl FromStr for LinkAddress {
             return Err(invalid("the address must start with https://, which browsers need to decrypt"));
         };
         let rest = rest.trim_end_matches('/');
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let path_start = rest.find('/').unwrap_or(rest.len());
+        let (authority, path) = rest.split_at(path_start);
         let (host, port) = authority.split_once(':').unwrap_or((authority, "443"));
 
         if host.len() > MAX_HOST_LEN || !host.split('.').all(is_dns_label) {
@@ -88,12 +89,14 @@ impl LinkAddress {
         if let Some(configured) = &config.links.address
             && configured.parse::<LinkAddress>().as_ref() != Ok(self)
         {
-            let origin = config.origins.get("links.address");
+            let setting_source = config.origins.get("links.address");
             return Err(NodeRunnerError::Config(ConfigError::Contradiction(format!(
-                "--link-address differs from links.address ({configured}) in {origin}; hint: remove that setting"
+                "--link-address differs from links.address ({configured}) in {setting_source}; hint: remove that \
+                 setting"
             ))));
         }
-        if Self::read_saved(config).is_ok_and(|saved| saved.as_ref() == Some(self)) {
+        let is_already_saved = Self::read_saved(config).is_ok_and(|saved| saved.as_ref() == Some(self));
+        if is_already_saved {
             return Ok(false);
         }
         write_file(&address_path(config), &format!("{self}\n"))?;
@@ -156,7 +159,8 @@ fn is_path_segment(segment: &str) -> bool {
 
 /// Whether `text` consists of one or more ASCII letters, digits and characters from `punctuation`.
 fn is_name(text: &str, punctuation: &str) -> bool {
-    !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(letter))
+    !text.is_empty()
+        && text.chars().all(|character| character.is_ascii_alphanumeric() || punctuation.contains(character))
 }
 
 fn address_path(config: &ClusterConfig) -> PathBuf {
@@ -169,8 +173,8 @@ pub(super) fn write_file(path: &Path, text: &str) -> Result<(), NodeRunnerError>
     if let Some(directory) = path.parent() {
         create_directory(directory).map_err(file_error)?;
     }
-    // This function also writes the proxy's `Caddyfile`. `Staging::Shared` avoids the temporary name `Caddyfile.new`,
-    // under which `caddyfile.rs` saves an update for the user to merge.
+    // The temporary file must not be named `NAME.new`: this function also writes the proxy's `Caddyfile`, and
+    // `Caddyfile.new` may hold an update for the user to merge. `Staging::Shared` uses another temporary name.
     replace_file(path, Staging::Shared, text.as_bytes()).map_err(file_error)
 }
 

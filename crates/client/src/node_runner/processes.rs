@@ -38,6 +38,14 @@ impl StdinHandles {
         input.flush()
     }
 
+    fn insert(&self, node: NodeId, input: ChildStdin) {
+        self.0.lock().insert(node, input);
+    }
+
+    fn close(&self, node: NodeId) {
+        self.0.lock().remove(&node);
+    }
+
     /// Asks a node to stop, and closes its stdin.
     fn stop(&self, node: NodeId) -> io::Result<()> {
         let mut input = self.0.lock().remove(&node).ok_or(ErrorKind::NotFound)?;
@@ -58,7 +66,7 @@ impl NodeProcesses {
         // cleanly.
         let mut child = set_own_process_group(command).stdin(Stdio::piped()).spawn()?;
         if let Some(input) = child.stdin.take() {
-            self.inputs.0.lock().insert(node, input);
+            self.inputs.insert(node, input);
         }
         Ok(self.children.entry(node).or_insert(child))
     }
@@ -106,7 +114,7 @@ impl NodeProcesses {
     /// Fails if the node is not running.
     pub fn kill(&mut self, node: NodeId) -> io::Result<ExitStatus> {
         let mut child = self.children.remove(&node).ok_or(ErrorKind::NotFound)?;
-        self.inputs.0.lock().remove(&node);
+        self.inputs.close(node);
         child.kill()?;
         child.wait()
     }
@@ -127,7 +135,7 @@ impl NodeProcesses {
         let child = self.children.get_mut(&node)?;
         let Ok(Some(status)) = child.try_wait() else { return None };
         self.children.remove(&node);
-        self.inputs.0.lock().remove(&node);
+        self.inputs.close(node);
         Some(status)
     }
 

@@ -27,9 +27,9 @@ impl SelectedCluster {
     /// [`with_nodes`](Self::with_nodes) that has data, and falls back to the default configuration.
     pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
         let selected = Self::load_file(config_path, data)?;
-        let generated = selected.directory().join(GENERATED_CONFIG_FILE);
-        if config_path.is_none() && generated.exists() && selected.count_nodes_with_data()? > 0 {
-            Self::load_file(Some(&generated), data)
+        let generated_file = selected.directory().join(GENERATED_CONFIG_FILE);
+        if config_path.is_none() && generated_file.exists() && selected.count_nodes_with_data()? > 0 {
+            Self::load_file(Some(&generated_file), data)
         } else {
             Ok(selected)
         }
@@ -41,6 +41,7 @@ impl SelectedCluster {
         if let Some(data) = data {
             config.data = data.to_owned();
         }
+        // If `create` or `join` set up the data directory, its one node replaces the configured nodes.
         JoinedNode::apply(&mut config)?;
         Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
     }

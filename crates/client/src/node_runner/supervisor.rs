@@ -36,8 +36,8 @@ const JOIN_GRACE_WINDOW: Duration = Duration::from_secs(3);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for shutdown, in addition to the time for draining jobs.
 const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a new node waits for its address. After `rm -rf data`, the previous runner needs 200 ms to notice. The rest
-/// is a margin for a busy machine.
+/// How long a new node waits for its address to become free. After `rm -rf data`, the previous runner needs 200 ms to
+/// notice and stop its nodes. The rest is a margin for a busy machine.
 const ADDRESS_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Streams progress lines to the client of a request.
@@ -93,8 +93,8 @@ impl NodeRunnerState {
     fn nodes_due_for_restart(&self) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (node, supervised) in &self.nodes {
-            if let NodeProcessPhase::Backoff(until) = supervised.phase
-                && until <= now()
+            if let NodeProcessPhase::Backoff(restart_at) = supervised.phase
+                && restart_at <= now()
             {
                 due.push(*node);
             }
@@ -171,8 +171,8 @@ impl NodeRunner {
     /// # Errors
     /// Fails if the secrets or the configuration are invalid, or if called outside a Tokio runtime.
     pub fn new(options: NodeRunnerConfig) -> Result<NodeRunner, NodeRunnerError> {
-        let first = options.config.nodes.first().map(|node| node.id).unwrap_or_default();
-        let secrets = options.config.node_secrets(first)?;
+        let first_node = options.config.nodes.first().map(|node| node.id).unwrap_or_default();
+        let secrets = options.config.node_secrets(first_node)?;
         let client = Cluster::new(ClientSettings::from_node_secrets(&options.config, &secrets, rand::random()))?;
         Ok(NodeRunner { options, client, state: Mutex::default() })
     }
@@ -185,8 +185,8 @@ impl NodeRunner {
         self.state().nodes.get(&node).map_or(NodeProcessPhase::Down, |supervised| supervised.phase)
     }
 
-    /// Whether the node has its identity file or its Raft log. One is enough, because a node that has lost only the
-    /// other reports the damage itself.
+    /// Whether the node has its identity file or its Raft log. A node that has lost only one of the two still counts as
+    /// having data, because it reports the damage itself when it starts.
     fn has_data(&self, node: NodeId) -> bool {
         let directory = self.options.config.node_directory(node);
         directory.join("node.toml").exists() || directory.join("raft").exists()
@@ -195,7 +195,7 @@ impl NodeRunner {
     /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
     pub async fn supervise(&self) -> bool {
         let start = now();
-        let mut last_probe = start;
+        let mut last_probe_at = start;
         let mut interval = Ticker::new(PROCESS_POLL_INTERVAL);
         loop {
             self.reap_and_restart();
@@ -207,10 +207,11 @@ impl NodeRunner {
                 }
                 state.starting_nodes()
             };
-            if now().since(last_probe) >= READY_POLL_INTERVAL {
-                last_probe = now();
+            if now().since(last_probe_at) >= READY_POLL_INTERVAL {
+                last_probe_at = now();
                 let probes = starting.into_iter().map(async |node| (node, self.client.ready(node).await.is_ok()));
-                for (node, is_ready) in futures::future::join_all(probes).await {
+                let readiness = futures::future::join_all(probes).await;
+                for (node, is_ready) in readiness {
                     if is_ready {
                         self.mark_ready(node);
                     }
@@ -307,12 +308,12 @@ impl NodeRunner {
     }
 
     /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
-    /// and returns whether all succeeded. A node that was removed from the cluster exits again, which is a failure
-    /// only if all of `nodes` were removed.
+    /// and returns whether all succeeded. A node that was removed from the cluster exits right after it starts. That
+    /// counts as a failure only if all of `nodes` were removed.
     pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
         self.wait_for_addresses(nodes).await;
         let mut pending = Vec::new();
-        let mut success = true;
+        let mut are_all_running = true;
         for &node in nodes {
             match self.start_node(node).await {
                 Ok(NodeStart::Spawned) => pending.push(node),
@@ -320,7 +321,7 @@ impl NodeRunner {
                     let _ = progress.send(message).await;
                 }
                 Err(message) => {
-                    success = false;
+                    are_all_running = false;
                     let _ = progress.send(format_error(message)).await;
                 }
             }
@@ -330,7 +331,7 @@ impl NodeRunner {
 
         let state = self.state();
         let are_all_removed = !nodes.is_empty() && nodes.iter().all(|node| state.is_removed(*node));
-        success && are_all_ready && !are_all_removed
+        are_all_running && are_all_ready && !are_all_removed
     }
 
     /// Waits briefly until the addresses of nodes without data are free. If the data directory was just deleted, the
@@ -485,8 +486,8 @@ impl NodeRunner {
         }
 
         // Without a coordinator, the cluster may not have formed yet, so advice on how to join it would be premature.
-        let overview = overview.filter(|overview| overview.coordinator.is_some());
-        if let Some(overview) = overview
+        let formed_cluster = overview.filter(|overview| overview.coordinator.is_some());
+        if let Some(overview) = formed_cluster
             && let Some(line) = overview.advice_for(node)
         {
             // A new node that is waiting to be added has not failed.
@@ -496,7 +497,7 @@ impl NodeRunner {
         if elapsed < READY_TIMEOUT {
             return StartupOutcome::Pending;
         }
-        let coordinator_note = overview.map_or_else(String::new, |overview| format!(" ({})", overview.heading()));
+        let coordinator_note = formed_cluster.map_or_else(String::new, |overview| format!(" ({})", overview.heading()));
         let tail = self.options.log.last_lines(node);
         let seconds = READY_TIMEOUT.as_secs();
         StartupOutcome::Failed(format!(
@@ -537,12 +538,13 @@ impl NodeRunner {
             }
         }
 
-        let stop_timeout = Duration::from_secs_f64(self.options.config.jobs.finish_s) + SHUTDOWN_GRACE_TIMEOUT;
+        let drain_timeout = Duration::from_secs_f64(self.options.config.jobs.finish_s);
+        let stop_timeout = drain_timeout + SHUTDOWN_GRACE_TIMEOUT;
         let deadline = now() + stop_timeout;
         for node in stopping {
             let time_left = deadline.since(now());
-            let stopped = timeout(time_left, self.wait_until_stopped(node)).await;
-            if stopped.is_err() {
+            let has_timed_out = timeout(time_left, self.wait_until_stopped(node)).await.is_err();
+            if has_timed_out {
                 self.options.log.write_runner_line(&format!(
                     "node {node} did not stop within {} s, killing it",
                     stop_timeout.as_secs()
@@ -572,7 +574,8 @@ impl NodeRunner {
         }
         // No client is waiting for this stop, so its progress lines are discarded.
         let (progress, _) = channel(1);
-        self.stop(None, &progress).await;
+        let all_nodes = None;
+        self.stop(all_nodes, &progress).await;
     }
 
     async fn wait_until_stopped(&self, node: NodeId) {
@@ -604,11 +607,12 @@ impl NodeRunner {
             None => running,
         };
         let coordinator = self.client.coordinator().await.ok().map(|leadership| leadership.node);
+        // `false` sorts before `true`, so the coordinator comes last.
         nodes.sort_by_key(|node| Some(*node) == coordinator);
         for node in nodes {
             let is_running = self.state().processes.pid(node).is_some();
             if is_running {
-                // Keep the runner alive in case this is its only node.
+                // Keep the runner alive in case this is its only node. `start` sets the flag again.
                 self.state().exits_with_last_node = false;
                 self.stop(Some(&[node]), progress).await;
             } else if restart_all {

@@ -5,7 +5,8 @@
 //! intact copy.
 //!
 //! A node's status is *current* if the node has just caught up with the cluster and checked its disk. Otherwise, it
-//! holds the last known counts.
+//! holds the last known counts. A node is *complete* if its status is current and no blob is missing. Lost blobs do not
+//! count as missing.
 
 use std::time::Duration;
 
@@ -77,9 +78,10 @@ pub async fn wait_for_other_copies(
     loop {
         let overview = ClusterOverview::from_reports(&cluster.status().await);
         let queries = active_members(&overview).into_iter().map(async |node| (node, cluster.blob_status(node).await));
+        let responses = join_all(queries).await;
         let mut leaving_status = None;
         let mut others = Vec::new();
-        for (node, response) in join_all(queries).await {
+        for (node, response) in responses {
             let Ok(status) = response else { continue };
             if node != leaving {
                 others.push((node, status));
@@ -98,15 +100,15 @@ pub async fn wait_for_other_copies(
             return Err(ClientError::NoCoordinator.into());
         }
 
-        let (state, stored) = match closest_to_complete(&others) {
+        let (description, stored) = match closest_to_complete(&others) {
             Some((node, status)) => (format!("node {node} is {}", describe_blob_progress(status)), status.stored),
             None => ("no other member is reachable".to_owned(), 0),
         };
         let has_stalled = timer.record_and_check(now(), stored);
         if has_stalled {
-            return Err(BlobWaitError::Stalled(state));
+            return Err(BlobWaitError::Stalled(description));
         }
-        on_progress(&state);
+        on_progress(&description);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -131,11 +133,13 @@ fn is_safe_to_leave(
     has_coordinator: bool,
 ) -> bool {
     let reported: Vec<&BlobStatus> = others.iter().filter_map(|(_, status)| status.as_ref()).collect();
-    if !others.is_empty() && reported.is_empty() {
-        // The other members run an older release, so their copies cannot be checked.
+    let others_run_older_release = !others.is_empty() && reported.is_empty();
+    if others_run_older_release {
+        // Their copies cannot be checked.
         return true;
     }
-    if !has_coordinator && reported.iter().all(|status| status.referenced == 0) {
+    let knows_no_images = |status: &&BlobStatus| status.referenced == 0;
+    if !has_coordinator && reported.iter().all(knows_no_images) {
         // No status becomes current without a quorum. As there are no images to lose, proceed and let the cluster
         // reject the change, which gives a clearer error than a timeout.
         return true;
@@ -143,8 +147,8 @@ fn is_safe_to_leave(
     reported.iter().any(|other| other.is_complete() && !lacks_recovered_blobs(other, leaving))
 }
 
-/// Whether the leaving member has a blob that `other` still counts as lost. A node does not wait for lost blobs, so
-/// `other` reports itself as complete for the few seconds until it notices the recovery.
+/// Whether the leaving member has a blob that `other` still counts as lost. That happens for a few seconds after the
+/// leaving member recovers a lost blob. `other` is then complete, although it has yet to copy that blob.
 fn lacks_recovered_blobs(other: &BlobStatus, leaving: Option<&BlobStatus>) -> bool {
     let Some(leaving) = leaving.filter(|status| status.is_current) else { return false };
     // If `other` counts more blobs as lost than the leaving member lacks, the leaving member has some of them.
@@ -173,7 +177,7 @@ pub async fn wait_for_own_copies(
     mut on_progress: impl FnMut(&str),
 ) -> Result<Option<BlobStatus>, BlobWaitError> {
     let mut timer = StallTimer::new(now(), stall_timeout);
-    let mut seen_at = now();
+    let mut responded_at = now();
     loop {
         match cluster.blob_status_at(url).await {
             Ok(None) => return Ok(None),
@@ -181,16 +185,16 @@ pub async fn wait_for_own_copies(
                 if status.is_complete() {
                     return Ok(Some(status));
                 }
-                seen_at = now();
-                let state = format!("node {node} is {}", describe_blob_progress(&status));
-                let has_stalled = timer.record_and_check(seen_at, status.stored);
+                responded_at = now();
+                let description = format!("node {node} is {}", describe_blob_progress(&status));
+                let has_stalled = timer.record_and_check(responded_at, status.stored);
                 if has_stalled {
-                    return Err(BlobWaitError::Stalled(state));
+                    return Err(BlobWaitError::Stalled(description));
                 }
-                on_progress(&state);
+                on_progress(&description);
             }
             Err(error) => {
-                if now().since(seen_at) >= OUTAGE_TIMEOUT {
+                if now().since(responded_at) >= OUTAGE_TIMEOUT {
                     return Err(error.into());
                 }
             }

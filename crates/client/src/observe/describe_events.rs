@@ -18,19 +18,19 @@ pub fn describe_coordinator(result: &ElectionResult) -> String {
 /// coordinator in term 4".
 pub fn describe_election_reason(result: &ElectionResult) -> String {
     let ElectionResult { coordinator, vacancy: previous_coordinator, cause, .. } = result;
-    let is_same_node = previous_coordinator.is_some_and(|previous| previous.node == coordinator.node);
-    if is_same_node && !cause.is_leadership_transfer() {
+    let was_reelected = previous_coordinator.is_some_and(|previous| previous.node == coordinator.node);
+    if was_reelected && !cause.is_leadership_transfer() {
         return ": it was briefly unreachable and was re-elected".to_owned();
     }
     let win_reason = match describe_win(result) {
         Some(reason) => format!("; node {} {reason}", coordinator.node),
         None => String::new(),
     };
-    let previous = match previous_coordinator {
+    let previous_name = match previous_coordinator {
         Some(previous) => format!("node {}", previous.node),
         None => "the previous coordinator".to_owned(),
     };
-    format!(" because {}{win_reason}", describe_cause(*cause, &previous))
+    format!(" because {}{win_reason}", describe_cause(*cause, &previous_name))
 }
 
 /// Describes the election's initiator, vote count and duration.
@@ -42,7 +42,7 @@ pub fn describe_election(result: &ElectionResult) -> String {
     };
     let votes = match result.votes.len() {
         0 => String::new(),
-        votes => format!("{votes} of {} nodes voted for node {}, and ", result.voters, result.coordinator.node),
+        count => format!("{count} of {} nodes voted for node {}, and ", result.voters, result.coordinator.node),
     };
     format!("{initiator}; {votes}the election took {}.", format_micros(result.took_micros))
 }
@@ -93,12 +93,12 @@ pub fn describe_event(event: &NodeEvent) -> Option<String> {
         NodeEventKind::LinkFaults { faults } if faults.is_empty() => Some("All link faults were cleared.".to_owned()),
         // Both ends of a network link report its faults, so use only the report from the lower node ID.
         NodeEventKind::LinkFaults { faults } => {
-            let local_faults: Vec<NetworkLinkFault> =
+            let faults_to_higher_ids: Vec<NetworkLinkFault> =
                 faults.iter().filter(|fault| fault.peer > node).copied().collect();
-            if local_faults.is_empty() {
+            if faults_to_higher_ids.is_empty() {
                 return None;
             }
-            Some(format!("Node {node}: {}.", network_faults::format_faults(&local_faults)))
+            Some(format!("Node {node}: {}.", network_faults::format_faults(&faults_to_higher_ids)))
         }
         NodeEventKind::CampaignRefused { .. }
         | NodeEventKind::HandOverRefused { .. }

@@ -55,22 +55,22 @@ impl EntryReplicationStatus {
 impl RaftLogComparison {
     /// Merges the log tails in order and retains the last `limit` rows.
     pub fn from_tails(tails: &[LogTail], limit: usize) -> RaftLogComparison {
-        let ids: BTreeSet<(u64, Term)> =
+        let entry_ids: BTreeSet<(u64, Term)> =
             tails.iter().flat_map(|tail| &tail.entries).map(|item| (item.entry, item.term)).collect();
         let mut rows = Vec::new();
-        for (entry, term) in ids {
+        for (index, term) in entry_ids {
             // Releases describe the same operation in different words. To avoid duplicate rows, use only the
             // descriptions of the node that lists the most operations.
-            let descriptions = tails.iter().map(|tail| operations(tail, entry, term));
+            let descriptions = tails.iter().map(|tail| describe_operations(tail, index, term));
             let operations = descriptions.max_by_key(BTreeSet::len).unwrap_or_default();
-            rows.extend(operations.into_iter().map(|operation| (entry, term, operation)));
+            rows.extend(operations.into_iter().map(|operation| (index, term, operation)));
         }
 
         let skipped = rows.len().saturating_sub(limit);
         let mut entries = Vec::new();
-        for (entry, term, operation) in rows.into_iter().skip(skipped) {
-            let nodes = tails.iter().map(|tail| (tail.node, entry_status(tail, entry, term))).collect();
-            entries.push(RaftLogComparisonRow { entry, term, does: operation.to_owned(), nodes });
+        for (index, term, operation) in rows.into_iter().skip(skipped) {
+            let statuses = tails.iter().map(|tail| (tail.node, entry_status(tail, index, term))).collect();
+            entries.push(RaftLogComparisonRow { entry: index, term, does: operation.to_owned(), nodes: statuses });
         }
         let nodes: BTreeSet<NodeId> = tails.iter().map(|tail| tail.node).collect();
         RaftLogComparison { nodes: nodes.into_iter().collect(), entries }
@@ -84,22 +84,23 @@ impl RaftLogComparison {
             Some(width) => width.saturating_sub(FIXED_COLUMNS_WIDTH + node_header.len()).max(MIN_OPERATION_WIDTH),
             None => usize::MAX,
         };
-        let max_len = self.entries.iter().map(|row| row.does.chars().count()).max().unwrap_or_default();
-        let column_width = available_width.min(max_len).max("OPERATION".len());
+        let longest_operation = self.entries.iter().map(|row| row.does.chars().count()).max().unwrap_or_default();
+        let text_width = longest_operation.min(available_width);
+        let column_width = text_width.max("OPERATION".len());
 
         let mut lines = vec![format!("{:>5} {:>5}  {:<column_width$}  {node_header}", "ENTRY", "TERM", "OPERATION")];
-        for RaftLogComparisonRow { entry, term, does: operation, nodes } in &self.entries {
+        for RaftLogComparisonRow { entry: index, term, does: operation, nodes: statuses } in &self.entries {
             let operation = if operation.chars().count() > column_width {
                 operation.chars().take(column_width - 1).chain(['…']).collect()
             } else {
                 operation.clone()
             };
             let mut symbols = Vec::new();
-            for (label, status) in node_labels.iter().zip(nodes.values()) {
+            for (label, status) in node_labels.iter().zip(statuses.values()) {
                 let label_width = label.len();
                 symbols.push(format!("{:>label_width$}", status.symbol()));
             }
-            lines.push(format!("{entry:>5} {:>5}  {operation:<column_width$}       {}", term.0, symbols.join("  ")));
+            lines.push(format!("{index:>5} {:>5}  {operation:<column_width$}       {}", term.0, symbols.join("  ")));
         }
         lines.push("✓ committed  ? not known to be committed  – missing".to_owned());
         lines
@@ -107,17 +108,17 @@ impl RaftLogComparison {
 }
 
 /// Returns the node's descriptions of the operations in one entry.
-fn operations(tail: &LogTail, entry: u64, term: Term) -> BTreeSet<&str> {
-    tail.entries.iter().filter(|item| item.entry == entry && item.term == term).map(|item| item.does.as_str()).collect()
+fn describe_operations(tail: &LogTail, index: u64, term: Term) -> BTreeSet<&str> {
+    tail.entries.iter().filter(|item| item.entry == index && item.term == term).map(|item| item.does.as_str()).collect()
 }
 
-fn entry_status(tail: &LogTail, entry: u64, term: Term) -> EntryReplicationStatus {
-    let has_entry = !operations(tail, entry, term).is_empty();
+fn entry_status(tail: &LogTail, index: u64, term: Term) -> EntryReplicationStatus {
+    let has_entry = !describe_operations(tail, index, term).is_empty();
     // Entries before the reported tail are old enough to be identical on all nodes.
-    let precedes_tail = entry < tail.from;
+    let precedes_tail = index < tail.from;
     if !has_entry && !precedes_tail {
         EntryReplicationStatus::Missing
-    } else if entry <= tail.commit {
+    } else if index <= tail.commit {
         EntryReplicationStatus::Committed
     } else {
         EntryReplicationStatus::Written

@@ -37,29 +37,35 @@ fn network_address(peer: &PeerStatus) -> Option<HostAndPort> {
     if address.is_loopback() { None } else { Some(address) }
 }
 
+fn has_ip_address(peer: &PeerStatus) -> bool {
+    matches!(network_address(peer), Some(HostAndPort::Ip(_)))
+}
+
 /// Describes a node that responds to this client, but to none of its peers, although they have its address.
-fn blocked_port_advice(node: &NodeStatus, statuses: &[&NodeStatus]) -> Option<String> {
-    let listening: SocketAddr = node.address.parse().ok()?;
-    let reports = statuses.iter().flat_map(|status| &status.peers).filter(|peer| peer.node == node.node);
+fn blocked_port_advice(member: &NodeStatus, statuses: &[&NodeStatus]) -> Option<String> {
+    let listen_address: SocketAddr = member.address.parse().ok()?;
+    // Each status has one report per peer. Select the other nodes' reports about this node.
+    let reports = statuses.iter().flat_map(|status| &status.peers).filter(|report| report.node == member.node);
     let mut last_error = None;
     for report in reports {
-        // A single peer without such an error rules out a blocked port.
-        let error = connect_error(report, listening)?;
+        // A blocked port affects every peer, so return no advice if any report lacks a connection error.
+        let error = connect_error(report, listen_address)?;
         last_error = Some(error);
     }
     let error = last_error?;
     Some(format!(
         "the other nodes cannot connect to node {}: {error}; hint: allow that port in the node's firewall",
-        node.node
+        member.node
     ))
 }
 
-/// Returns the error in a peer's `report` about the node at `listening`, if the peer has the right address but cannot
-/// open a connection.
-fn connect_error(report: &PeerStatus, listening: SocketAddr) -> Option<&str> {
+/// Returns the error in a peer's `report` about the node at `listen_address`, if the peer has the right address but
+/// cannot open a connection.
+fn connect_error(report: &PeerStatus, listen_address: SocketAddr) -> Option<&str> {
     let recorded = network_address(report)?.to_socket_addr();
     // A wildcard address cannot be compared with the recorded one.
-    let has_moved = !listening.ip().is_unspecified() && recorded.is_some_and(|recorded| recorded != listening);
+    let has_moved =
+        !listen_address.ip().is_unspecified() && recorded.is_some_and(|recorded| recorded != listen_address);
     if has_moved {
         return None;
     }
@@ -68,28 +74,29 @@ fn connect_error(report: &PeerStatus, listening: SocketAddr) -> Option<&str> {
     is_connect_error.then_some(problem)
 }
 
-/// Describes how to reconnect a member that has lost contact with a majority, which may have moved.
-fn moved_peers_advice(node: &NodeStatus) -> Option<String> {
+/// Describes how to reconnect a member that has lost contact with a majority, whose addresses may have changed.
+fn moved_peers_advice(member: &NodeStatus) -> Option<String> {
     let is_silent = |peer: &&PeerStatus| peer.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS);
-    let silent: Vec<&PeerStatus> = node.peers.iter().filter(is_silent).collect();
-    let cluster_size = node.peers.len() + 1;
-    let reaches_majority = cluster_size - silent.len() >= majority(cluster_size);
-    let is_before_first_election = node.term.0 == 0;
+    let silent: Vec<&PeerStatus> = member.peers.iter().filter(is_silent).collect();
+    let cluster_size = member.peers.len() + 1;
+    let reachable_count = cluster_size - silent.len();
+    let reaches_majority = reachable_count >= majority(cluster_size);
+    let is_before_first_election = member.term.0 == 0;
     if reaches_majority || is_before_first_election {
         return None;
     }
 
     // The hint's example needs a peer that is recorded by its IP address, and this node's own IP address.
-    let example = silent.iter().find(|peer| matches!(network_address(peer), Some(HostAndPort::Ip(_))))?.node;
-    let host = node.address.parse::<SocketAddr>().ok()?.ip();
+    let example_peer = silent.iter().find(|peer| has_ip_address(peer))?.node;
+    let host = member.address.parse::<SocketAddr>().ok()?.ip();
     if host.is_unspecified() {
         return None;
     }
     let silent_ids: Vec<NodeId> = silent.iter().map(|peer| peer.node).collect();
     Some(format!(
         "node {} has no contact with {}; hint: start any that are down; if all addresses have changed, restart \
-         them with --via, e.g. `cloud-node {example} --via {host}`",
-        node.node,
+         them with --via, e.g. `cloud-node {example_peer} --via {host}`",
+        member.node,
         format_nodes(&silent_ids)
     ))
 }

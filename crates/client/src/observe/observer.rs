@@ -42,15 +42,17 @@ impl ClusterObserver {
         self.poll_filtered(|report| report.node == Some(node)).await
     }
 
-    async fn poll_filtered(&mut self, filter: impl Fn(&NodeStatusResult) -> bool) -> ClusterPollResult {
+    async fn poll_filtered(&mut self, wants_events: impl Fn(&NodeStatusResult) -> bool) -> ClusterPollResult {
         let reports = self.cluster.status().await;
-        let reachable = reports.iter().filter(|report| report.result.is_ok() && filter(report));
-        let requests = reachable.map(async |report| {
+        let event_sources = reports.iter().filter(|report| report.result.is_ok() && wants_events(report));
+        let requests = event_sources.map(async |report| {
             let events = fetch_new_events(&self.cluster, &report.address, self.last_events.get(&report.address)).await;
             (report.address.clone(), events.unwrap_or_default())
         });
+        let responses = join_all(requests).await;
+
         let mut events = Vec::new();
-        for (address, new_events) in join_all(requests).await {
+        for (address, new_events) in responses {
             if let Some(last) = new_events.last() {
                 self.last_events.insert(address, last.clone());
             }

@@ -63,9 +63,9 @@ pub struct NodeOverview {
 impl ClusterOverview {
     pub fn from_reports(reports: &[NodeStatusResult]) -> ClusterOverview {
         let statuses: Vec<&NodeStatus> = reports.iter().filter_map(|report| report.result.as_ref().ok()).collect();
-        let commit = statuses.iter().map(|status| status.commit).max().unwrap_or_default();
+        let highest_commit = statuses.iter().map(|status| status.commit).max().unwrap_or_default();
         let mut nodes: Vec<NodeOverview> =
-            reports.iter().map(|report| NodeOverview::from_report(report, &statuses, commit)).collect();
+            reports.iter().map(|report| NodeOverview::from_report(report, &statuses, highest_commit)).collect();
 
         // Add nodes that are known only through their peers, e.g. because --nodes listed a subset.
         let queried: BTreeSet<NodeId> = nodes.iter().filter_map(|row| row.node).collect();
@@ -121,7 +121,8 @@ impl ClusterOverview {
         let mut notes = Vec::new();
         for status in self.statuses() {
             let Some(parts) = status.load_parts else { continue };
-            if parts.jobs == parts.total() {
+            let has_only_job_load = parts.jobs == parts.total();
+            if has_only_job_load {
                 continue;
             }
             let expiry = match status.added_load {
@@ -187,11 +188,12 @@ impl ClusterOverview {
 
         let missing = self.missing_nodes();
         let example = missing.first()?;
-        let can_bootstrap = self.nodes.len() - missing.len() >= majority(self.nodes.len());
-        let bootstrap =
+        let running_count = self.nodes.len() - missing.len();
+        let can_bootstrap = running_count >= majority(self.nodes.len());
+        let alternative =
             if can_bootstrap { ", or restart a running node with --bootstrap to start with a majority" } else { "" };
         let names = describe_events::format_nodes(&missing);
-        Some(format!("; hint: start {names}, e.g. with `cloud-node {example}`{bootstrap}"))
+        Some(format!("; hint: start {names}, e.g. with `cloud-node {example}`{alternative}"))
     }
 
     /// Formats the nodes' health warnings with their start times, merging identical warnings.
@@ -200,14 +202,14 @@ impl ClusterOverview {
         let mut nodes_by_warning: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
         for status in self.statuses() {
             for NodeHealthWarning { text, since_unix_ms, .. } in &status.warnings {
-                let (nodes, since) = nodes_by_warning.entry(text).or_insert((Vec::new(), *since_unix_ms));
+                let (nodes, earliest_start) = nodes_by_warning.entry(text).or_insert((Vec::new(), *since_unix_ms));
                 nodes.push(status.node);
-                *since = (*since).min(*since_unix_ms);
+                *earliest_start = u64::min(*earliest_start, *since_unix_ms);
             }
         }
-        nodes_by_warning.into_iter().map(|(text, (nodes, since))| {
+        nodes_by_warning.into_iter().map(|(text, (nodes, earliest_start))| {
             let verb = if nodes.len() == 1 { "has reported" } else { "have reported" };
-            format!("{} {verb} since {}: {text}", describe_events::format_nodes(&nodes), format_local(since))
+            format!("{} {verb} since {}: {text}", describe_events::format_nodes(&nodes), format_local(earliest_start))
         })
     }
 
@@ -232,21 +234,23 @@ impl ClusterOverview {
 
     /// Whether `row` is only a leftover in the configuration: its node is unreachable, and no member lists it as a peer.
     pub fn is_former_member(&self, row: &NodeOverview) -> bool {
+        // The peer lists are trusted only if a reachable member follows the confirmed coordinator.
         let has_same_coordinator = |status: &NodeStatus| !status.is_outsider && status.coordinator == self.coordinator;
         let is_membership_known = self.coordinator.is_some() && self.statuses().any(has_same_coordinator);
-        is_membership_known && !row.answers && row.node.is_some_and(|node| !self.is_member(node))
+        is_membership_known && !row.is_reachable() && row.node.is_some_and(|node| !self.is_member(node))
     }
 
     /// Removes the rows of [former members](Self::is_former_member).
     pub fn remove_former_members(&mut self) {
         let former: Vec<_> = self.nodes.iter().filter(|row| self.is_former_member(row)).map(|row| row.node).collect();
-        self.nodes.retain(|row| row.answers || !former.contains(&row.node));
+        self.nodes.retain(|row| row.is_reachable() || !former.contains(&row.node));
     }
 
     /// Returns one line for each configured node that is unreachable and not a member.
     fn former_member_warnings(&self) -> impl Iterator<Item = String> {
         let former = self.nodes.iter().filter(|row| self.is_former_member(row)).filter_map(|row| row.node);
-        let reachable_addresses = self.nodes.iter().filter(|row| row.answers).filter_map(|row| row.address.as_deref());
+        let reachable_addresses =
+            self.nodes.iter().filter(|row| row.is_reachable()).filter_map(|row| row.address.as_deref());
         let reachable_addresses = reachable_addresses.collect::<Vec<_>>().join(",");
         let command = ShellSyntax::NATIVE.set_variable("CLOUD_NODES", &reachable_addresses);
         former.map(move |node| {
@@ -292,7 +296,7 @@ impl ClusterOverview {
     pub fn is_coordinator_unreachable(&self) -> bool {
         let Some(coordinator) = self.coordinator else { return false };
         let row = self.nodes.iter().find(|row| row.node == Some(coordinator.node));
-        row.is_some_and(|row| !row.answers)
+        row.is_some_and(|row| !row.is_reachable())
     }
 
     /// Explains why `node` has not joined the cluster and how to fix it. Returns `None` if it has joined.
@@ -315,14 +319,14 @@ impl ClusterOverview {
 
     fn outsider_advice_for(&self, row: &NodeOverview) -> Option<String> {
         let outsider = row.status.as_ref().filter(|status| status.is_outsider)?;
-        let NodeStatus { node, address, old_copy: stale_data, role, .. } = outsider;
+        let NodeStatus { node, address: listen_address, old_copy: stale_data, role, .. } = outsider;
 
         // A node bound to a wildcard address cannot report the address at which peers reach it.
-        let is_unspecified_address = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+        let is_wildcard = listen_address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
         let queried_address = row.address.as_ref().and_then(|url| url.split("://").last());
         let address = match queried_address {
-            Some(queried) if is_unspecified_address => queried,
-            _ => address,
+            Some(queried) if is_wildcard => queried,
+            _ => listen_address,
         };
         if let Some(stale_data) = stale_data {
             return Some(stale_data.recovery_message(*node, address));
@@ -380,7 +384,7 @@ impl ClusterOverview {
 }
 
 impl NodeOverview {
-    fn from_report(report: &NodeStatusResult, statuses: &[&NodeStatus], commit: u64) -> NodeOverview {
+    fn from_report(report: &NodeStatusResult, statuses: &[&NodeStatus], highest_commit: u64) -> NodeOverview {
         let address = Some(report.address.clone());
         match &report.result {
             Ok(status) => NodeOverview {
@@ -390,7 +394,7 @@ impl NodeOverview {
                 state: Some(status.state),
                 load: Some(status.load),
                 last_seen_ms: None,
-                lag: Some(commit.saturating_sub(status.applied)),
+                lag: Some(highest_commit.saturating_sub(status.applied)),
                 problem: None,
                 status: Some(status.clone()),
             },
@@ -419,9 +423,13 @@ impl NodeOverview {
         }
     }
 
+    fn is_reachable(&self) -> bool {
+        self.answers
+    }
+
     /// Whether neither this client nor a peer can reach the node.
     fn is_missing(&self) -> bool {
-        !self.answers && self.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS)
+        !self.is_reachable() && self.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS)
     }
 
     /// Whether the node still acts as leader despite having lost quorum or been superseded in a later term.

@@ -73,17 +73,17 @@ impl ClusterUpgradeStatus {
 
     /// Summarizes the releases, e.g. `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
     pub fn releases(&self) -> String {
-        let mut releases = BTreeMap::<&str, Vec<NodeId>>::new();
-        for node_release in &self.node_versions {
-            releases.entry(&node_release.release).or_default().push(node_release.node);
+        let mut nodes_by_release = BTreeMap::<&str, Vec<NodeId>>::new();
+        for software in &self.node_versions {
+            nodes_by_release.entry(&software.release).or_default().push(software.node);
         }
-        let all_run_same_release = releases.len() == 1 && self.unreachable.is_empty();
-        if all_run_same_release && let Some(release) = releases.keys().next() {
+        let all_run_same_release = nodes_by_release.len() == 1 && self.unreachable.is_empty();
+        if all_run_same_release && let Some(release) = nodes_by_release.keys().next() {
             return format!("all nodes run release {release}");
         }
 
         let mut groups = Vec::new();
-        for (release, ids) in releases.iter().rev() {
+        for (release, ids) in nodes_by_release.iter().rev() {
             let verb = if ids.len() == 1 { "runs" } else { "run" };
             groups.push(format!("{} {verb} release {release}", format_nodes(ids)));
         }
@@ -97,9 +97,9 @@ impl ClusterUpgradeStatus {
     /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
     fn nodes_not_supporting(&self, version: ClusterVersion) -> Vec<NodeId> {
         let mut outdated: Vec<_> =
-            self.node_versions.iter().filter(|node_release| node_release.max_cluster_version < version).collect();
-        outdated.sort_by_key(|node_release| node_release.is_coordinator);
-        outdated.into_iter().map(|node_release| node_release.node).collect()
+            self.node_versions.iter().filter(|software| software.max_cluster_version < version).collect();
+        outdated.sort_by_key(|software| software.is_coordinator);
+        outdated.into_iter().map(|software| software.node).collect()
     }
 
     /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
@@ -114,7 +114,8 @@ impl ClusterUpgradeStatus {
                 self.newest
             ));
         }
-        if self.level >= self.newest {
+        let is_version_raised = self.level >= self.newest;
+        if is_version_raised {
             return None;
         }
         let node = self.unreachable.first()?;
@@ -137,8 +138,9 @@ impl ClusterUpgradeStatus {
             ));
         }
         if version == newest {
+            // No upgrade is in progress, but different releases can share a cluster version.
             let has_mixed_releases =
-                self.node_versions.iter().any(|node_release| node_release.release != self.node_versions[0].release);
+                self.node_versions.iter().any(|software| software.release != self.node_versions[0].release);
             return has_mixed_releases.then_some(releases);
         }
         let next_step = if let Some(node) = self.unreachable.first() {
@@ -167,7 +169,7 @@ mod tests {
             is_coordinator: *node == 2,
         };
         let releases: Vec<NodeSoftwareVersion> = specs.iter().map(to_release).collect();
-        let newest = releases.iter().map(|node_release| node_release.max_cluster_version).max().unwrap();
+        let newest = releases.iter().map(|software| software.max_cluster_version).max().unwrap();
         ClusterUpgradeStatus {
             level: ClusterVersion(version),
             newest,

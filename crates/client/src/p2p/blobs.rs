@@ -2,7 +2,6 @@
 //!
 //! A blob holds the offered file, encrypted with the blob key, followed by the encrypted preview metadata.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +18,8 @@ const MAX_FAILURES: usize = 6;
 
 /// For this long after the last progress, a timeout does not count as a failure.
 const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(90);
+
+const CORRUPT_BLOB_REASON: &str = "it is corrupt";
 
 /// An error from downloading a blob.
 pub enum BlobFetchError {
@@ -46,7 +47,7 @@ pub async fn fetch_from_cluster(
     let key = key.ok_or_else(|| unavailable("it is encrypted for keys that are not on this machine"))?;
 
     let mut last_error = unavailable("no node can serve it");
-    let mut limit = ResumeLimit { progress_at: now(), ..ResumeLimit::default() };
+    let mut limit = ResumeLimit { last_progress_at: now(), ..ResumeLimit::default() };
     while limit.allows_attempt() {
         let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
         let end = download_remaining(session, offer.number, &mut partial, progress).await?;
@@ -70,15 +71,19 @@ pub async fn fetch_from_cluster(
             continue;
         }
 
-        // A blob with the wrong hash is treated as empty, which fails to decrypt below.
-        let mut content = if partial.has_hash(blob.file.hash) { partial.read_contents()? } else { Vec::new() };
+        if !partial.has_hash(blob.file.hash) {
+            partial.delete();
+            last_error = unavailable(CORRUPT_BLOB_REASON);
+            continue;
+        }
+        let mut content = partial.read_contents()?;
         partial.delete();
 
         let encrypted_metadata = split_off_metadata(&mut content, offer.bytes);
         let metadata = PreviewMetadata::open(&encrypted_metadata, &key);
         match key.open(content) {
             Some(image) => return save_image(session, offer, path, &image, metadata),
-            None => last_error = unavailable("it is corrupt"),
+            None => last_error = unavailable(CORRUPT_BLOB_REASON),
         }
     }
     Err(last_error)
@@ -98,8 +103,9 @@ fn save_image(
     image: &[u8],
     metadata: Option<PreviewMetadata>,
 ) -> Result<PathBuf, BlobFetchError> {
-    // Write through a partial file, which hashes the data. Discard what an earlier download from the owner left in it.
+    // The file is already complete, but `PartialDownload` is reused to check its hash and to give it its final name.
     let mut output = PartialDownload::open(path, offer.hash, offer.bytes)?;
+    // An interrupted download from the owner uses the same partial file, and may have left data in it.
     output.reset()?;
     output.append(image)?;
     if !output.has_hash(offer.hash) {
@@ -123,24 +129,24 @@ struct ResumeLimit {
     /// The most bytes that any attempt has reached. Only exceeding this counts as progress, so a corrupt blob is not
     /// downloaded again and again.
     most_received: u64,
-    progress_at: MonotonicTime,
-    failures: usize,
+    last_progress_at: MonotonicTime,
+    failures_since_progress: usize,
 }
 
 impl ResumeLimit {
     fn record_attempt(&mut self, now: MonotonicTime, received: u64, timed_out: bool) {
         if received > self.most_received {
-            *self = ResumeLimit { most_received: received, progress_at: now, failures: 0 };
+            *self = ResumeLimit { most_received: received, last_progress_at: now, failures_since_progress: 0 };
             return;
         }
-        let is_tolerated = timed_out && now.since(self.progress_at) < TIMEOUT_GRACE_PERIOD;
+        let is_tolerated = timed_out && now.since(self.last_progress_at) < TIMEOUT_GRACE_PERIOD;
         if !is_tolerated {
-            self.failures += 1;
+            self.failures_since_progress += 1;
         }
     }
 
     fn allows_attempt(&self) -> bool {
-        self.failures < MAX_FAILURES
+        self.failures_since_progress < MAX_FAILURES
     }
 }
 
@@ -152,17 +158,17 @@ enum DownloadEnd {
     Interrupted(NodeRequestError),
 }
 
-/// Downloads the rest of the blob of offer `number`. Fails only on a disk error or if the caller cancels.
+/// Downloads the rest of an offer's blob. Fails only on a disk error or if the caller cancels.
 async fn download_remaining(
     session: &UserSession,
-    number: u64,
+    offer_number: u64,
     partial: &mut PartialDownload,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<DownloadEnd, P2pTransferError> {
     if partial.remaining() == 0 {
         return Ok(DownloadEnd::Finished);
     }
-    let response = session.cluster.download_blob(session.signer(), number, partial.received()).await;
+    let response = session.cluster.download_blob(session.signer(), offer_number, partial.received()).await;
     let mut response = match response {
         Ok(response) => response,
         Err(error) => return Ok(DownloadEnd::NotServed(error.reason())),
@@ -177,7 +183,7 @@ async fn download_remaining(
             Err(cause) => return Ok(DownloadEnd::Interrupted(cause)),
         };
         partial.append(&chunk)?;
-        if progress(partial.received()) == ControlFlow::Break(()) {
+        if progress(partial.received()).is_break() {
             return Err(P2pTransferError::Stopped { have: partial.received() });
         }
     }

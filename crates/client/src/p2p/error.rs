@@ -1,4 +1,6 @@
 //! The error type for peer-to-peer image transfers.
+//!
+//! In all variants, `number` is the offer's inbox item number, `until` is its expiry, and `owner` is its sender's name.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -47,10 +49,11 @@ pub enum P2pTransferError {
          {owner}'s other computers are online, or ask {owner} to share it again"
     )]
     Gone { owner: String },
-    /// The owner's server misbehaved. `what` continues the sentence, e.g. "sent data too slowly".
+    /// The owner's server misbehaved. `what` describes how, e.g. "sent data too slowly".
     #[error("{owner} {what}, so the download was discarded; hint: ask {owner} to share it again")]
     Wrong { owner: String, what: String },
-    #[error("cannot write {}: {source} ({missing} remaining); hint: {}, then run the command again to resume", .path.display(), remedy(.source))]
+    /// The partial file could not be written. `missing` is the formatted size of the data that it still lacks.
+    #[error("cannot write {}: {source} ({missing} remaining); hint: {}, then run the command again to resume", .path.display(), write_error_hint(.source))]
     Disk { path: PathBuf, source: io::Error, missing: String },
     /// The caller canceled the download after `have` bytes.
     #[error("download interrupted after {}; hint: run the command again to resume", format::format_size(*.have))]
@@ -63,8 +66,7 @@ pub enum P2pTransferError {
     Tls(String),
 }
 
-/// Suggests a fix for a write error.
-fn remedy(error: &io::Error) -> &'static str {
+fn write_error_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => "free up disk space",
         _ => "choose another directory with -o",

@@ -1,5 +1,8 @@
 //! The recipient's side of a transfer: downloads an offered image over any available route, trusting only the owner's
 //! key and the file hash.
+//!
+//! The cluster's copy of the image (its *blob*) is tried first. Then come the *routes* to the owner's machine: each of
+//! its addresses, and finally a connection that a node relays.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -61,25 +64,17 @@ pub async fn fetch(
     directory: &Path,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<PathBuf, P2pTransferError> {
-    let path = directory.join(&offer.name);
-    // The file may have a numeric suffix if another image had the same name.
-    let mut candidates = (1..).map(|number| numbered_path(&path, number)).take_while(|name| name.exists());
-    let existing = candidates.find(|name| offer.matches_file(name));
-    let path = if let Some(path) = existing {
-        // An earlier call downloaded the image but failed to notify the cluster.
-        path
+    let destination = directory.join(&offer.name);
+    // An earlier call may have downloaded the image but failed to notify the cluster.
+    let saved_path = if let Some(earlier_download) = find_earlier_download(offer, &destination) {
+        earlier_download
     } else {
-        match fetch_from_cluster(session, offer, &path, progress).await {
-            Ok(saved_path) => saved_path,
+        match fetch_from_cluster(session, offer, &destination, progress).await {
+            Ok(path) => path,
             Err(BlobFetchError::Fatal(error)) => return Err(error),
-            Err(BlobFetchError::Unavailable(reason)) => {
-                match fetch_from_owner(session, clients, offer, &path, progress).await {
-                    // The owner is offline. If the cluster should have had a copy, also say why that failed.
-                    Err(P2pTransferError::Away { owner, until }) if offer.blob.is_some() => {
-                        return Err(P2pTransferError::NoCopy { owner, why: reason, until });
-                    }
-                    result => result?,
-                }
+            Err(BlobFetchError::Unavailable(cluster_failure)) => {
+                let from_owner = fetch_from_owner(session, clients, offer, &destination, progress).await;
+                from_owner.map_err(|error| mention_cluster_failure(error, offer, cluster_failure))?
             }
         }
     };
@@ -87,7 +82,27 @@ pub async fn fetch(
     if let Err(error) = session.send_inbox_request(&InboxRequest::Fetched { number: offer.number }).await {
         log::warn!("downloaded offer {} but could not notify the cluster: {error}", offer.number);
     }
-    Ok(path)
+    Ok(saved_path)
+}
+
+/// Looks for the offered file at `destination`, and under the numbered names that it gets if that name is taken.
+fn find_earlier_download(offer: &IncomingOffer, destination: &Path) -> Option<PathBuf> {
+    let candidates = (1..).map(|number| numbered_path(destination, number));
+    candidates.take_while(|path| path.exists()).find(|path| offer.matches_file(path))
+}
+
+/// If `error` says that the owner is offline and the cluster should have had a copy, adds why that copy failed.
+fn mention_cluster_failure(
+    error: P2pTransferError,
+    offer: &IncomingOffer,
+    cluster_failure: String,
+) -> P2pTransferError {
+    match error {
+        P2pTransferError::Away { owner, until } if offer.blob.is_some() => {
+            P2pTransferError::NoCopy { owner, why: cluster_failure, until }
+        }
+        other => other,
+    }
 }
 
 /// Downloads the image from the owner's machine.
@@ -95,13 +110,13 @@ async fn fetch_from_owner(
     session: &UserSession,
     clients: &P2pHttpClients,
     offer: &IncomingOffer,
-    path: &Path,
+    destination: &Path,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<PathBuf, P2pTransferError> {
-    let mut partial = PartialDownload::open(path, offer.hash, offer.bytes)?;
+    let mut partial = PartialDownload::open(destination, offer.hash, offer.bytes)?;
     let mut result = download_remaining(session, clients, offer, &mut partial, progress).await;
     if result.is_ok() && !partial.has_hash(offer.hash) {
-        result = Err(offer.bad_response("sent a file that does not match the offer"));
+        result = Err(offer.bad_response_error("sent a file that does not match the offer"));
     }
     if let Err(error) = result {
         // Keep the partial file for a later attempt, unless it is empty or cannot be trusted.
@@ -111,7 +126,7 @@ async fn fetch_from_owner(
         }
         return Err(error);
     }
-    partial.finish(path)
+    partial.finish(destination)
 }
 
 /// The reason a download attempt failed.
@@ -129,7 +144,7 @@ enum RouteError {
     KeyMismatch,
     /// The response stalled or was not valid HTTP, as described by the text. Another route may still work. A valid
     /// response with the wrong contents is `Fatal` instead.
-    BrokenResponse(&'static str),
+    StalledOrMalformed(&'static str),
     /// The machine that responded does not have the file, but another of the owner's machines might.
     FileMissing,
 }
@@ -154,9 +169,9 @@ fn classify_http_error(error: &reqwest::Error) -> RouteError {
             return RouteError::KeyMismatch;
         }
     } else if error.is_timeout() {
-        return RouteError::BrokenResponse("stopped sending data");
+        return RouteError::StalledOrMalformed("stopped sending data");
     } else if details.contains("Parse(") {
-        return RouteError::BrokenResponse("sent an invalid response");
+        return RouteError::StalledOrMalformed("sent an invalid response");
     }
     RouteError::Connection(root_cause(error))
 }
@@ -182,7 +197,7 @@ async fn download_remaining(
         return Ok(());
     }
     let Some(presence) = &offer.presence else {
-        return Err(P2pTransferError::Away { owner: offer.owner.name.clone(), until: offer.until.clone() });
+        return Err(P2pTransferError::Away { owner: offer.owner.name.clone(), until: offer.expiry_text.clone() });
     };
     let http = clients.client_for(&offer.owner.keys.signing, session)?;
 
@@ -195,12 +210,12 @@ async fn download_remaining(
             match result {
                 Ok(()) => {}
                 Err(AttemptError::Fatal(error)) => return Err(error),
+                // Retry this route.
+                Err(AttemptError::Route(_)) if made_progress => {}
+                // Move on to the next route.
                 Err(AttemptError::Route(failure)) => {
-                    if !made_progress {
-                        // Give up on this route.
-                        failures.record(&route, failure);
-                        break;
-                    }
+                    failures.record(&route, failure);
+                    break;
                 }
             }
         }
@@ -214,7 +229,7 @@ async fn download_remaining(
 /// The latest failure of each kind on the routes that were tried.
 #[derive(Default)]
 struct RouteFailures {
-    broken_response: Option<&'static str>,
+    stalled_or_malformed: Option<&'static str>,
     is_file_missing: bool,
     is_key_mismatch: bool,
     connection: Option<String>,
@@ -225,15 +240,15 @@ impl RouteFailures {
         match failure {
             RouteError::Connection(cause) => self.connection = Some(format!("{route}: {cause}")),
             RouteError::KeyMismatch => self.is_key_mismatch = true,
-            RouteError::BrokenResponse(description) => self.broken_response = Some(description),
+            RouteError::StalledOrMalformed(description) => self.stalled_or_malformed = Some(description),
             RouteError::FileMissing => self.is_file_missing = true,
         }
     }
 
     /// Returns the most specific failure of a download that stopped after `received` bytes.
     fn into_error(self, offer: &IncomingOffer, received: u64) -> P2pTransferError {
-        if let Some(description) = self.broken_response {
-            return offer.bad_response(description);
+        if let Some(description) = self.stalled_or_malformed {
+            return offer.bad_response_error(description);
         }
         let owner = offer.owner.name.clone();
         if self.is_file_missing {
@@ -247,7 +262,7 @@ impl RouteFailures {
             0 => String::new(),
             _ => format!(", and the download will resume from {}", format::format_size(received)),
         };
-        P2pTransferError::NotReached { owner, why: reason, until: offer.until.clone(), kept: resume_note }
+        P2pTransferError::NotReached { owner, why: reason, until: offer.expiry_text.clone(), kept: resume_note }
     }
 }
 
@@ -272,8 +287,9 @@ impl fmt::Display for P2pRoute {
 /// cluster is local too.
 async fn find_routes(session: &UserSession, presence: &UserPresence) -> Vec<P2pRoute> {
     let is_local_cluster = session.cluster.local_addresses().await.iter().all(|ip| ip.is_loopback());
-    let direct = presence.addresses.iter().filter(|address| is_local_cluster || !address.is_loopback()).cloned();
-    direct.map(P2pRoute::Direct).chain(presence.node.map(P2pRoute::Relay)).collect()
+    let addresses = presence.addresses.iter().filter(|address| is_local_cluster || !address.is_loopback()).cloned();
+    let relay_route = presence.node.map(P2pRoute::Relay);
+    addresses.map(P2pRoute::Direct).chain(relay_route).collect()
 }
 
 fn build_client(session: &UserSession, owner: &PublicKey) -> Result<Client, P2pTransferError> {
@@ -303,11 +319,11 @@ async fn download_via(
     let url = |address: &HostAndPort| format!("https://{address}{}", offer_path(offer.number, partial.received()));
     let request = match route {
         P2pRoute::Direct(address) => http.get(url(address)),
-        // Each image uses its own relay, which the node holds until it is closed, so disable keep-alive.
         P2pRoute::Relay(node) => {
             let relay_address = relay::dial(session, *node, offer.number)
                 .await
                 .map_err(|cause| AttemptError::Route(RouteError::Connection(cause)))?;
+            // A relay serves one download. Keep-alive would leave it open, and the node would have to keep it too.
             http.get(url(&relay_address.into())).header(CONNECTION, "close")
         }
     };
@@ -321,10 +337,10 @@ async fn download_via(
             let cause = "the owner's client cannot reach the cluster".to_owned();
             return Err(AttemptError::Route(RouteError::Connection(cause)));
         }
-        status => return Err(offer.bad_response(format!("responded with status {status}")).into()),
+        status => return Err(offer.bad_response_error(format!("responded with status {status}")).into()),
     }
     if response.content_length() != Some(partial.remaining()) {
-        return Err(offer.bad_response("sent a file whose size does not match the offer").into());
+        return Err(offer.bad_response_error("sent a file whose size does not match the offer").into());
     }
 
     let mut window_start = now();
@@ -336,7 +352,7 @@ async fn download_via(
         }
         if now().since(window_start) >= THROUGHPUT_WINDOW {
             if partial.received() - window_start_bytes < MIN_BYTES_PER_WINDOW {
-                return Err(offer.bad_response("sent data too slowly").into());
+                return Err(offer.bad_response_error("sent data too slowly").into());
             }
             window_start = now();
             window_start_bytes = partial.received();

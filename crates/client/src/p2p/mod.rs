@@ -12,14 +12,16 @@
 //!   │                                   │◀───────────── mark offer 8 as fetched
 //! ```
 //!
+//! A user's *presence* lists their addresses and their relay node. A *sealed* file is an encrypted image.
+//!
 //! If no direct connection is possible, both sides connect to the owner's relay node, which bridges the two connections
 //! (`http/relay.rs`, `relay.rs`). TLS is end to end, so the node cannot read or modify the traffic.
 //!
 //! If the cluster stores the image as a blob, the recipient downloads it from a node instead, and the owner may be
 //! offline (`blobs.rs`).
 //!
-//! Each request is checked against the current keys in the ledger, so key rotations and expulsions take effect
-//! immediately.
+//! Each request is checked against the keys that the cluster currently has for the recipient, so key rotations and
+//! expulsions take effect immediately.
 
 mod blobs;
 mod error;

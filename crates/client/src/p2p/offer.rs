@@ -32,8 +32,7 @@ pub struct IncomingOffer {
     /// The local file name for the sealed file.
     pub name: String,
     pub(super) hash: FileHash,
-    /// The offer's expiry, formatted for messages.
-    pub(super) until: String,
+    pub(super) expiry_text: String,
     /// Where the owner can be reached, or `None` if the owner is offline.
     pub(super) presence: Option<UserPresence>,
     pub(super) image: ImageId,
@@ -47,31 +46,39 @@ impl IncomingOffer {
     /// # Errors
     /// Fails if the item is not an offer to `recipient`, or if the offer is closed.
     pub fn from_inbox_item(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, P2pTransferError> {
-        // `letter` is the item as the cluster stores it, and `picture` is the decrypted name of its image.
-        let InboxItem { number, from, to, image, matter: kind, state, until, presence, kept: blob, .. } =
-            item.letter.clone();
+        let DecryptedInboxItem { letter: stored_item, picture: image_name } = item;
+        let InboxItem {
+            number,
+            from: owner,
+            to: addressee,
+            image,
+            matter: kind,
+            state,
+            until: expires_at,
+            presence,
+            kept: blob,
+            ..
+        } = stored_item.clone();
         let InboxItemKind::Offer { bytes, hash } = kind else { return Err(P2pTransferError::NoOffer { number }) };
-        if to.is_none_or(|to| to.id != recipient) {
+        let is_for_recipient = addressee.is_some_and(|user| user.id == recipient);
+        if !is_for_recipient {
             return Err(P2pTransferError::NoOffer { number });
         }
-        let closed = |reason: &str| Err(P2pTransferError::Over { number, why: reason.to_owned() });
+        let closed_error = |reason: &str| Err(P2pTransferError::Over { number, why: reason.to_owned() });
         match state {
             InboxItemState::Open | InboxItemState::Fetched => {}
-            InboxItemState::Refused => return closed("you declined it"),
-            _ => return closed(&format!("{} withdrew it", from.name)),
+            InboxItemState::Refused => return closed_error("you declined it"),
+            _ => return closed_error(&format!("{} withdrew it", owner.name)),
         }
 
-        // The owner chose the image's name, so use only a sanitized stem of it for the local file.
-        let original_name = item.picture.clone().unwrap_or_else(|| image.to_string()[..ID_PREFIX_LEN].to_owned());
-        let stem = Path::new(&original_name).file_stem().unwrap_or_default().to_string_lossy();
-        let name = default_sealed_name(Path::new(&format!("{}.png", safe_stem(&stem))));
+        let name = local_file_name(image_name.clone(), image);
         Ok(IncomingOffer {
             number,
-            owner: from,
+            owner,
             bytes,
             name,
             hash,
-            until: format_local(until.0),
+            expiry_text: format_local(expires_at.0),
             presence,
             image,
             blob,
@@ -85,9 +92,19 @@ impl IncomingOffer {
         has_expected_size && hash_file(path).is_ok_and(|hash| hash == self.hash.0)
     }
 
-    pub(super) fn bad_response(&self, description: impl Into<String>) -> P2pTransferError {
+    pub(super) fn bad_response_error(&self, description: impl Into<String>) -> P2pTransferError {
         P2pTransferError::Wrong { owner: self.owner.name.clone(), what: description.into() }
     }
+}
+
+/// Returns the name under which to save the sealed file. The owner chose `image_name`, so it cannot be trusted, and
+/// only its sanitized stem is used.
+fn local_file_name(image_name: Option<String>, image: ImageId) -> String {
+    let untrusted_name = image_name.unwrap_or_else(|| image.to_string()[..ID_PREFIX_LEN].to_owned());
+    let stem = Path::new(&untrusted_name).file_stem().unwrap_or_default().to_string_lossy();
+    // `default_sealed_name` strips an extension. Give it one, so that a stem with a dot in it stays intact.
+    let safe_name = format!("{}.png", safe_stem(&stem));
+    default_sealed_name(Path::new(&safe_name))
 }
 
 fn hash_file(path: &Path) -> std::io::Result<blake3::Hash> {

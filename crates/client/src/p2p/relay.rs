@@ -28,20 +28,24 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Accepts relayed connections through `node` and forwards them to the local server at `server_address`. Returns when
 /// the node becomes unreachable.
-pub async fn accept_relayed(node: Option<NodeId>, session: &UserSession, server_address: SocketAddr) {
-    let Some(node) = node else { return };
+pub async fn accept_relayed(node: NodeId, session: &UserSession, server_address: SocketAddr) {
     // A relay that is opened without an offer number waits for any recipient.
-    while let Ok(mut relay) = session.cluster.open_relay(session.signer(), node, None).await {
+    let any_offer = None;
+    loop {
+        let Ok(mut relay) = session.cluster.open_relay(session.signer(), node, any_offer).await else { return };
         let mut initial_bytes = vec![0; BUFFER_BYTES];
-        match timeout(Duration::from_millis(RELAY_WAIT_TIMEOUT_MS), relay.read(&mut initial_bytes)).await {
-            // No peer connected. Reconnect, because an idle connection can be dropped without either side noticing.
-            Err(_timed_out) => {}
-            Ok(Ok(len)) if len > 0 => {
+        let first_read = timeout(Duration::from_millis(RELAY_WAIT_TIMEOUT_MS), relay.read(&mut initial_bytes));
+        let Ok(read_result) = first_read.await else {
+            // No recipient connected. Reconnect, because an idle connection can drop without either side noticing.
+            continue;
+        };
+        match read_result {
+            // The node closed the relay, or the connection failed.
+            Ok(0) | Err(_) => sleep(RECONNECT_DELAY).await,
+            Ok(len) => {
                 initial_bytes.truncate(len);
                 spawn(async move { _ = connect_to_server(&initial_bytes, relay, server_address).await });
             }
-            // The node closed the relay, or the connection failed.
-            Ok(_) => sleep(RECONNECT_DELAY).await,
         }
     }
 }
@@ -52,7 +56,7 @@ async fn connect_to_server(
     relay: impl AsyncRead + AsyncWrite + Unpin,
     server_address: SocketAddr,
 ) -> io::Result<()> {
-    // A wildcard listener also accepts loopback connections.
+    // If the server listens on all addresses, reach it through loopback.
     let ip = match server_address.ip() {
         IpAddr::V4(address) if address.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(address) if address.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -70,9 +74,10 @@ pub async fn dial(session: &UserSession, node: NodeId, offer_number: u64) -> Res
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(|error| error.to_string())?;
     let address = listener.local_addr().map_err(|error| error.to_string())?;
     spawn(async move {
-        let accepted = timeout(ACCEPT_TIMEOUT, listener.accept()).await;
+        let timed_accept = timeout(ACCEPT_TIMEOUT, listener.accept()).await;
         drop(listener);
-        if let Ok(Ok((socket, _))) = accepted {
+        let Ok(accept_result) = timed_accept else { return };
+        if let Ok((socket, _client_address)) = accept_result {
             _ = forward(relay, socket).await;
         }
     });

@@ -55,8 +55,8 @@ pub struct P2pServer {
     session: Arc<UserSession>,
     /// The bound address.
     local_address: SocketAddr,
-    /// The initial relay node, for recipients that cannot connect directly.
-    relay_node: Option<NodeId>,
+    /// The node that `run` starts with. It may fail over to another one.
+    initial_relay_node: Option<NodeId>,
     server: ServerHandle,
 }
 
@@ -74,7 +74,7 @@ impl P2pServer {
             tls::server_config(session.signer().secret()).map_err(|error| P2pTransferError::Tls(error.to_string()))?;
         let server = start_http_server(session.clone(), listener, tls).map_err(listen_error)?;
         let relay_node = session.cluster.pick_relay_node(session.signer()).await;
-        let p2p_server = P2pServer { session, local_address, relay_node, server: server.handle() };
+        let p2p_server = P2pServer { session, local_address, initial_relay_node: relay_node, server: server.handle() };
         spawn(async { _ = server.await });
         p2p_server.announce_presence(relay_node).await?;
         Ok(p2p_server)
@@ -97,7 +97,7 @@ impl P2pServer {
 
     /// Maintains the presence announcement and the relay. Returns only if the cluster rejects the user's keys.
     pub async fn run(&self) -> P2pTransferError {
-        let (node_tx, node_rx) = watch::channel(self.relay_node);
+        let (node_tx, node_rx) = watch::channel(self.initial_relay_node);
         tokio::select! {
             error = self.presence_loop(node_rx) => error,
             never = self.relay_loop(node_tx) => match never {},
@@ -108,7 +108,9 @@ impl P2pServer {
     async fn relay_loop(&self, node_tx: watch::Sender<Option<NodeId>>) -> Infallible {
         loop {
             let current = *node_tx.borrow();
-            accept_relayed(current, &self.session, self.local_address).await;
+            if let Some(node) = current {
+                accept_relayed(node, &self.session, self.local_address).await;
+            }
             tokio::time::sleep(RETRY_DELAY).await;
             let next = self.session.cluster.pick_relay_node(self.session.signer()).await;
             if next != current {
@@ -121,6 +123,7 @@ impl P2pServer {
     async fn presence_loop(&self, mut node_rx: watch::Receiver<Option<NodeId>>) -> P2pTransferError {
         let mut delay = next_presence_delay();
         loop {
+            // Wait until the delay has passed or the relay node has changed.
             let _ = timeout(delay, node_rx.changed()).await;
             let current = *node_rx.borrow_and_update();
             delay = match self.announce_presence(current).await {
@@ -138,10 +141,10 @@ impl P2pServer {
         let addresses = self.addresses().await;
         // Each inbox item that this user has sent shows the presence that the cluster currently has for them.
         let items = self.session.inbox().await.unwrap_or_default();
-        let mut presences =
-            items.into_iter().filter(|item| item.letter.from.id == user).filter_map(|item| item.letter.presence);
-        let is_own_announcement = presences.all(|presence| presence.addresses == addresses);
-        if is_own_announcement {
+        let sent_items = items.into_iter().map(|item| item.letter).filter(|item| item.from.id == user);
+        let mut presences = sent_items.filter_map(|item| item.presence);
+        let has_another_process_announced = presences.any(|presence| presence.addresses != addresses);
+        if !has_another_process_announced {
             // Best effort: the last announcement expires within three minutes.
             let offline = UserPresence::default();
             let _ = self.session.send_inbox_request(&InboxRequest::Appear(offline)).await;
@@ -179,7 +182,8 @@ impl Drop for P2pServer {
 /// Returns the delay until the next announcement: about a minute, aligned to a whole second. Alignment lets the leader
 /// batch concurrent announcements into one log entry, which cuts its work to a tenth with a thousand clients.
 fn next_presence_delay() -> Duration {
-    PRESENCE_INTERVAL - Duration::from_millis(unix_millis() % 1000)
+    let since_whole_second = Duration::from_millis(unix_millis() % 1000);
+    PRESENCE_INTERVAL - since_whole_second
 }
 
 /// Returns loopback for a local cluster, and otherwise the wildcard address, because this machine's addresses may
@@ -214,10 +218,10 @@ async fn serve_offer(
     owner: web::Data<UserSession>,
     request: HttpRequest,
     number: web::Path<u64>,
-    range: web::Query<DownloadOffsetUrlQuery>,
+    query: web::Query<DownloadOffsetUrlQuery>,
 ) -> HttpResponse {
-    match open_offered_file(&owner, &request, *number, range.offset).await {
-        Ok((file, bytes)) => HttpResponse::Ok().body(SizedStream::new(bytes, stream_chunks(file))),
+    match open_offered_file(&owner, &request, *number, query.offset).await {
+        Ok((file, remaining_bytes)) => HttpResponse::Ok().body(SizedStream::new(remaining_bytes, stream_chunks(file))),
         Err(status) => HttpResponse::new(status),
     }
 }
@@ -234,18 +238,19 @@ async fn open_offered_file(
         owner.cluster.inbox_item(owner.signer(), number).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let peer_key = request.conn_data::<PeerPublicKey>().ok_or(StatusCode::FORBIDDEN)?;
     let item = inbox_item.ok_or(StatusCode::FORBIDDEN)?;
-    let (image, bytes) = authorize_offer(peer_key, owner, &item).ok_or(StatusCode::FORBIDDEN)?;
+    let (image, offered_bytes) = authorize_offer(peer_key, owner, &item).ok_or(StatusCode::FORBIDDEN)?;
 
+    // The catalog, the owner's local list of their images, has the file's path.
     let Ok(Some(entry)) = owner.identity.catalog_entry(image) else { return Err(StatusCode::GONE) };
     let path = entry.file.ok_or(StatusCode::GONE)?;
     let mut file = File::open(path).map_err(|_| StatusCode::GONE)?;
     file.seek(SeekFrom::Start(offset)).map_err(|_| StatusCode::GONE)?;
     // A different size means that the file has changed since it was offered.
-    let has_expected_size = file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == bytes);
+    let has_expected_size = file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == offered_bytes);
     if !has_expected_size {
         return Err(StatusCode::GONE);
     }
-    let remaining = bytes.checked_sub(offset).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
+    let remaining = offered_bytes.checked_sub(offset).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
     Ok((file, remaining))
 }
 

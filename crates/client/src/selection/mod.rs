@@ -169,33 +169,34 @@ impl ClusterOptions {
     /// # Errors
     /// Fails if an option or a record is invalid, or if the options and records do not identify one cluster.
     pub fn select(&self) -> Result<Selection, SelectionError> {
-        let given = self.given_addresses()?;
-        let selected = match self.load_local() {
-            // Addresses need no configuration.
-            Err(_) if !given.is_empty() => SelectedCluster { config: ClusterConfig::default(), file: None },
-            selected => selected?,
+        let specified_nodes = self.parse_specified_nodes()?;
+        let local_setup = match self.load_local() {
+            Ok(setup) => setup,
+            Err(error) if specified_nodes.is_empty() => return Err(error.into()),
+            // The user has specified the addresses, so the command can run without a valid configuration.
+            Err(_) => SelectedCluster { config: ClusterConfig::default(), file: None },
         };
-        let config = &selected.config;
-        let local = local_cluster(&selected, &given)?;
+        let config = &local_setup.config;
+        let local = local_cluster(&local_setup, &specified_nodes)?;
 
         let lists_remote_nodes =
             !JoinedNode::exists(config) && config.nodes.iter().any(|node| !node.http.is_loopback());
         let (mut cluster, others) = if self.cluster.is_some() {
-            (self.find_by_id(&local, &given)?, Vec::new())
-        } else if !given.is_empty() {
-            self.find_by_addresses(local, &given)?
+            (self.find_by_id(&local, &specified_nodes)?, Vec::new())
+        } else if !specified_nodes.is_empty() {
+            self.find_by_addresses(local, &specified_nodes)?
         } else if self.config.is_some() {
             (local, Vec::new())
         } else if lists_remote_nodes {
-            self.choose_default(KnownCluster { selected_at: Some(ALWAYS_NEWEST), ..local })?
+            self.choose_default(local.marked_as_configured_remote())?
         } else {
             self.choose_default(local)?
         };
         self.remove_foreign_cas(&mut cluster)?;
 
         let mut credentials = self.credentials(config, &cluster)?;
-        if !given.is_empty() {
-            // The given addresses may belong to another cluster than this directory's, so expect no cluster name.
+        if !specified_nodes.is_empty() {
+            // The specified addresses may belong to another cluster than this directory's, so expect no cluster name.
             credentials.cluster = None;
             let has_ca = !credentials.authorities.is_empty();
             let has_explicit_scheme = self.nodes.iter().any(|text| text.contains("://"));
@@ -205,7 +206,8 @@ impl ClusterOptions {
             }
         }
         if self.cluster.is_some() {
-            // Plaintext nodes present no certificate, but they check the cluster name in each request.
+            // A plaintext node has no certificate to prove that it belongs to the specified cluster. Send the cluster's
+            // name with each request, so that the node can check it instead.
             credentials.cluster = cluster.ca_name();
         }
 
@@ -220,23 +222,24 @@ impl ClusterOptions {
     }
 
     /// Parses the addresses of `--nodes`, ignoring blank ones.
-    fn given_addresses(&self) -> Result<Vec<NodeAddress>, SelectionError> {
-        let mut given = Vec::new();
+    fn parse_specified_nodes(&self) -> Result<Vec<NodeAddress>, SelectionError> {
+        let mut specified_nodes = Vec::new();
         for text in self.nodes.iter().filter(|text| !text.trim().is_empty()) {
-            given.push(text.parse().map_err(NodeRunnerError::Client)?);
+            specified_nodes.push(text.parse().map_err(NodeRunnerError::Client)?);
         }
-        if given.len() > MAX_ADDRESSES {
-            return Err(SelectionError::TooManyAddresses(given.len()));
+        if specified_nodes.len() > MAX_ADDRESSES {
+            return Err(SelectionError::TooManyAddresses(specified_nodes.len()));
         }
-        Ok(given)
+        Ok(specified_nodes)
     }
 
-    /// Returns the cluster to use if the user has given neither an ID nor addresses, and the alternatives.
+    /// Returns the cluster to use if the user has specified neither an ID nor addresses, and the alternatives.
     fn choose_default(&self, local: KnownCluster) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
         let (store, mut known) = match self.known_clusters(&local) {
-            // Configured nodes outrank whatever the damaged records say.
+            Ok(loaded) => loaded,
+            // The records are unreadable, but configured remote nodes would outrank them anyway.
             Err(_) if local.has_configured_remote_nodes() => return Ok((local, Vec::new())),
-            known => known?,
+            Err(error) => return Err(error.into()),
         };
         self.retain_specified_ca(&mut known);
         if let Some(token) = self.specified_token() {
@@ -253,7 +256,8 @@ impl ClusterOptions {
             return Ok((cluster, alternatives));
         }
 
-        // Only invitations are left. The latest one wins, provided that the others share addresses with it.
+        // Administered clusters sort first, so all of these are invitations. The latest one wins, provided that the
+        // others share addresses with it.
         let invitations = known.iter().filter_map(|cluster| cluster.joined.clone()).collect();
         if require_single_cluster(invitations).is_err() {
             return Err(SelectionError::SeveralInvitations(format_choices(&known, store.as_ref())));
@@ -262,8 +266,12 @@ impl ClusterOptions {
         Ok((latest, known))
     }
 
-    /// Returns the cluster that `--cluster` names. Any `given` addresses replace the recorded ones.
-    fn find_by_id(&self, local: &KnownCluster, given: &[NodeAddress]) -> Result<KnownCluster, SelectionError> {
+    /// Returns the cluster that `--cluster` names. Any specified addresses replace the recorded ones.
+    fn find_by_id(
+        &self,
+        local: &KnownCluster,
+        specified_nodes: &[NodeAddress],
+    ) -> Result<KnownCluster, SelectionError> {
         let prefix = self.cluster.as_deref().unwrap_or_default().to_ascii_lowercase();
         let (store, known) = self.known_clusters(local)?;
         let (mut matches, others): (Vec<_>, Vec<_>) =
@@ -279,23 +287,23 @@ impl ClusterOptions {
         {
             return Err(SelectionError::ForeignCa { id: cluster.short_id(), ca: ca.clone() });
         }
-        let nodes = if given.is_empty() { cluster.nodes.clone() } else { given.to_vec() };
+        let nodes = if specified_nodes.is_empty() { cluster.nodes.clone() } else { specified_nodes.to_vec() };
         if cluster.is_administered() {
             cluster.refresh_addresses(store.as_ref(), &nodes);
         }
-        Ok(if given.is_empty() { cluster } else { cluster.with_nodes(given) })
+        Ok(if specified_nodes.is_empty() { cluster } else { cluster.with_nodes(specified_nodes) })
     }
 
-    /// Returns the cluster that owns the `given` addresses, and the other clusters whose records have one of them.
+    /// Returns the cluster that owns the specified addresses, and the other clusters whose records have one of them.
     fn find_by_addresses(
         &self,
         local: KnownCluster,
-        given: &[NodeAddress],
+        specified_nodes: &[NodeAddress],
     ) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
-        let uses_tls = given.iter().any(|node| node.url.starts_with("https:"));
+        let uses_tls = specified_nodes.iter().any(|node| node.url.starts_with("https:"));
         // The key store records only TLS clusters, so none of its clusters can own plaintext addresses.
         if !uses_tls {
-            return Ok((local.with_nodes(given), Vec::new()));
+            return Ok((local.with_nodes(specified_nodes), Vec::new()));
         }
         let (store, mut known) = self.known_clusters(&local)?;
         self.retain_specified_ca(&mut known);
@@ -306,35 +314,40 @@ impl ClusterOptions {
             Reverse((has_token, cluster.selected_at.or(cluster.invited_at)))
         });
         if known.is_empty() {
-            return Ok((local.with_nodes(given), Vec::new()));
+            return Ok((local.with_nodes(specified_nodes), Vec::new()));
         }
 
-        let owners = owner_indices(&known, given);
-        // If no cluster owns the addresses, assume that they belong to the preferred one.
-        let chosen = owners.first().copied().unwrap_or(0);
-        let is_ambiguous = owners.iter().any(|&index| known[index].authorities != known[chosen].authorities);
+        let owner_indices = find_address_owners(&known, specified_nodes);
+        // If no cluster owns the addresses, assume that they belong to the first one in the order above.
+        let chosen_index = owner_indices.first().copied().unwrap_or(0);
+        let is_ambiguous =
+            owner_indices.iter().any(|&index| known[index].authorities != known[chosen_index].authorities);
         if is_ambiguous {
-            let choices = owners.iter().map(|&index| known[index].format_choice(store.as_ref()));
+            let choices = owner_indices.iter().map(|&index| known[index].format_choice(store.as_ref()));
             return Err(SelectionError::SeveralOwners(choices.collect()));
         }
-        let mut owner = known.remove(chosen);
+        let mut owner = known.remove(chosen_index);
         let mut others = known;
-        others.retain(|other| other.has_any_node(given));
+        others.retain(|other| other.has_any_node(specified_nodes));
 
         let uses_stored_secrets = owner.is_administered() && self.ca.is_none() && self.admin_token_file.is_none();
-        let has_responded = if uses_stored_secrets { owner.refresh_addresses(store.as_ref(), given) } else { false };
+        let mut has_responded = false;
+        if uses_stored_secrets {
+            has_responded = owner.refresh_addresses(store.as_ref(), specified_nodes);
+        }
 
-        // If the given nodes of a joined cluster are all down, fall back to all of its recorded addresses.
-        let are_joined_nodes = owner.has_any_node(given) && !local.has_any_node(given);
-        let needs_fallback = are_joined_nodes && !has_responded && given.iter().all(|node| !is_reachable(&node.url));
-        let cluster = if needs_fallback { owner } else { owner.with_nodes(given) };
+        // If the specified nodes of a joined cluster are all down, fall back to all of its recorded addresses.
+        let are_joined_nodes = owner.has_any_node(specified_nodes) && !local.has_any_node(specified_nodes);
+        let needs_fallback =
+            are_joined_nodes && !has_responded && specified_nodes.iter().all(|node| !is_reachable(&node.url));
+        let cluster = if needs_fallback { owner } else { owner.with_nodes(specified_nodes) };
         Ok((cluster, others))
     }
 
     /// Drops the clusters that the specified CA certificate rules out.
     fn retain_specified_ca(&self, known: &mut Vec<KnownCluster>) {
-        let beside_token = self.admin_token_file.as_ref().map(|token| token.with_file_name(CA_CERT_FILE));
-        let Some(ca_path) = self.ca.clone().or(beside_token) else { return };
+        let ca_beside_token = self.admin_token_file.as_ref().map(|token| token.with_file_name(CA_CERT_FILE));
+        let Some(ca_path) = self.ca.clone().or(ca_beside_token) else { return };
         let Ok(authorities) = read_certificates(&ca_path) else { return };
         known.retain(|cluster| cluster.has_any_ca(&authorities) || cluster.has_configured_remote_nodes());
     }
@@ -359,9 +372,11 @@ impl ClusterOptions {
             return Ok(());
         }
 
-        let with_ca = |ca: &CertificateDer<'static>| KnownCluster { authorities: vec![ca.clone()], ..cluster.clone() };
-        let own = cluster.authorities.iter().map(with_ca).find(|candidate| candidate.responds_at(&cluster.nodes));
-        *cluster = own.ok_or_else(|| SelectionError::UnknownCa(cluster.short_id()))?;
+        let with_only_ca =
+            |ca: &CertificateDer<'static>| KnownCluster { authorities: vec![ca.clone()], ..cluster.clone() };
+        let verified =
+            cluster.authorities.iter().map(with_only_ca).find(|candidate| candidate.responds_at(&cluster.nodes));
+        *cluster = verified.ok_or_else(|| SelectionError::UnknownCa(cluster.short_id()))?;
         let repaired = ClusterConnectionDetails::new(joined.cluster, joined.nodes, &cluster.authorities);
         if let Err(error) = store.save_cluster(&repaired) {
             log::warn!("cannot save the cluster's CA certificate: {error}");
@@ -372,7 +387,8 @@ impl ClusterOptions {
     /// Returns the key store and each known cluster once, most recent first, and invitations last.
     fn known_clusters(&self, local: &KnownCluster) -> Result<(Option<KeyStore>, Vec<KnownCluster>), SecretsError> {
         let mut known = Vec::new();
-        if local.selected_at.is_some() {
+        let is_started_or_configured = local.selected_at.is_some();
+        if is_started_or_configured {
             known.push(local.clone());
         }
         let Some(store) = self.key_store()? else { return Ok((None, known)) };
@@ -405,7 +421,7 @@ impl ClusterOptions {
             Some(path) => read_certificates(path)?,
             None => cluster.authorities.clone(),
         };
-        // `--ca` may trust another cluster, which must not receive the stored token.
+        // With `--ca`, the command may connect to another cluster, so the stored token is withheld.
         let token = if let Some(path) = &self.admin_token_file {
             Some(AdminToken::read(path)?)
         } else if self.ca.is_none()
@@ -432,6 +448,11 @@ impl KnownCluster {
         self.joined.is_none()
     }
 
+    /// Makes the cluster outrank every record, as rule 2 requires.
+    fn marked_as_configured_remote(self) -> KnownCluster {
+        KnownCluster { selected_at: Some(ALWAYS_NEWEST), ..self }
+    }
+
     /// Whether this directory's configuration lists its nodes on other computers (rule 2).
     fn has_configured_remote_nodes(&self) -> bool {
         self.selected_at == Some(ALWAYS_NEWEST)
@@ -452,7 +473,8 @@ impl KnownCluster {
     }
 
     fn ca_name(&self) -> Option<String> {
-        if let [ca] = &self.authorities[..] { cluster_name_from_ca(ca) } else { None }
+        let [only_ca] = &self.authorities[..] else { return None };
+        cluster_name_from_ca(only_ca)
     }
 
     fn short_id(&self) -> String {
@@ -466,7 +488,7 @@ impl KnownCluster {
         if prefix.is_empty() {
             return false;
         }
-        // The short ID adds the placeholder "local", which selects a cluster without any ID.
+        // A cluster without any ID has the short ID "local", so `--cluster local` selects it.
         self.ids().any(|id| id.starts_with(prefix)) || self.short_id().starts_with(prefix)
     }
 
@@ -522,7 +544,7 @@ impl KnownCluster {
     fn refresh_addresses(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
         let Some(store) = store else { return false };
         let Some(joined) = &self.joined else { return false };
-        let Some(urls) = store.refresh(joined, &to_urls(nodes)) else { return false };
+        let Some(urls) = store.refresh_member_urls(joined, &to_urls(nodes)) else { return false };
         self.nodes = to_addresses(&urls);
         true
     }
@@ -545,12 +567,15 @@ impl KnownCluster {
     }
 }
 
-/// Describes the cluster of this directory. Damaged node records are ignored if the user has `given` addresses.
-fn local_cluster(selected: &SelectedCluster, given: &[NodeAddress]) -> Result<KnownCluster, NodeRunnerError> {
-    let secrets = credentials_directory(&selected.config);
-    let nodes = match selected.addresses() {
+/// Describes the cluster of this directory. Damaged node records are ignored if the user has specified addresses.
+fn local_cluster(
+    local_setup: &SelectedCluster,
+    specified_nodes: &[NodeAddress],
+) -> Result<KnownCluster, NodeRunnerError> {
+    let secrets = credentials_directory(&local_setup.config);
+    let nodes = match local_setup.addresses() {
         Ok(nodes) => nodes,
-        Err(error) if given.is_empty() => return Err(error),
+        Err(error) if specified_nodes.is_empty() => return Err(error),
         Err(_) => Vec::new(),
     };
     Ok(KnownCluster {
@@ -579,12 +604,12 @@ fn joined_cluster(store: &KeyStore, joined: ClusterConnectionDetails) -> KnownCl
 /// Returns the clusters that are worth suggesting instead of `chosen`. `others` is in order of preference. A cluster is
 /// omitted if preferred clusters have taken over all of its addresses, unless its invitation is newer than `chosen`.
 fn alternatives_to(chosen: &KnownCluster, others: Vec<KnownCluster>) -> Vec<KnownCluster> {
-    let mut taken = chosen.nodes.clone();
+    let mut claimed_nodes = chosen.nodes.clone();
     let mut alternatives = Vec::new();
     for other in others {
-        let has_own_address = other.nodes.iter().any(|node| !contains_url(&taken, &node.url));
+        let has_own_address = other.nodes.iter().any(|node| !contains_url(&claimed_nodes, &node.url));
         let is_newer_invitation = !other.is_administered() && is_later(other.invited_at, chosen.selected_at);
-        taken.extend_from_slice(&other.nodes);
+        claimed_nodes.extend_from_slice(&other.nodes);
         if has_own_address || is_newer_invitation {
             alternatives.push(other);
         }
@@ -592,26 +617,26 @@ fn alternatives_to(chosen: &KnownCluster, others: Vec<KnownCluster>) -> Vec<Know
     alternatives
 }
 
-/// Returns the indices of the `known` clusters that own one of the `given` addresses. An address belongs to the first
+/// Returns the indices of the `known` clusters that own one of the specified addresses. An address belongs to the first
 /// cluster whose record has it, or else to the cluster whose certificate it presents.
-fn owner_indices(known: &[KnownCluster], given: &[NodeAddress]) -> Vec<usize> {
-    let mut owners = Vec::new();
-    let mut unrecorded = given.to_vec();
+fn find_address_owners(known: &[KnownCluster], specified_nodes: &[NodeAddress]) -> Vec<usize> {
+    let mut owner_indices = Vec::new();
+    let mut unrecorded = specified_nodes.to_vec();
     for (index, cluster) in known.iter().enumerate() {
         if cluster.has_any_node(&unrecorded) {
             unrecorded.retain(|node| !contains_url(&cluster.nodes, &node.url));
-            owners.push(index);
+            owner_indices.push(index);
         }
     }
     // Probing is only needed if there is more than one cluster to choose from.
     if known.len() > 1 && !unrecorded.is_empty() {
         for (index, cluster) in known.iter().enumerate() {
-            if !owners.contains(&index) && cluster.responds_at(&unrecorded) {
-                owners.push(index);
+            if !owner_indices.contains(&index) && cluster.responds_at(&unrecorded) {
+                owner_indices.push(index);
             }
         }
     }
-    owners
+    owner_indices
 }
 
 /// Compares two timestamps. A missing timestamp counts as the earliest.

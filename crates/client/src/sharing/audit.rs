@@ -4,10 +4,11 @@
 //! covers the previous entry's hash. The initial rights are in the *wrap*, the encrypted part of the image's header.
 //! Applying every entry to them must yield the rights that the cluster reports.
 //!
-//! The ledger's rules are deliberately reimplemented here, so that verification does not share the ledger's bugs.
+//! The cluster applies the same actions to its *ledger*, its replicated state. The rules are deliberately reimplemented
+//! here, so that verification does not share the ledger's bugs.
 //!
-//! A user's *right* is their set of view counters ([`ViewBalance`]). A user can spend a view, *lease* views for offline
-//! use, or *burn* (give up) the remaining ones. The *ledger* is the cluster's replicated state.
+//! An image's *rights* are one *balance* per user: a set of view counters ([`ViewBalance`]). A user can spend a view,
+//! *lease* views for offline use, or *burn* (give up) the remaining ones.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ pub struct ImageAuditReport {
     pub terms: UnwrappedAccessTerms,
     /// The current expiration time of the rights.
     pub expires: Option<UnixMillis>,
-    /// Each user's current right.
+    /// Each user's current balance.
     pub rights: BTreeMap<UserId, ViewBalance>,
     /// Whether leased views can currently be returned.
     pub leases_returnable: bool,
@@ -84,8 +85,8 @@ pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
             });
         }
         previous_log_index = log_index;
-        let right = replay.apply(entry).map_err(|reason| AuditError::NotAllowed { number, why: reason })?;
-        if right != entry.right {
+        let balance = replay.apply(entry).map_err(|reason| AuditError::NotAllowed { number, why: reason })?;
+        if balance != entry.right {
             return Err(AuditError::WrongRight { number });
         }
     }
@@ -102,7 +103,7 @@ pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
 
 /// Checks that all view counters add up, and that the replay ended in the state that the cluster reports.
 fn verify_final_rights(replay: &AuditedImageRights, report: &ImageAuditReport) -> Result<(), AuditError> {
-    let unbalanced = replay.rights.iter().chain(&report.rights).find(|(_, right)| !right.is_conserved());
+    let unbalanced = replay.rights.iter().chain(&report.rights).find(|(_, balance)| !balance.is_conserved());
     if let Some((user, _)) = unbalanced {
         return Err(AuditError::NotConserved { user: *user });
     }
@@ -138,10 +139,10 @@ type AuditStepResult = Result<Option<ViewBalance>, &'static str>;
 
 impl AuditedImageRights {
     fn new(terms: &UnwrappedAccessTerms) -> AuditedImageRights {
-        let initial_right = |views: u64| ViewBalance { granted: views, left: views, ..ViewBalance::default() };
+        let initial_balance = |views: u64| ViewBalance { granted: views, left: views, ..ViewBalance::default() };
         AuditedImageRights {
             owner: terms.owner,
-            rights: terms.rights.iter().map(|(user, views)| (*user, initial_right(*views))).collect(),
+            rights: terms.rights.iter().map(|(user, views)| (*user, initial_balance(*views))).collect(),
             expires: terms.expires,
             leases_returnable: terms.leases_returnable,
             leases: BTreeMap::new(),
@@ -153,34 +154,40 @@ impl AuditedImageRights {
         if entry.action.is_owner_only() && actor != self.owner {
             return Err("only the owner can perform this action");
         }
-        let right = match entry.action {
-            ImageRightsAction::View => self.spend(entry, 1, |right| right.spent += 1)?,
+        let balance = match entry.action {
+            ImageRightsAction::View => {
+                let balance = self.deduct_views(entry, 1)?;
+                balance.spent += 1;
+                *balance
+            }
             ImageRightsAction::Lease { views, for_ms } => {
                 self.leases.insert(
                     (actor, entry.id),
                     AuditedLease { created_at: entry.at, duration_ms: for_ms, outstanding: views },
                 );
-                self.spend(entry, views, |right| right.leased = right.leased.saturating_add(views))?
+                let balance = self.deduct_views(entry, views)?;
+                balance.leased = balance.leased.saturating_add(views);
+                *balance
             }
             ImageRightsAction::Burn => {
-                let right = self.right_mut(actor)?;
-                right.burnt += right.left;
-                right.left = 0;
-                *right
+                let balance = self.balance_mut(actor)?;
+                balance.burnt += balance.left;
+                balance.left = 0;
+                *balance
             }
             ImageRightsAction::Return { lease, views } => self.return_views(entry, lease, views)?,
             ImageRightsAction::Grant { user, views } => {
-                let left = self.rights.get(&user).map_or(0, |right| right.left);
+                let left = self.rights.get(&user).map_or(0, |balance| balance.left);
                 let new_left = left.checked_add(views).ok_or("the view count overflows")?;
                 self.set_left(user, new_left)?
             }
             ImageRightsAction::SetQuota { user, left } => self.set_left(user, left)?,
             ImageRightsAction::Revoke { user } => {
-                let right = self.right_mut(user)?;
-                right.revoked += right.left;
-                right.left = 0;
-                right.is_revoked = true;
-                *right
+                let balance = self.balance_mut(user)?;
+                balance.revoked += balance.left;
+                balance.left = 0;
+                balance.is_revoked = true;
+                *balance
             }
             ImageRightsAction::Expire { at } => {
                 self.expires = at;
@@ -191,74 +198,68 @@ impl AuditedImageRights {
                 return Ok(None);
             }
         };
-        Ok(Some(right))
+        Ok(Some(balance))
     }
 
-    fn right_mut(&mut self, user: UserId) -> Result<&mut ViewBalance, &'static str> {
+    fn balance_mut(&mut self, user: UserId) -> Result<&mut ViewBalance, &'static str> {
         self.rights.get_mut(&user).ok_or("the user has no permissions for this image")
     }
 
-    /// Takes `views` from the acting user's remaining views. `charge` adds them to the counter of spent or leased
-    /// views.
-    fn spend(
-        &mut self,
-        entry: &ImageAuditEntry,
-        views: u64,
-        charge: impl FnOnce(&mut ViewBalance),
-    ) -> Result<ViewBalance, &'static str> {
+    /// Takes `views` from the acting user's remaining views. The caller must count them as spent or leased.
+    fn deduct_views(&mut self, entry: &ImageAuditEntry, views: u64) -> Result<&mut ViewBalance, &'static str> {
         if self.expires.is_some_and(|expires| expires <= entry.at) {
             return Err("the permissions had expired");
         }
-        let right = self.right_mut(entry.by)?;
-        if views == 0 || views > right.left {
+        let balance = self.balance_mut(entry.by)?;
+        if views == 0 || views > balance.left {
             return Err("not enough views were left");
         }
-        right.left -= views;
-        charge(right);
-        Ok(*right)
+        balance.left -= views;
+        Ok(balance)
     }
 
     fn return_views(
         &mut self,
         entry: &ImageAuditEntry,
-        lease: RequestId,
+        lease_id: RequestId,
         views: u64,
     ) -> Result<ViewBalance, &'static str> {
         if !self.leases_returnable {
             return Err("returning leased views was not allowed");
         }
-        let record = self.leases.get_mut(&(entry.by, lease)).ok_or("the lease does not exist")?;
-        let lease_end = UnixMillis(record.created_at.0.saturating_add(record.duration_ms));
+        let lease = self.leases.get_mut(&(entry.by, lease_id)).ok_or("the lease does not exist")?;
+        let lease_end = UnixMillis(lease.created_at.0.saturating_add(lease.duration_ms));
         let has_image_expired = self.expires.is_some_and(|expires| expires <= entry.at);
         if lease_end <= entry.at || has_image_expired {
             return Err("the lease had expired");
         }
-        if views == 0 || views > record.outstanding {
+        if views == 0 || views > lease.outstanding {
             return Err("not enough views were leased");
         }
-        record.outstanding -= views;
-        let right = self.right_mut(entry.by)?;
-        right.leased = right.leased.checked_sub(views).ok_or("not enough views were leased")?;
+        lease.outstanding -= views;
+        let balance = self.balance_mut(entry.by)?;
+        balance.leased = balance.leased.checked_sub(views).ok_or("not enough views were leased")?;
         // Returning a lease must not give views back to a user whose access was revoked in the meantime.
-        if right.is_revoked {
-            right.revoked = right.revoked.saturating_add(views);
+        if balance.is_revoked {
+            balance.revoked = balance.revoked.saturating_add(views);
         } else {
-            right.left = right.left.saturating_add(views);
+            balance.left = balance.left.saturating_add(views);
         }
-        Ok(*right)
+        Ok(*balance)
     }
 
+    /// Sets a user's remaining views. An increase counts as granted, and a decrease as revoked.
     fn set_left(&mut self, user: UserId, left: u64) -> Result<ViewBalance, &'static str> {
-        let right = self.rights.entry(user).or_default();
-        let added = left.saturating_sub(right.left);
-        let removed = right.left.saturating_sub(left);
-        right.granted = right.granted.checked_add(added).ok_or("the view count overflows")?;
-        right.revoked = right.revoked.saturating_add(removed);
-        right.left = left;
+        let balance = self.rights.entry(user).or_default();
+        let added = left.saturating_sub(balance.left);
+        let removed = balance.left.saturating_sub(left);
+        balance.granted = balance.granted.checked_add(added).ok_or("the view count overflows")?;
+        balance.revoked = balance.revoked.saturating_add(removed);
+        balance.left = left;
         if added > 0 {
-            right.is_revoked = false;
+            balance.is_revoked = false;
         }
-        Ok(*right)
+        Ok(*balance)
     }
 }
 

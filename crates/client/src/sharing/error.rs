@@ -31,7 +31,7 @@ pub enum SharingError {
     /// The output could not be written.
     #[error(transparent)]
     Sink(#[from] OutputWriteError),
-    /// The image was unsealed but could not be saved. Retrying the same request does not spend another view.
+    /// The image was decrypted but could not be saved. Retrying the same request does not spend another view.
     #[error("{0}; hint: run the command again (retrying does not use another view)")]
     NotKept(OutputWriteError),
 
@@ -80,8 +80,8 @@ pub enum SharingError {
     )]
     Registered { name: String },
 
-    /// The user has no right to view the image. `cover` is the path of the Access Denied image if one was saved
-    /// instead, or the error from saving it.
+    /// The user may not view the image. The *cover* is the Access Denied image, which may be saved instead. `cover` is
+    /// its path, `Ok(None)` if none was saved, or the error from saving it.
     #[error("{why}{}", format_cover_suffix(.cover))]
     Denied { why: String, cover: Result<Option<String>, OutputWriteError> },
     #[error(

@@ -47,38 +47,40 @@ impl From<io::Error> for ConversionError {
 
 /// Converts the primary image to a JPEG, or to a PNG if it has transparency. The result may still have metadata.
 pub(super) fn convert(heif: &HeifFile<'_>) -> Result<Vec<u8>, ConversionError> {
-    let (format, output) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
+    let (format, output_name) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
     // libheif 1.18 renamed `heif-convert` to `heif-dec`.
     let libheif_programs = ["heif-dec", "heif-convert"];
-    let arguments = ["-q", JPEG_QUALITY, INPUT_FILE, output];
+    let arguments = ["-q", JPEG_QUALITY, INPUT_FILE, output_name];
     // libheif's programs would convert every image in the file, so give them only the primary one.
-    match run(&libheif_programs, &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT) {
+    let primary_image = heif.isolate_primary_image();
+    match run_first_installed(&libheif_programs, &arguments, &primary_image, output_name, CONVERSION_TIMEOUT) {
         // Fall back to `sips`, which comes with macOS.
         Err(ConversionError::NotInstalled) => {
-            let arguments = ["-s", "format", format, INPUT_FILE, "--out", output];
-            run(&["sips"], &arguments, heif.bytes(), output, CONVERSION_TIMEOUT)
+            let arguments = ["-s", "format", format, INPUT_FILE, "--out", output_name];
+            run_first_installed(&["sips"], &arguments, heif.bytes(), output_name, CONVERSION_TIMEOUT)
         }
         result => result,
     }
 }
 
-/// Runs the first installed program in a private directory that contains [`INPUT_FILE`]. Returns the file `output`.
-fn run(
+/// Runs the first installed program in a private directory, where [`INPUT_FILE`] holds `input`. Returns the contents
+/// of the file `output_name`, which the program must write there.
+fn run_first_installed(
     programs: &[&str],
     arguments: &[&str],
     input: &[u8],
-    output: &str,
+    output_name: &str,
     timeout: Duration,
 ) -> Result<Vec<u8>, ConversionError> {
     let directory = TemporaryDirectory::create()?;
     fs::write(directory.path.join(INPUT_FILE), input)?;
-    let log = directory.path.join("stderr");
+    let log_path = directory.path.join("stderr");
     for program in programs {
         let mut command = Command::new(program);
         command.args(arguments).current_dir(&directory.path);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log_path)?);
         match command.spawn() {
-            Ok(child) => return wait_for_output(child, program, &directory.path.join(output), &log, timeout),
+            Ok(child) => return wait_for_output(child, program, &directory.path.join(output_name), &log_path, timeout),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error.into()),
         }
@@ -86,23 +88,23 @@ fn run(
     Err(ConversionError::NotInstalled)
 }
 
-/// Waits for a converter and reads its `output` file. If the converter fails, the error quotes its `log`.
+/// Waits for a converter and reads its output. If the converter fails, the error quotes the last line of its log.
 fn wait_for_output(
     child: Child,
     program: &str,
-    output: &Path,
-    log: &Path,
+    output_path: &Path,
+    log_path: &Path,
     timeout: Duration,
 ) -> Result<Vec<u8>, ConversionError> {
     let Some(status) = wait_or_kill(child, timeout)? else {
         return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
     };
-    if let Ok(converted) = read_at_most(output, MAX_OUTPUT_BYTES)
+    if let Ok(converted) = read_at_most(output_path, MAX_OUTPUT_BYTES)
         && status.success()
     {
         return Ok(converted);
     }
-    let stderr = read_at_most(log, MAX_LOG_BYTES)?;
+    let stderr = read_at_most(log_path, MAX_LOG_BYTES)?;
     let reason = last_line(&stderr).unwrap_or_else(|| status.to_string());
     Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")))
 }
@@ -139,7 +141,7 @@ fn last_line(log: &[u8]) -> Option<String> {
 /// converts a file deletes it.
 struct TemporaryDirectory {
     path: PathBuf,
-    /// Marks the directory as in use.
+    /// The locked file that marks the directory as in use. `None` if locking failed.
     lock: Option<File>,
 }
 
@@ -151,19 +153,20 @@ impl TemporaryDirectory {
         let id = random_bytes::<DIRECTORY_ID_BYTES>().map_err(io::Error::other)?;
         let suffix = HEXLOWER.encode(&id);
         let path = env::temp_dir().join(format!("{DIRECTORY_PREFIX}{suffix}"));
-        let describe = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
-        create_new_private_directory(&path).map_err(describe)?;
+        let creation_error = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
+        create_new_private_directory(&path).map_err(creation_error)?;
 
         let lock_file = match File::create_new(path.join(LOCK_FILE)) {
             Ok(file) => file,
             Err(error) => {
                 let _ = fs::remove_dir(&path);
-                return Err(describe(error));
+                return Err(creation_error(error));
             }
         };
         let lock = match lock_file.lock() {
             Ok(()) => Some(lock_file),
-            // Where locks are unsupported, no other process can lock and delete the directory either.
+            // Continue without a lock where locks are unsupported. Another process must get the lock before it deletes
+            // the directory as abandoned, and it cannot get the lock either.
             Err(_) => None,
         };
         Ok(TemporaryDirectory { path, lock })
@@ -173,7 +176,7 @@ impl TemporaryDirectory {
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
         // Close the lock file before deleting its directory.
-        self.lock = None;
+        drop(self.lock.take());
         let _ = remove_dir_all(&self.path);
     }
 }
@@ -198,19 +201,19 @@ fn is_temporary_directory_name(name: &str) -> bool {
 
 /// Whether a temporary directory holds files that no running process uses.
 fn is_abandoned(directory: &Path) -> bool {
-    let lock = directory.join(LOCK_FILE);
+    let lock_path = directory.join(LOCK_FILE);
     let Ok(entries) = directory.read_dir() else { return false };
-    let has_other_files = entries.flatten().any(|entry| entry.path() != lock);
+    let has_other_files = entries.flatten().any(|entry| entry.path() != lock_path);
     if !has_other_files {
         // Another process may have just created the directory, and be about to lock it.
         return false;
     }
-    if !lock.exists() {
-        // The lock file is created first, so the other files remain from a partial deletion.
+    if !lock_path.exists() {
+        // The lock file is created before any other file. If it is missing, a deletion was interrupted halfway.
         return true;
     }
     // If the lock is free, the process that held it is done with the directory.
-    lock.is_file() && File::open(&lock).is_ok_and(|file| file.try_lock().is_ok())
+    lock_path.is_file() && File::open(&lock_path).is_ok_and(|file| file.try_lock().is_ok())
 }
 
 #[cfg(test)]
@@ -218,7 +221,8 @@ mod tests {
     use super::*;
 
     fn run_script(script: &str, timeout: Duration) -> Result<String, ConversionError> {
-        let output = run(&["image-cloud-missing-converter", "sh"], &["-c", script], b"photo\n", "out", timeout)?;
+        let output =
+            run_first_installed(&["image-cloud-missing-converter", "sh"], &["-c", script], b"photo\n", "out", timeout)?;
         Ok(String::from_utf8(output).unwrap())
     }
 
@@ -259,7 +263,7 @@ mod tests {
         assert_eq!(run_script(script, CONVERSION_TIMEOUT), failure("sh reported \"no codec\""));
         assert_eq!(run_script("true", CONVERSION_TIMEOUT), failure("sh reported \"exit status: 0\""));
         assert_eq!(run_script("exec sleep 600", Duration::from_millis(20)), failure("sh timed out after 0 s"));
-        let missing = run(&["image-cloud-missing-converter"], &[], b"", "out", CONVERSION_TIMEOUT);
+        let missing = run_first_installed(&["image-cloud-missing-converter"], &[], b"", "out", CONVERSION_TIMEOUT);
         assert_eq!(missing, Err(ConversionError::NotInstalled));
     }
 }

@@ -49,10 +49,12 @@ impl UserSession {
         file: &SealedImageFile,
         metadata: &PreviewMetadata,
     ) -> Result<Option<UploadedBlob>, SharingError> {
-        if !self.about.keeps_pictures {
+        let cluster_stores_blobs = self.about.keeps_pictures;
+        if !cluster_stores_blobs {
             return Ok(None);
         }
         let key = BlobKey::derive(self.signer().secret(), &file_hash(file));
+        // The blob is the file, encrypted a second time with the blob key, followed by the encrypted metadata.
         let content = [key.seal(file.bytes.to_vec()), metadata.seal(&key)].concat();
         let blob_ref = self.cluster.upload_blob(self.signer(), content.into()).await?;
         Ok(Some(UploadedBlob { blob_ref, key }))
@@ -128,7 +130,8 @@ impl UserSession {
         Ok(self.decrypt_item(item))
     }
 
-    /// The sender of an offer cannot decrypt the name in it, so this falls back to the local list of sealed images.
+    /// Adds the image name to an item. Only the recipient can decrypt the name in an offer, so the sender looks it up
+    /// in the catalog, the local list of the images that they have sealed.
     fn decrypt_item(&self, item: InboxItem) -> DecryptedInboxItem {
         let image_name = self.decrypt_name(&item).or_else(|| self.name_in_catalog(item.image));
         DecryptedInboxItem { letter: item, picture: image_name }

@@ -39,8 +39,8 @@ impl UserSession {
         views: u64,
         duration: Duration,
     ) -> Result<ViewLeaseReceipt, SharingError> {
-        let (receipt, entry) = self.request_and_store_lease(file, views, duration).await?;
-        entry.close()?;
+        let (receipt, journal_entry) = self.request_and_store_lease(file, views, duration).await?;
+        journal_entry.close()?;
         Ok(receipt)
     }
 
@@ -53,12 +53,12 @@ impl UserSession {
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
         // Open the store first, to avoid paying for a lease that cannot be saved.
         let store = ViewLeaseStore::open(&self.identity)?;
-        let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let action = ImageRightsAction::Lease { views, for_ms };
-        let entry = RequestJournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
+        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let action = ImageRightsAction::Lease { views, for_ms: duration_ms };
+        let journal_entry = RequestJournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
         // `acquire` returns the entry of a pending request if there is one, and that request may have other terms.
-        if entry.action != action
-            && let ImageRightsAction::Lease { views: pending_views, for_ms: pending_ms } = entry.action
+        if journal_entry.action != action
+            && let ImageRightsAction::Lease { views: pending_views, for_ms: pending_ms } = journal_entry.action
         {
             return Err(SharingError::UnfinishedLease {
                 views: pending_views,
@@ -66,22 +66,23 @@ impl UserSession {
             });
         }
 
-        let response = match self.cluster.apply_rights_action(self.signer(), entry.id, &file.request(action)).await {
+        let result = self.cluster.apply_rights_action(self.signer(), journal_entry.id, &file.request(action)).await;
+        let response = match result {
             Ok(response) => response,
             Err(error) => {
                 if is_definitive_rejection(&error) {
-                    entry.close()?;
+                    journal_entry.close()?;
                 }
                 return Err(error.into());
             }
         };
 
-        let view_key = file.unseal_view_key(self.signer(), self.identity.secrets(), entry.id, &response);
+        let view_key = file.unseal_view_key(self.signer(), self.identity.secrets(), journal_entry.id, &response);
         let view_key = view_key.ok_or(SharingError::NoKeyInAnswer)?;
-        let until = response.until.unwrap_or_else(|| UnixMillis(unix_millis().saturating_add(for_ms)));
-        let lease = OfflineViewLease { id: entry.id, views, left: views, until, returning: None };
+        let until = response.until.unwrap_or_else(|| UnixMillis(unix_millis().saturating_add(duration_ms)));
+        let lease = OfflineViewLease { id: journal_entry.id, views, left: views, until, returning: None };
         store.add(file.image, view_key, lease)?;
-        Ok((ViewLeaseReceipt { until, answer: response }, entry))
+        Ok((ViewLeaseReceipt { until, answer: response }, journal_entry))
     }
 
     /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,
@@ -93,14 +94,14 @@ impl UserSession {
     ) -> Result<(u64, ImageRightsActionResponse), SharingError> {
         let store = ViewLeaseStore::open(&self.identity)?;
         // Remove the views locally before the cluster credits them, to prevent double spending.
-        let (lease, id, returned) =
+        let (lease, id, returned_views) =
             store.begin_return(file.image, views, UnixMillis(unix_millis()), new_request_id())?;
-        let action = ImageRightsAction::Return { lease: lease.id, views: returned };
+        let action = ImageRightsAction::Return { lease: lease.id, views: returned_views };
         match self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await {
             Ok(response) => {
                 let is_accepted = true;
                 store.finish_return(file.image, id, is_accepted)?;
-                Ok((returned, response))
+                Ok((returned_views, response))
             }
             Err(error) => {
                 // A conflict proves that the cluster has not credited the views, so put them back into the local lease.
@@ -121,8 +122,8 @@ pub struct LeaseBatch<'a> {
     inputs: &'a BatchInputs,
     views: u64,
     duration: Duration,
-    /// The progress file. It lists the finished leases, so that a repeat of the command does not pay for them again.
-    record: BatchRecord<RecordedLease>,
+    /// A file that lists the finished leases, so that a repeat of the command does not pay for them again.
+    progress: BatchRecord<RecordedLease>,
 }
 
 /// What a batch remembers about a finished lease. The response is stored without the image's key.
@@ -142,35 +143,39 @@ impl<'a> LeaseBatch<'a> {
         duration: Duration,
     ) -> Result<LeaseBatch<'a>, SharingError> {
         let command = format!("lease {views} {duration:?}");
-        let outputs = None;
-        let record = BatchRecord::open(&session.identity.directory, &command, inputs, outputs)?;
-        Ok(LeaseBatch { session, inputs, views, duration, record })
+        let no_output_files = None;
+        let progress = BatchRecord::open(&session.identity.directory, &command, inputs, no_output_files)?;
+        Ok(LeaseBatch { session, inputs, views, duration, progress })
     }
 
     pub fn is_resumed(&self) -> bool {
-        self.record.is_resumed()
+        self.progress.is_resumed()
     }
 
+    /// Leases views of one image, unless an earlier run obtained a lease that is still valid.
     pub async fn lease(&self, image: &PlannedImage) -> Result<ViewLeaseReceipt, BatchError> {
         let result = self.lease_or_reuse(image).await;
-        self.record.settle(result)
+        // Count the image as finished, unless its error leaves it for the next run.
+        self.progress.count_if_finished(result)
     }
 
     async fn lease_or_reuse(&self, image: &PlannedImage) -> Result<ViewLeaseReceipt, BatchError> {
         let file = self.inputs.header(image)?;
-        let record_key = file.image.to_string();
-        if let Some(earlier) = self.record.earlier_result(&record_key) {
+        let image_key = file.image.to_string();
+        if let Some(earlier) = self.progress.earlier_result(&image_key) {
             // The earlier run may have stopped between recording the lease and closing its journal entry.
             RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
-            if earlier.until.0 > unix_millis() {
+            let is_still_valid = earlier.until.0 > unix_millis();
+            if is_still_valid {
                 return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
             }
         }
-        let (receipt, entry) = self.obtain_unexpired_lease(&file).await?;
+        let (receipt, journal_entry) = self.obtain_unexpired_lease(&file).await?;
         let response = ImageRightsActionResponse { key: None, ..receipt.answer };
-        let recorded = RecordedLease { id: entry.id, action: entry.action, until: receipt.until, response };
-        self.record.note_durably(&record_key, &recorded)?;
-        entry.close()?;
+        let recorded =
+            RecordedLease { id: journal_entry.id, action: journal_entry.action, until: receipt.until, response };
+        self.progress.append_durably(&image_key, &recorded)?;
+        journal_entry.close()?;
         Ok(receipt)
     }
 
@@ -180,13 +185,13 @@ impl<'a> LeaseBatch<'a> {
         &self,
         file: &SealedImageFile,
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
-        let (receipt, entry) = self.session.request_and_store_lease(file, self.views, self.duration).await?;
-        let resumed_expired_lease = entry.is_repeated && receipt.until.0 <= unix_millis();
+        let (receipt, journal_entry) = self.session.request_and_store_lease(file, self.views, self.duration).await?;
+        let resumed_expired_lease = journal_entry.is_repeated && receipt.until.0 <= unix_millis();
         if resumed_expired_lease {
-            entry.close()?;
+            journal_entry.close()?;
             return self.session.request_and_store_lease(file, self.views, self.duration).await;
         }
-        Ok((receipt, entry))
+        Ok((receipt, journal_entry))
     }
 }
 

@@ -49,7 +49,7 @@ const MANIFEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Pending changes to a new or existing share link. The recipient sees none of them before [`commit`](Self::commit).
 pub struct ShareLinkEditor<'a> {
     session: &'a UserSession,
-    limits: ShareLinkLimits,
+    link_limits: ShareLinkLimits,
     secret: ShareLinkSecret,
     thumbnail_seed: ThumbnailSeed,
     /// The link before the edit, or `None` for a new link.
@@ -58,7 +58,7 @@ pub struct ShareLinkEditor<'a> {
     manifest: ShareLinkManifest,
     added: Mutex<Vec<AddedImage>>,
     until: UnixMillis,
-    /// The view quota of the added images.
+    /// The views of each added image. `None` means unlimited.
     views: Option<u64>,
     /// Whether the commit also sets the remaining views of the link's existing images to `views`.
     resets_views: bool,
@@ -72,12 +72,11 @@ struct PublishedLink {
     base_url: String,
 }
 
-/// An uploaded image, as the commit adds it to the manifest (`entry`), the ledger (`upload`) and the catalog
-/// (`record`).
+/// An uploaded image, in the three forms in which the commit stores it.
 struct AddedImage {
-    entry: ManifestImageEntry,
-    upload: ShareLinkImage,
-    record: CatalogEntry,
+    manifest_entry: ManifestImageEntry,
+    ledger_image: ShareLinkImage,
+    catalog_record: CatalogEntry,
 }
 
 /// What the cluster's version allows share links to do.
@@ -139,7 +138,7 @@ impl UserSession {
         self.check_link_expiry(options.until)?;
         Ok(ShareLinkEditor {
             session: self,
-            limits: self.share_link_limits().await?,
+            link_limits: self.share_link_limits().await?,
             secret: ShareLinkSecret(random_bytes()?),
             thumbnail_seed: ThumbnailSeed(Zeroizing::new(random_bytes()?)),
             published: None,
@@ -151,7 +150,7 @@ impl UserSession {
         })
     }
 
-    /// Starts an edit of an existing share link. `views` is the quota of the images that the edit adds.
+    /// Starts an edit of an existing share link. Each image that the edit adds gets `views` views.
     pub async fn edit_share_link(
         &self,
         link: &DecryptedShareLink,
@@ -171,7 +170,7 @@ impl UserSession {
     ) -> Result<ShareLinkEditor<'_>, SharingError> {
         let secret = link.secret()?;
         let listing = self.cluster.describe_share_links(self.signer()).await?;
-        // The caller's copy of the link may predate an earlier edit.
+        // The link may have been edited since the caller fetched it, so take its current expiry and views.
         let current = listing.links.into_iter().find(|current| current.id == link.id);
         let current = current.ok_or(SharingError::NoList { number: link.number })?;
         let link = DecryptedShareLink { until: current.until, rights: current.pictures, ..link.clone() };
@@ -179,11 +178,12 @@ impl UserSession {
         let current_hash = listing.lists.get(&link.number).copied();
         // Only an editable link can start from an empty manifest. Other links must keep their erased entries.
         let can_start_empty = removes_all_images && listing.is_editable;
-        let (published_manifest, manifest_hash) = if can_start_empty && let Some(hash) = current_hash {
-            (None, hash)
-        } else {
-            let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
-            (Some(manifest), hash)
+        let (published_manifest, manifest_hash) = match current_hash {
+            Some(hash) if can_start_empty => (None, hash),
+            _ => {
+                let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
+                (Some(manifest), hash)
+            }
         };
         let mut manifest = match &published_manifest {
             Some(manifest) => manifest.clone(),
@@ -198,7 +198,7 @@ impl UserSession {
 
         Ok(ShareLinkEditor {
             session: self,
-            limits: ShareLinkLimits::new(listing.is_editable),
+            link_limits: ShareLinkLimits::new(listing.is_editable),
             secret,
             thumbnail_seed,
             until: link.until,
@@ -226,7 +226,7 @@ impl UserSession {
         manifest: &mut ShareLinkManifest,
     ) -> Result<ThumbnailSeed, SharingError> {
         if let Some(sealed) = &manifest.thumbnail_seed
-            && let Some(bytes) = self.open_own_secret(sealed)
+            && let Some(bytes) = self.open_sealed_to_self(sealed)
             && let Ok(seed) = <[u8; 32]>::try_from(bytes)
         {
             return Ok(ThumbnailSeed(Zeroizing::new(seed)));
@@ -243,7 +243,8 @@ impl UserSession {
     }
 
     /// Fetches a share link's current manifest and its hash, retrying because a lagging node may serve a stale one.
-    /// Nodes running release 0.2.0 do not report `current_hash`.
+    /// Nodes running release 0.2.0 do not report `current_hash`. A manifest then counts as current if it lists all of
+    /// the link's images.
     async fn fetch_manifest(
         &self,
         link: &DecryptedShareLink,
@@ -284,18 +285,18 @@ impl ShareLinkEditor<'_> {
     }
 
     pub(super) fn limits(&self) -> ShareLinkLimits {
-        self.limits
+        self.link_limits
     }
 
     /// Whether the cluster is at version 9 or later.
     fn is_editable(&self) -> bool {
-        self.limits.can_change_terms
+        self.link_limits.can_change_terms
     }
 
     /// Returns the ID and name of each image that the link has after the commit.
     pub fn images(&self) -> Vec<(ImageId, String)> {
         let added = self.added.lock();
-        let entries = self.manifest.listed_images().chain(added.iter().map(|added| &added.entry));
+        let entries = self.manifest.listed_images().chain(added.iter().map(|added| &added.manifest_entry));
         entries.map(|entry| (entry.image, entry.name.clone())).collect()
     }
 
@@ -304,7 +305,7 @@ impl ShareLinkEditor<'_> {
         let existing =
             if self.is_editable() { self.manifest.listed_images().count() } else { self.manifest.images.len() };
         let count = existing + self.added.lock().len();
-        self.limits.check_image_count(count.saturating_add(additional))
+        self.link_limits.check_image_count(count.saturating_add(additional))
     }
 
     pub fn set_title(&mut self, title: Option<&str>) {
@@ -321,7 +322,7 @@ impl ShareLinkEditor<'_> {
         if until != self.until {
             self.session.check_link_expiry(until)?;
             if self.published.is_some() {
-                self.limits.check_can_change_expiry()?;
+                self.link_limits.check_can_change_expiry()?;
             }
             self.until = until;
         }
@@ -332,7 +333,7 @@ impl ShareLinkEditor<'_> {
     pub fn set_views(&mut self, views: Option<u64>) -> Result<(), SharingError> {
         let is_limited = views.is_some();
         if self.manifest.listed_images().any(|entry| entry.is_counted != is_limited) {
-            self.limits.check_can_switch_views()?;
+            self.link_limits.check_can_switch_views()?;
         }
         for entry in &mut self.manifest.images {
             if !entry.is_erased() {
@@ -355,7 +356,7 @@ impl ShareLinkEditor<'_> {
                 entry.erase();
             }
         }
-        self.added.get_mut().retain(|added| keep(added.entry.image));
+        self.added.get_mut().retain(|added| keep(added.manifest_entry.image));
     }
 
     /// Encrypts and uploads an image, and returns its ID in the link. Calls can run concurrently, and a failure affects
@@ -364,7 +365,7 @@ impl ShareLinkEditor<'_> {
         self.check_room(1)?;
         let session = self.session;
         let options = ShareOptions { expires: Some(self.until), ..ShareOptions::default() };
-        // Nodes can unseal the header, so the name is stored in the manifest instead.
+        // Nodes can decrypt the header. To hide the image's name from them, store it only in the manifest.
         let no_name = "";
         // The link gets its views when it is committed.
         let no_recipients = BTreeMap::new();
@@ -389,7 +390,7 @@ impl ShareLinkEditor<'_> {
 
         let name = copy.name().to_owned();
         let header_base64 = BASE64_STANDARD.encode(header.as_bytes());
-        let entry = ManifestImageEntry {
+        let manifest_entry = ManifestImageEntry {
             image,
             file: blob.hash,
             key: BASE64_STANDARD.encode(key.0),
@@ -400,16 +401,16 @@ impl ShareLinkEditor<'_> {
             dimensions: copy.dimensions(),
             thumbnails,
         };
-        let upload = ShareLinkImage { file: blob, header: header_base64.clone() };
-        let record = CatalogEntry {
+        let ledger_image = ShareLinkImage { file: blob, header: header_base64.clone() };
+        let catalog_record = CatalogEntry {
             image,
             name,
             file: None,
             header: header_base64,
-            original: Some(copy.original.clone()),
+            original: Some(copy.original_hash.clone()),
             link: Some((self.id(), self.manifest.recipient.clone())),
         };
-        self.added.lock().push(AddedImage { entry, upload, record });
+        self.added.lock().push(AddedImage { manifest_entry, ledger_image, catalog_record });
         Ok(image)
     }
 
@@ -422,7 +423,7 @@ impl ShareLinkEditor<'_> {
         self.check_room(0)?;
         self.prepare_or_apply_view_reset().await?;
         let removed = self.removed_images();
-        let (uploads, records) = self.finish_manifest();
+        let (ledger_images, catalog_records) = self.finish_manifest();
 
         if let Some(published) = &self.published
             && !self.differs_from(published)
@@ -432,22 +433,23 @@ impl ShareLinkEditor<'_> {
         if !self.is_new() {
             // The recipient of an existing link can open the added images as soon as they are published. Save their
             // records as retired first, so that the images can be revoked even if this call is interrupted.
-            for record in &records {
-                identity.save_retired_record(record)?;
+            for catalog_record in &catalog_records {
+                identity.save_retired_entry(catalog_record)?;
             }
         }
         for image in &removed {
-            identity.retire_record(*image)?;
+            identity.retire_catalog_entry(*image)?;
         }
 
-        let response = match self.publish(uploads, removed).await {
+        let adds_images = !catalog_records.is_empty();
+        let response = match self.publish(ledger_images, removed).await {
             Ok(response) => response,
-            Err(error) if records.is_empty() => return self.tolerate_outdated_node(error),
-            Err(error) => return Err(error),
+            Err(error) if adds_images => return Err(error),
+            Err(error) => return self.tolerate_outdated_node(error),
         };
-        // Catalog entries let commands look up images by their original file names.
-        for record in &records {
-            identity.save_catalog_entry(record)?;
+        // Catalog records let commands look up images by their original file names.
+        for catalog_record in &catalog_records {
+            identity.save_catalog_entry(catalog_record)?;
         }
         Ok(self.commit_result(response))
     }
@@ -470,18 +472,18 @@ impl ShareLinkEditor<'_> {
         }
         let mut added = std::mem::take(self.added.get_mut());
         // Concurrent uploads finish in any order, so sort the images by name.
-        added.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
+        added.sort_by(|a, b| a.manifest_entry.name.cmp(&b.manifest_entry.name));
 
-        let mut uploads = Vec::new();
-        let mut records = Vec::new();
-        for AddedImage { entry, upload, record } in added {
+        let mut ledger_images = Vec::new();
+        let mut catalog_records = Vec::new();
+        for AddedImage { manifest_entry, ledger_image, catalog_record } in added {
             // `set_views` may have changed the views since the image was added.
-            self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..entry });
-            uploads.push(upload);
-            records.push(record);
+            self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..manifest_entry });
+            ledger_images.push(ledger_image);
+            catalog_records.push(catalog_record);
         }
         self.manifest.disclose_thumbnails(&self.thumbnail_seed);
-        (uploads, records)
+        (ledger_images, catalog_records)
     }
 
     /// Whether the edit has anything to publish.
@@ -501,7 +503,7 @@ impl ShareLinkEditor<'_> {
     ) -> Result<CreateShareLinkResponse, SharingError> {
         let session = self.session;
         let signer = session.signer();
-        let thumbnail_seed = Some(session.seal_own_secret(&self.thumbnail_seed.0[..])?);
+        let thumbnail_seed = Some(session.seal_to_self(&self.thumbnail_seed.0[..])?);
         let manifest = ShareLinkManifest { thumbnail_seed, ..self.manifest.clone() };
         let json = serde_json::to_vec(&manifest).expect("manifest should serialize to JSON");
         let sealed_manifest = self.secret.list_key().seal_with_nonce(&json);
@@ -539,10 +541,10 @@ impl ShareLinkEditor<'_> {
     async fn revoke_removed_images(&self) -> Result<(), SharingError> {
         let Some(PublishedLink { link, .. }) = &self.published else { return Ok(()) };
         let revoke = ImageRightsAction::Revoke { user: link.id };
-        let limits = ImageSizeLimits::default();
+        let size_limits = ImageSizeLimits::default();
         for image in self.removed_images() {
-            if link.rights.get(&image).is_some_and(|right| !right.is_revoked) {
-                self.session.act_by_id(image, revoke, new_request_id(), &limits).await?;
+            if link.rights.get(&image).is_some_and(|balance| !balance.is_revoked) {
+                self.session.act_by_id(image, revoke, new_request_id(), &size_limits).await?;
             }
         }
         Ok(())
@@ -554,24 +556,24 @@ impl ShareLinkEditor<'_> {
     /// - On an older cluster, applies the reset now.
     async fn prepare_or_apply_view_reset(&mut self) -> Result<(), SharingError> {
         let session = self.session;
-        let id = self.id();
+        let link_id = self.id();
         if !self.resets_views || self.is_new() {
             return Ok(());
         }
 
-        // Fetch the rights again, because an image may have been revoked during the uploads.
+        // Fetch the view balances again, because an image may have been revoked during the uploads.
         let links = session.cluster.list_share_links(session.signer()).await?.links;
-        let rights = links.into_iter().find(|link| link.id == id).map(|link| link.pictures).unwrap_or_default();
+        let balances = links.into_iter().find(|link| link.id == link_id).map(|link| link.pictures).unwrap_or_default();
         let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
         let target_views = self.views.unwrap_or(MAX_VIEWS);
         let mut revoked = BTreeMap::new();
         let mut to_reset = Vec::new();
-        for (image, right) in rights {
-            if !retained.contains(&image) || right.left == target_views {
+        for (image, balance) in balances {
+            if !retained.contains(&image) || balance.left == target_views {
                 continue;
             }
-            if right.is_revoked {
-                revoked.insert(image, right);
+            if balance.is_revoked {
+                revoked.insert(image, balance);
             } else {
                 to_reset.push(image);
             }
@@ -585,17 +587,17 @@ impl ShareLinkEditor<'_> {
         if self.is_editable() {
             // Publishing resets every image in the link, which would make revoked images viewable again. Record their
             // revocations locally, and remove them from the link.
-            for (image, right) in &revoked {
-                session.identity.note_permission(*image, id, *right)?;
+            for (image, balance) in &revoked {
+                session.identity.note_permission(*image, link_id, *balance)?;
             }
             self.retain(|image| !revoked.contains_key(&image));
         } else if let Some(left) = self.views {
             // An older cluster cannot reset a whole link, so set the views of each image now. Unlimited views need no
             // reset, because such a cluster allows them only if they were unlimited before.
-            let action = ImageRightsAction::SetQuota { user: id, left };
-            let limits = ImageSizeLimits::default();
+            let action = ImageRightsAction::SetQuota { user: link_id, left };
+            let size_limits = ImageSizeLimits::default();
             for image in to_reset {
-                session.act_by_id(image, action, new_request_id(), &limits).await?;
+                session.act_by_id(image, action, new_request_id(), &size_limits).await?;
             }
         }
         Ok(())

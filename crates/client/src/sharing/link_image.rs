@@ -21,7 +21,8 @@ use crate::keystore::OriginalImageHash;
 pub struct ShareLinkImageCopy {
     pub(super) name: String,
     pub(super) bytes: Bytes,
-    pub(super) original: OriginalImageHash,
+    /// The hash of the sender's file, before any conversion.
+    pub(super) original_hash: OriginalImageHash,
     /// Whether the image was converted to a screen-sized JPEG without metadata.
     pub is_smaller: bool,
     dimensions: Option<(u32, u32)>,
@@ -64,7 +65,7 @@ impl ShareLinkImageCopy {
         };
         let mut copy = ShareLinkImageCopy {
             name: sanitize_name(name),
-            original: OriginalImageHash::from_bytes(&original),
+            original_hash: OriginalImageHash::from_bytes(&original),
             bytes: original,
             is_smaller: false,
             dimensions: decoded.image().map(DownscaledImage::original_dimensions),
@@ -100,8 +101,8 @@ impl ShareLinkImageCopy {
     fn strip_metadata_and_warn(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ImageError> {
         // Some camera raw formats are TIFF files with another extension. Their sensor data is in the metadata, so they
         // cannot be stripped.
-        let is_raw = format == ImageFileFormat::Tiff && !format.extension(&self.name).starts_with("tif");
-        let stripped = if is_raw { None } else { strip_metadata(&self.bytes) };
+        let is_camera_raw = format == ImageFileFormat::Tiff && !format.extension(&self.name).starts_with("tif");
+        let stripped = if is_camera_raw { None } else { strip_metadata(&self.bytes) };
         let is_stripped = stripped.is_some();
         if let Some(stripped) = stripped {
             self.bytes = stripped.into();
@@ -118,9 +119,10 @@ impl ShareLinkImageCopy {
             return Ok(());
         }
 
-        // JPEG is listed because ordinary JPEGs are converted. Only a variant that could not be decoded gets here.
+        // An ordinary JPEG goes through `convert_to_jpeg` instead. A JPEG that gets here is a rare variant that could
+        // not be decoded, so browsers may not display it either.
         let may_not_display = matches!(format, ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg);
-        // Only a stripped file needs this warning. `LocationRetained` already mentions the display problem.
+        // An unstripped file got the `LocationRetained` warning above, which already says that it may not display.
         if is_stripped && may_not_display {
             self.warn(WarningKind::MayNotDisplay);
         }

@@ -4,10 +4,11 @@
 //! blob = encrypt(blob key, header | encrypted image | padding | sharp thumbnail | padding | blurred thumbnail)
 //! ```
 //!
-//! Thumbnails are part of their image's blob, so they need no ledger state, are deleted with the image, and are ignored
-//! by the page of release 0.2.0. (The ledger is the cluster's replicated state.) To load a thumbnail, the page
-//! downloads only the end of the blob and decrypts it with AES-CTR, which is why each thumbnail starts at a block
-//! boundary.
+//! Thumbnails are part of their image's blob. They are therefore deleted with the image, and need no entry in the
+//! ledger (the cluster's replicated state). The page of release 0.2.0 ignores them.
+//!
+//! To load a thumbnail, the page downloads only the end of the blob and decrypts it with AES-CTR. Such decryption can
+//! start at any AES block, so each thumbnail is padded to start at a block boundary.
 //!
 //! Inside the blob, each thumbnail is also encrypted and authenticated with a key of its own. These keys derive from a
 //! seed that only the owner can read, and the manifest discloses only the keys that the recipient may use. The owner
@@ -38,7 +39,7 @@ pub(super) struct ShareLinkManifest {
     /// The kind of thumbnail that images with limited views show.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<PreviewKind>,
-    /// The [`ThumbnailSeed`], sealed to the owner.
+    /// The [`ThumbnailSeed`], encrypted so that only the owner can read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thumbnail_seed: Option<String>,
 }
@@ -111,9 +112,10 @@ impl ShareLinkManifest {
     pub fn disclose_thumbnails(&mut self, seed: &ThumbnailSeed) {
         for entry in &mut self.images {
             // With unlimited views, a sharp thumbnail reveals nothing that the recipient cannot open anyway.
-            let allowed = if entry.is_counted { self.preview } else { Some(PreviewKind::Sharp) };
+            let has_limited_views = entry.is_counted;
+            let allowed_kind = if has_limited_views { self.preview } else { Some(PreviewKind::Sharp) };
             for thumbnail in &mut entry.thumbnails {
-                thumbnail.key = if allowed == Some(thumbnail.kind) {
+                thumbnail.key = if allowed_kind == Some(thumbnail.kind) {
                     let key = seed.key(entry.image, thumbnail.kind);
                     Some(BASE64_STANDARD.encode(key.0))
                 } else {

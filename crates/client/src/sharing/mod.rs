@@ -130,13 +130,17 @@ impl UserSession {
     /// Switches back to the user's older keys if the cluster was restored from a backup that predates a key rotation.
     async fn revert_keys_if_restored(&mut self) -> Result<(), SharingError> {
         let has_older_keys = self.identity.has_replaced();
-        if !has_older_keys || self.is_registered_key(self.signer()).await? {
+        if !has_older_keys {
             return Ok(());
         }
-        for secret in self.identity.replaced().to_vec() {
-            let signer = UserRequestSigner::new(self.about.cluster_id, self.identity.user(), secret.clone());
+        let are_current_keys_registered = self.is_registered_key(self.signer()).await?;
+        if are_current_keys_registered {
+            return Ok(());
+        }
+        for older_keys in self.identity.replaced().to_vec() {
+            let signer = UserRequestSigner::new(self.about.cluster_id, self.identity.user(), older_keys.clone());
             if self.is_registered_key(&signer).await? {
-                self.identity.revert_to(secret);
+                self.identity.revert_to(older_keys);
                 break;
             }
         }
@@ -221,8 +225,8 @@ impl UserSession {
             }
         }
 
-        // The remaining IDs may belong to share links. Look in the catalog (the local list of the user's images) first,
-        // because it also has expired links. Then ask the cluster.
+        // A share link holds views like a user and has a user ID, so the remaining IDs may belong to links. Look in the
+        // catalog (the local list of the user's images) first, because it also has expired links. Then ask the cluster.
         if !unknown.is_empty() {
             for entry in self.identity.readable_catalog_entries().readable {
                 if let Some((id, name)) = entry.link
@@ -233,9 +237,10 @@ impl UserSession {
             }
             unknown.retain(|id| !names.contains_key(id));
         }
-        // Only a cluster that stores images has share links.
-        if !unknown.is_empty() && self.about.keeps_pictures {
-            for link in self.share_links().await? {
+        let supports_share_links = self.about.keeps_pictures;
+        if !unknown.is_empty() && supports_share_links {
+            let active_links = self.share_links().await?;
+            for link in active_links {
                 if unknown.contains(&link.id)
                     && let Some(name) = link.name
                 {
@@ -274,7 +279,7 @@ impl UserSession {
         let new_keys = self.identity.prepare_rotation()?;
         if let Err(error) = self.cluster.rotate_keys(self.signer(), new_request_id(), new_keys).await {
             // If an earlier attempt succeeded but its response was lost, the retry is rejected because it is signed
-            // with the old keys.
+            // with the old keys. The error therefore counts only if the cluster lacks the new keys.
             if !self.cluster_has_new_keys().await? {
                 return Err(error.into());
             }

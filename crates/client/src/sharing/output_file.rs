@@ -27,9 +27,16 @@ const TEMP_FILE_ID_DIGITS: usize = 16;
 /// An error from writing to a destination.
 #[derive(Debug, Error)]
 pub enum OutputWriteError {
-    /// `what` is the verb that failed, and `instead` is "file" or "directory".
+    /// A file system operation failed.
     #[error("cannot {what} {}: {source}; hint: choose another {instead}", .path.display())]
-    Io { what: &'static str, path: PathBuf, source: io::Error, instead: &'static str },
+    Io {
+        /// The operation that failed, as a verb, e.g. "write".
+        what: &'static str,
+        path: PathBuf,
+        source: io::Error,
+        /// The kind of path that the hint asks for: "file" or "directory".
+        instead: &'static str,
+    },
     #[error("{} already exists; hint: choose another file, or pass --force to overwrite it", .path.display())]
     Exists { path: PathBuf },
     #[error("{} is a directory; hint: specify a file path", .path.display())]
@@ -115,6 +122,7 @@ impl OutputDestination {
 
         match overwrite {
             OverwritePolicy::Replace => Ok(OutputDestination::Replace(path.to_owned())),
+            // Unlike `exists`, `symlink_metadata` also finds a dangling symlink.
             OverwritePolicy::Refuse if path.symlink_metadata().is_ok() => Err(exists_error(path)),
             OverwritePolicy::Refuse => Ok(OutputDestination::New(path.to_owned())),
         }
@@ -127,6 +135,16 @@ impl OutputDestination {
             return Err(OutputWriteError::Terminal);
         }
         Ok(destination)
+    }
+
+    /// Returns whether `path` denotes a regular file, existing or new, as opposed to stdout, a pipe or a device.
+    ///
+    /// # Errors
+    /// Fails if `path` is a directory, or its parent directory is missing.
+    pub(super) fn is_file_path(path: &Path) -> Result<bool, OutputWriteError> {
+        // `Replace` makes the check accept an existing file. Nothing is written.
+        let destination = OutputDestination::check(path, OverwritePolicy::Replace)?;
+        Ok(destination.file().is_some())
     }
 
     /// Returns the destination for a default file name. The name gets a number if it is taken and overwriting is off.
@@ -166,9 +184,9 @@ impl OutputDestination {
         }
     }
 
-    /// Writes `bytes` atomically and returns the final destination.
+    /// Opens the destination and publishes `bytes` in one call, without an fsync. Returns the final destination.
     pub fn write(&self, bytes: &[u8]) -> Result<OutputDestination, OutputWriteError> {
-        self.open()?.finish(bytes, self, Durability::Buffered)
+        self.open()?.publish_with_durability(bytes, self, Durability::Buffered)
     }
 
     /// Deletes a newly created file. A file that replaced another is left in place, since the old contents cannot be
@@ -241,10 +259,10 @@ impl PendingOutputWriter {
 
     /// Writes the remaining bytes and moves the file to its final name. Both steps are fsynced.
     pub fn publish(self, bytes: &[u8], destination: &OutputDestination) -> Result<OutputDestination, OutputWriteError> {
-        self.finish(bytes, destination, Durability::Synced)
+        self.publish_with_durability(bytes, destination, Durability::Synced)
     }
 
-    fn finish(
+    fn publish_with_durability(
         mut self,
         bytes: &[u8],
         destination: &OutputDestination,
@@ -254,11 +272,20 @@ impl PendingOutputWriter {
             self.write_chunk(bytes, destination)?;
             return Ok(destination.clone());
         };
-        match destination.file() {
-            Some(path) => temp_file.finish(bytes, destination, path, durability),
+        let Some(requested_path) = destination.file() else {
             // The destination changed from a file to a pipe after it was opened.
-            None => destination.write(bytes),
-        }
+            return destination.write(bytes);
+        };
+        // Replacing a symlink writes to its target, but errors show the path that the user requested.
+        let target_path = match destination {
+            OutputDestination::Replace(_) => resolve_symlinks(requested_path),
+            _ => requested_path.to_owned(),
+        };
+        let mut temp_file = temp_file.move_next_to(&target_path, requested_path)?;
+        temp_file.append_and_rename(bytes, destination, &target_path, durability).map_err(|error| match error.kind() {
+            ErrorKind::AlreadyExists => exists_error(requested_path),
+            _ => write_error(requested_path, error),
+        })
     }
 }
 
@@ -266,7 +293,7 @@ impl TempFile {
     fn create_next_to(path: &Path, permissions: OutputFilePermissions) -> Result<TempFile, OutputWriteError> {
         remove_abandoned_temp_files(path);
         loop {
-            // The name omits the final name, which may already be at the length limit.
+            // Do not build on the destination's name, because a prefix or suffix could make that name too long.
             let name = format!("{TEMP_FILE_PREFIX}{:016x}{TEMP_FILE_SUFFIX}", rand::random::<u64>());
             let temp_path = path.with_file_name(name);
             let file = match permissions {
@@ -274,10 +301,10 @@ impl TempFile {
                 OutputFilePermissions::Private => create_private_file(&temp_path),
             };
             let file = file.map_err(|error| write_error(path, error))?;
-            // The lock marks the file as in use. Before the lock was taken, another process may have deleted the file
-            // as abandoned. In that case, try again with a new file. Where locks are unsupported, no process deletes
-            // abandoned files.
+            // The lock keeps other processes from deleting the file as abandoned. Where locks are unsupported, they
+            // delete nothing, so a failure to lock is harmless.
             let is_locked = file.lock().is_ok();
+            // Another process may have deleted the file just before it was locked. If so, try again with a new file.
             let was_deleted = is_locked && !temp_path.exists();
             if was_deleted {
                 continue;
@@ -286,42 +313,29 @@ impl TempFile {
         }
     }
 
-    /// Completes the file. `requested` is the path of `destination`, before symbolic links are resolved.
-    fn finish(
-        mut self,
-        bytes: &[u8],
-        destination: &OutputDestination,
-        requested: &Path,
-        durability: Durability,
-    ) -> Result<OutputDestination, OutputWriteError> {
-        let target = match destination {
-            OutputDestination::Replace(_) => resolve_symlinks(requested),
-            _ => requested.to_owned(),
-        };
-        if target.parent() != self.path.parent() {
-            // The final name was chosen after this file was created, and is a symlink into another directory. A rename
-            // cannot cross file systems, so continue with a copy of the temporary file in that directory.
-            let mut relocated = TempFile::create_next_to(&target, self.permissions)?;
-            self.file.rewind().map_err(|error| write_error(requested, error))?;
-            io::copy(&mut self.file, &mut relocated.file).map_err(|error| write_error(requested, error))?;
-            self = relocated;
+    /// Moves this file into the directory of `target_path`, unless it is already there.
+    fn move_next_to(mut self, target_path: &Path, path_in_errors: &Path) -> Result<TempFile, OutputWriteError> {
+        if target_path.parent() == self.path.parent() {
+            return Ok(self);
         }
-        self.write_and_rename(bytes, destination, &target, durability).map_err(|error| match error.kind() {
-            ErrorKind::AlreadyExists => exists_error(requested),
-            _ => write_error(requested, error),
-        })
+        // The final name was chosen after this file was created, and is a symlink into another directory. A rename
+        // cannot cross file systems, so copy the contents.
+        let mut copy = TempFile::create_next_to(target_path, self.permissions)?;
+        self.file.rewind().map_err(|error| write_error(path_in_errors, error))?;
+        io::copy(&mut self.file, &mut copy.file).map_err(|error| write_error(path_in_errors, error))?;
+        Ok(copy)
     }
 
-    /// Appends `bytes` and gives the file its final name. `target` must be in the same directory as the file.
-    fn write_and_rename(
+    /// Appends `bytes` and gives the file its final name. `target_path` must be in the file's directory.
+    fn append_and_rename(
         &mut self,
         bytes: &[u8],
         destination: &OutputDestination,
-        target: &Path,
+        target_path: &Path,
         durability: Durability,
     ) -> io::Result<OutputDestination> {
         if matches!(destination, OutputDestination::Replace(_)) && self.permissions == OutputFilePermissions::Umask {
-            copy_permissions(target, &self.file, &self.path)?;
+            copy_permissions(target_path, &self.file, &self.path)?;
         }
         self.file.write_all(bytes)?;
         if durability == Durability::Synced {
@@ -330,20 +344,20 @@ impl TempFile {
 
         let final_destination = match destination {
             OutputDestination::Replace(_) => {
-                rename(&self.path, target)?;
+                rename(&self.path, target_path)?;
                 destination.clone()
             }
             OutputDestination::Numbered(_) => {
-                let path = claim_numbered_name(&self.path, target)?;
+                let path = claim_numbered_name(&self.path, target_path)?;
                 OutputDestination::New(path)
             }
             _ => {
-                claim_name(&self.path, target)?;
+                claim_name(&self.path, target_path)?;
                 destination.clone()
             }
         };
         if durability == Durability::Synced {
-            sync_parent_of_user_output(target)?;
+            sync_parent_of_user_output(target_path)?;
         }
         Ok(final_destination)
     }
@@ -351,7 +365,8 @@ impl TempFile {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        // After a rename there is nothing to remove.
+        // This removes an unpublished file, or the temporary name of one that was published as a hard link. After a
+        // rename, there is nothing to remove.
         let _ = remove_file(&self.path);
     }
 }
@@ -429,7 +444,7 @@ fn claim_name_by_rename(file: &Path, name: &Path) -> io::Result<()> {
     result
 }
 
-/// Returns the default file name for the sealed version of `original`.
+/// Returns the default file name for the sealed (encrypted) version of `original`.
 pub fn default_sealed_name(original: &Path) -> String {
     let stem = original.file_stem().unwrap_or_default().to_string_lossy();
     truncate_file_name(&format!("locked_{stem}.png"))

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails, RightsInfo};
+use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails};
 use image_cloud_image::ImageSizeLimits;
 
 use super::{SealedImageFile, SharingError, UserSession};
@@ -25,13 +25,13 @@ impl UserSession {
     /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
     pub async fn images(&self, limits: &ImageSizeLimits) -> Result<Vec<OwnedImage>, SharingError> {
         let mut images = self.cluster.images(self.signer(), new_request_id()).await?;
-        let in_ledger: BTreeSet<ImageId> = images.iter().map(|image| image.image).collect();
+        let in_ledger: BTreeSet<ImageId> = images.iter().map(|owned| owned.image).collect();
         let catalog = self.identity.catalog_entries()?;
         let only_in_catalog = catalog.iter().filter(|entry| !in_ledger.contains(&entry.image));
         let unopened = self.unopened_images(only_in_catalog, limits).await?;
         images.extend(unopened);
         self.show_closed_links_as_revoked(&mut images, &catalog).await?;
-        images.sort_by_key(|image| image.image);
+        images.sort_by_key(|owned| owned.image);
         Ok(images)
     }
 
@@ -45,21 +45,22 @@ impl UserSession {
         // Start with every link in the local catalog, then remove those that the cluster still has. A link holds
         // rights like a user, so its ID is a `UserId`.
         let catalog_links = catalog.iter().filter_map(|entry| entry.link.as_ref());
-        let mut closed: BTreeSet<UserId> = catalog_links.map(|(id, _name)| *id).collect();
+        let mut closed_links: BTreeSet<UserId> = catalog_links.map(|(id, _name)| *id).collect();
         let supports_links = self.about.keeps_pictures;
-        if closed.is_empty() || !supports_links {
+        if closed_links.is_empty() || !supports_links {
             return Ok(());
         }
-        for link in self.cluster.list_share_links(self.signer()).await?.links {
-            closed.remove(&link.id);
+        let active_links = self.cluster.list_share_links(self.signer()).await?.links;
+        for link in active_links {
+            closed_links.remove(&link.id);
         }
 
         for image in images {
-            for (holder, right) in &mut image.rights {
-                if closed.contains(holder) {
-                    right.revoked += right.left;
-                    right.left = 0;
-                    right.is_revoked = true;
+            for (holder, balance) in &mut image.rights {
+                if closed_links.contains(holder) {
+                    balance.revoked += balance.left;
+                    balance.left = 0;
+                    balance.is_revoked = true;
                 }
             }
         }
@@ -74,7 +75,8 @@ impl UserSession {
     pub async fn open_as_owner(&self, file: &SealedImageFile) -> Result<Vec<u8>, SharingError> {
         let query = file.rights_query(NO_AUDIT_ENTRIES);
         let rights = self.cluster.query_rights(self.signer(), new_request_id(), &query).await?;
-        if rights.owned.is_none() {
+        let is_owner = rights.owned.is_some();
+        if !is_owner {
             return Err(SharingError::NotTheOwner);
         }
         let mut opened = self.open_image(file).await?;
@@ -96,15 +98,15 @@ impl UserSession {
         let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
         let mut images = Vec::new();
         while let Some(result) = responses.next().await {
-            match result {
-                Ok(RightsInfo { image, expires, owned: Some(OwnerDetails { rights, entries, .. }), .. }) => {
-                    images.push(OwnedImage { image, expires, rights, entries });
-                }
-                // The user does not own the image.
-                Ok(_) => {}
-                // The image can no longer be opened, e.g. because its key was retired.
-                Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => {}
+            let info = match result {
+                Ok(info) => info,
+                // Skip an image that can no longer be opened, e.g. because its key was retired.
+                Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => continue,
                 Err(error) => return Err(error.into()),
+            };
+            // The response has these details only if the user owns the image.
+            if let Some(OwnerDetails { rights, entries, .. }) = info.owned {
+                images.push(OwnedImage { image: info.image, expires: info.expires, rights, entries });
             }
         }
         Ok(images)

@@ -42,7 +42,8 @@ impl UserSession {
         id: RequestId,
         limits: &ImageSizeLimits,
     ) -> ActionResult {
-        // Prefer the header from a local record, with which the cluster also accepts an image that it has not seen yet.
+        // The cluster learns of an image from its header, when the image is first used. An ID alone does not work
+        // before that, so send the header if a local record has it.
         if let Some(entry) = self.identity.current_or_retired_entry(image)
             && let Some(file) = SealedImageFile::from_catalog_entry(&entry, limits.clone())
         {
@@ -75,12 +76,13 @@ impl UserSession {
         let is_revocation = matches!(action, ImageRightsAction::Revoke { .. });
         let balance = match result {
             Ok(ImageRightsActionResponse { right: Some(balance), .. }) => *balance,
-            // The cluster has no permission to revoke, perhaps because a restore lost it. Note the revocation anyway,
-            // so that no album grants the permission again.
+            // The cluster does not know this permission, perhaps because a restore lost it. Note the revocation anyway,
+            // so that no album command grants the permission again.
             Err(error) if is_revocation && error.problem_code() == Some(ProblemCode::NotFound) => {
                 // The error has no balance, so the new note builds on the previous one, which must be readable.
                 let Ok(noted) = &previous_note else { return };
-                ViewBalance { left: 0, is_revoked: true, ..noted.unwrap_or_default() }
+                let previous_balance = noted.unwrap_or_default();
+                ViewBalance { left: 0, is_revoked: true, ..previous_balance }
             }
             _ => return,
         };
@@ -95,14 +97,17 @@ impl UserSession {
 }
 
 fn needs_new_note(previous_note: &Result<Option<ViewBalance>, SecretsError>, balance: ViewBalance) -> bool {
-    match previous_note {
-        // A permission gets its first note when access is taken away, so sharing new images writes no notes.
-        // `is_revoked` means that all access is revoked, and `revoked` counts the views that were taken away.
-        Ok(None) => balance.is_revoked || balance.revoked > 0,
-        Ok(Some(noted)) => *noted != balance,
+    let Ok(readable_note) = previous_note else {
         // Replace an unreadable note.
-        Err(_) => true,
+        return true;
+    };
+    if let Some(noted_balance) = readable_note {
+        return *noted_balance != balance;
     }
+    // A permission gets its first note when access is taken away, so sharing new images writes no notes.
+    let has_lost_all_access = balance.is_revoked;
+    let has_lost_some_views = balance.revoked > 0;
+    has_lost_all_access || has_lost_some_views
 }
 
 fn warn_not_noted(error: SecretsError) {

@@ -8,7 +8,7 @@ use super::heif_converter::ConversionError;
 /// The number of pixels that all threads together may decode at a time. A larger image is decoded alone.
 const MAX_CONCURRENT_PIXELS: u64 = 100_000_000;
 
-/// A function like [`convert`](super::heif_converter::convert).
+/// Converts a HEIC or AVIF file to a JPEG or PNG, like [`convert`](super::heif_converter::convert).
 pub(super) type HeifConverter = fn(&HeifFile<'_>) -> Result<Vec<u8>, ConversionError>;
 
 /// The outcome of decoding a valid image.
@@ -43,12 +43,15 @@ pub(super) fn decode_photo(
 ) -> Result<DecodedPhoto, ImageError> {
     let limits = limits.for_photos();
     let photo = match EncodedPhoto::parse(file, &limits) {
-        Err(ImageError::NotDecoded { format: format @ (ImageFileFormat::Heic | ImageFileFormat::Avif) }) => {
-            return decode_heif(file, format, &limits, convert);
-        }
-        Err(ImageError::NotDecoded { .. } | ImageError::UnusualJpeg) => return Ok(DecodedPhoto::Unsupported),
-        Err(error) => return Err(error),
         Ok(photo) => photo,
+        Err(ImageError::NotDecoded { format }) => {
+            return match format {
+                ImageFileFormat::Heic | ImageFileFormat::Avif => decode_heif(file, format, &limits, convert),
+                _ => Ok(DecodedPhoto::Unsupported),
+            };
+        }
+        Err(ImageError::UnusualJpeg) => return Ok(DecodedPhoto::Unsupported),
+        Err(error) => return Err(error),
     };
     let info = *photo.info();
     let _reservation = PixelReservation::acquire(info.width, info.height);
@@ -75,7 +78,8 @@ fn decode_heif(
         let error = ConversionError::Failed("the converter's output is not a valid image".to_owned());
         return Ok(DecodedPhoto::Unconverted(error));
     };
-    // Browsers play AVIF sequences. A HEIC sequence is usually a burst, which its primary image represents.
+    // Browsers play an AVIF sequence, so it counts as an animation. A HEIC sequence is usually a burst of photos, so
+    // its primary image counts as a still.
     let is_animation = format == ImageFileFormat::Avif && heif.has_sequence();
     if is_animation { Ok(DecodedPhoto::Frame(image)) } else { Ok(DecodedPhoto::Still(image)) }
 }
@@ -91,7 +95,9 @@ struct PixelReservation {
 impl PixelReservation {
     /// Blocks until an image of this size fits within the limit.
     fn acquire(width: u32, height: u32) -> PixelReservation {
-        let pixels = (u64::from(width) * u64::from(height)).min(MAX_CONCURRENT_PIXELS);
+        let image_pixels = u64::from(width) * u64::from(height);
+        // An image above the limit would wait forever, so it reserves exactly the limit.
+        let pixels = image_pixels.min(MAX_CONCURRENT_PIXELS);
         let mut reserved = RESERVED_PIXELS.lock();
         PIXELS_RELEASED.wait_while(&mut reserved, |reserved| *reserved + pixels > MAX_CONCURRENT_PIXELS);
         *reserved += pixels;

@@ -22,15 +22,15 @@ use super::photo_decoder::{DecodedPhoto, decode_photo};
 use super::{MAX_NAME_CHARS, SharingError, UserSession, heif_converter};
 use crate::keystore::UserIdentity;
 
-/// The subdirectory of the user's key directory that caches the metadata that recipients see.
-const METADATA_DIRECTORY: &str = "glimpses";
+/// The subdirectory of the user's key directory that caches the previews that recipients see.
+const RECIPIENT_PREVIEWS_DIRECTORY: &str = "glimpses";
 /// The subdirectory that caches the previews that only the owner sees.
 const OWNER_PREVIEWS_DIRECTORY: &str = "previews";
 
 /// The size limit for received metadata. A sharp thumbnail is about 40 KB.
 const MAX_METADATA_BYTES: u64 = 256 << 10;
 /// The limit for the longer side of a received thumbnail, in pixels.
-const MAX_PREVIEW_DIMENSION: u32 = 1_024;
+const MAX_THUMBNAIL_DIMENSION: u32 = 1_024;
 
 /// Timeout for reading the metadata from a node.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -88,14 +88,15 @@ impl PreviewMetadata {
     }
 }
 
-/// Whether `base64` encodes an image within [`MAX_PREVIEW_DIMENSION`].
+/// Whether `base64` encodes an image within [`MAX_THUMBNAIL_DIMENSION`].
 fn is_acceptable_thumbnail(base64: &str) -> bool {
     let bytes = BASE64_STANDARD.decode(base64).unwrap_or_default();
     let Ok(info) = probe(&bytes, &ImageSizeLimits::default()) else { return false };
-    info.width.max(info.height) <= MAX_PREVIEW_DIMENSION
+    info.width.max(info.height) <= MAX_THUMBNAIL_DIMENSION
 }
 
-/// Returns the offset of the metadata in a blob, given the size of the sealed image file.
+/// Returns the offset of the metadata in a blob, given the size of the sealed image file. The blob starts with
+/// that file, encrypted again with the blob key, which adds an authentication tag.
 pub fn metadata_offset(sealed_size: u64) -> u64 {
     sealed_size + BlobKey::TAG_BYTES
 }
@@ -103,12 +104,12 @@ pub fn metadata_offset(sealed_size: u64) -> u64 {
 impl UserIdentity {
     /// Caches an image's preview metadata on disk, sealed with the user's key.
     pub fn save_preview_metadata(&self, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
-        self.write_metadata(METADATA_DIRECTORY, image, metadata)
+        self.write_metadata(RECIPIENT_PREVIEWS_DIRECTORY, image, metadata)
     }
 
     /// Returns an image's cached preview metadata.
     pub fn preview_metadata(&self, image: ImageId) -> Option<PreviewMetadata> {
-        self.read_metadata(METADATA_DIRECTORY, image)
+        self.read_metadata(RECIPIENT_PREVIEWS_DIRECTORY, image)
     }
 
     /// Like [`save_preview_metadata`](Self::save_preview_metadata), for the preview that only the owner sees.
@@ -138,8 +139,8 @@ impl UserIdentity {
 }
 
 impl UserSession {
-    /// Returns an offered image's preview metadata without downloading the image. `sealed_size` is the size of the
-    /// sealed file.
+    /// Returns an offered image's preview metadata without downloading the image. `sealed_size` is the size of
+    /// the offered file.
     ///
     /// # Errors
     /// Fails if no node is reachable.

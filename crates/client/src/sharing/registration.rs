@@ -59,8 +59,8 @@ pub async fn join(
     let name = options.name.to_owned();
     if let Some(local_name) = find_local_name(cluster_identity, store, &name)? {
         let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
-        // Test the keys by requesting an arbitrary inbox item. Unlike the user list, the inbox always checks the
-        // signature, so it rejects keys that were reset.
+        // Find out whether the cluster accepts these keys. A user lookup does not always check the signature, but the
+        // inbox does, so request an arbitrary inbox item.
         let any_item_number = 1;
         match cluster.inbox_item(identity.signer(), any_item_number).await {
             Ok(_) => return Ok(identity),
@@ -100,9 +100,9 @@ pub async fn register(
 ) -> Result<(UserIdentity, UserChangeResponse), SharingError> {
     check_registration(cluster, cluster_identity, store, &options).await?;
     let RegistrationOptions { name, invitation, passphrase } = options;
-    if let Some(name) = find_local_name(cluster_identity, store, name)? {
-        let identity = store.load(cluster_identity.cluster_id, &name, prompt)?;
-        let registration = RegisterUserRequest { name, keys: identity.signer().keys(), invitation };
+    if let Some(local_name) = find_local_name(cluster_identity, store, name)? {
+        let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
+        let registration = RegisterUserRequest { name: local_name, keys: identity.signer().keys(), invitation };
         let response = cluster.register(identity.signer(), new_request_id(), &registration).await?;
         return Ok((identity, response));
     }
@@ -110,7 +110,7 @@ pub async fn register(
     let mut identity = store.prepare(cluster_identity.cluster_id, name, passphrase.as_ref(), prompt)?;
     let signer = identity.signer().clone();
     let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation };
-    let error = match cluster.register(&signer, new_request_id(), &registration).await {
+    let registration_error = match cluster.register(&signer, new_request_id(), &registration).await {
         Ok(response) => {
             identity.finish_registration(response.user)?;
             return Ok((identity, response));
@@ -120,7 +120,9 @@ pub async fn register(
 
     // If the name or the invitation is taken, a retry cannot succeed, so the new keys should be deleted. But an earlier
     // attempt may have registered these same keys, so delete them only if the cluster does not know them.
-    if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
+    let is_name_or_invitation_taken =
+        matches!(registration_error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied));
+    if is_name_or_invitation_taken {
         let lookup = cluster.user(Some(&signer), new_request_id(), &identity.user().to_string()).await;
         let is_unregistered = match &lookup {
             Ok(user) => user.is_none(),
@@ -130,7 +132,7 @@ pub async fn register(
             identity.abandon_registration()?;
         }
     }
-    Err(error.into())
+    Err(registration_error.into())
 }
 
 /// Returns the registered spelling of `name` if its keys are on this machine.

@@ -105,8 +105,9 @@ impl UserSession {
             let mut buffers = BufferPool::new(max_pooled_bytes);
             image_cloud_image::seal_with_header(&original, &header, &data_key, &seal_options, &limits, &mut buffers)
         });
-        let sealed = task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        Ok(sealed?.into())
+        let seal_result = task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        let sealed_image = seal_result?;
+        Ok(sealed_image.into())
     }
 
     /// Generates a data key and requests a header for it from a node. Returns both.
@@ -119,16 +120,15 @@ impl UserSession {
         limits: &ImageSizeLimits,
     ) -> Result<(SealedImageHeader, DataKey), SharingError> {
         limits.check_original(original.len())?;
-        let media_type = ImageFileFormat::detect(original)
-            .ok_or_else(|| ImageError::unrecognized_format(original))?
-            .media_type()
-            .to_owned();
+        let format = ImageFileFormat::detect(original).ok_or_else(|| ImageError::unrecognized_format(original))?;
+        let media_type = format.media_type().to_owned();
 
         let id = new_request_id();
-        let cluster = self.about.cluster_id;
+        let cluster_id = self.about.cluster_id;
         let user = self.signer().user;
         let data_key = Zeroizing::new(random_bytes::<32>()?);
-        let context = HpkeBinding::LocalSeal { cluster, user, id };
+        // Encrypt the data key with the cluster's public key. The context ties the ciphertext to this request.
+        let context = HpkeBinding::LocalSeal { cluster: cluster_id, user, id };
         let sealed_key = seal(&data_key[..], &self.about.public_key, &context).ok_or(SharingError::NoClusterKey)?;
 
         let payload_bytes = original.len() as u64;
@@ -144,7 +144,7 @@ impl UserSession {
         let response = self.cluster.header(self.signer(), id, &request).await?;
         // Invalid base64 becomes an empty header, which `read_header` rejects.
         let header_bytes = BASE64_STANDARD.decode(response.header).unwrap_or_default();
-        let header = read_header(&header_bytes, cluster, payload_bytes, limits)?;
+        let header = read_header(&header_bytes, cluster_id, payload_bytes, limits)?;
         Ok((header, DataKey(*data_key)))
     }
 }

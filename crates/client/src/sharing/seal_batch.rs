@@ -50,10 +50,10 @@ pub enum Sealer<'a> {
 pub struct OwnerTerms<'a> {
     pub session: &'a UserSession,
     pub options: ShareOptions,
-    /// `options.to` by user ID.
+    /// The views of each recipient: `options.to`, with the names resolved to user IDs.
     pub recipients: BTreeMap<UserId, u64>,
-    /// The lifetime from which `options.expires` was computed. The record is identified by the lifetime, because the
-    /// expiry time changes when the command is run again.
+    /// The lifetime from which `options.expires` was computed. A rerun finds its record by its settings. It computes a
+    /// later expiry time, so the lifetime is compared instead.
     pub lifetime: Option<Duration>,
     /// Whether to seal on this machine, so that no node receives the plaintext.
     pub is_local: bool,
@@ -87,8 +87,8 @@ impl<'a> SealBatch<'a> {
     /// Opens the batch's record, and returns whether it resumes an earlier run. After an error, the batch still works,
     /// but cannot be resumed.
     pub async fn open_record(&mut self) -> Result<bool, SharingError> {
-        // `command` lists the settings that an earlier run must share with this one to be resumed.
-        let (key_directory, command) = match &self.sealer {
+        // An earlier run is resumed only if it had the same settings.
+        let (key_directory, settings) = match &self.sealer {
             Sealer::Unowned { store: None, .. } => return Ok(false),
             Sealer::Unowned { cluster, encoding, store: Some(store) } => {
                 let cluster_id = cluster.identity().await?.cluster_id;
@@ -96,26 +96,28 @@ impl<'a> SealBatch<'a> {
             }
             Sealer::Owned(OwnerTerms { session, options, recipients, lifetime, is_local }) => {
                 let ShareOptions { leases_returnable, form, .. } = options;
-                let command = format!("encrypt {recipients:?} {lifetime:?} {is_local} {leases_returnable} {form:?}");
-                (&session.identity.directory, command)
+                let settings = format!("encrypt {recipients:?} {lifetime:?} {is_local} {leases_returnable} {form:?}");
+                (&session.identity.directory, settings)
             }
         };
-        self.record = BatchRecord::open(key_directory, &command, self.inputs, Some(self.outputs))?;
+        self.record = BatchRecord::open(key_directory, &settings, self.inputs, Some(self.outputs))?;
         // Keep this run from overwriting the results of the earlier one.
         for (file, _) in self.record.earlier_results() {
-            file.protect(self.outputs);
+            file.protect_from_overwrite(self.outputs);
         }
         Ok(self.record.is_resumed())
     }
 
-    /// Seals one image, and saves it as `name`, or by default as `locked_NAME.png`.
+    /// Seals one image, and saves it as `name`, or by default as `locked_NAME.png`. Saving waits for `turn`, the
+    /// image's place in the input order.
     pub async fn seal(&self, image: &PlannedImage, name: Option<&str>, turn: Turn) -> Result<SavedSeal, BatchError> {
         let name = name.map_or_else(|| default_sealed_name(&image.path), str::to_owned);
         let result = self.seal_or_reuse(&image.path, Path::new(&name), turn).await;
-        self.record.settle(result)
+        // Count the image as finished, unless its error leaves it for the next run.
+        self.record.count_if_finished(result)
     }
 
-    async fn seal_or_reuse(&self, input: &Path, name: &Path, turn: Turn) -> Result<SavedSeal, BatchError> {
+    async fn seal_or_reuse(&self, input: &Path, output_name: &Path, turn: Turn) -> Result<SavedSeal, BatchError> {
         let original = read_original(input, self.inputs.limits())?;
         if has_sealed_prefix(&original) {
             return Err(BatchError::AlreadySealed { path: input.to_owned() });
@@ -129,7 +131,7 @@ impl<'a> SealBatch<'a> {
                 let (sealed, details) = self.sealer.seal(input, original.clone(), self.inputs).await?;
                 // Save in input order, so that every run picks the same file names.
                 turn.wait().await;
-                let output = self.save(&record_key, name, &sealed, details)?;
+                let output = self.save(&record_key, output_name, &sealed, details)?;
                 (sealed, output, details)
             }
         };
@@ -153,14 +155,14 @@ impl<'a> SealBatch<'a> {
     fn save(
         &self,
         record_key: &str,
-        name: &Path,
+        output_name: &Path,
         sealed: &[u8],
         details: SealDetails,
     ) -> Result<OutputDestination, BatchError> {
         let mut file = SavedFile::of(sealed);
-        self.outputs.save_with(name, |destination| {
+        self.outputs.save_with(output_name, |destination| {
             file.set_destination(destination);
-            self.record.note(record_key, &(file, details))?;
+            self.record.append(record_key, &(file, details))?;
             Ok(destination.write(sealed)?)
         })
     }
@@ -169,14 +171,14 @@ impl<'a> SealBatch<'a> {
     fn add_to_catalog(
         &self,
         input: &Path,
-        original: OriginalImageHash,
+        original_hash: OriginalImageHash,
         sealed: &Bytes,
         output: &OutputDestination,
     ) -> Result<(), SharingError> {
         let Sealer::Owned(owner) = &self.sealer else { return Ok(()) };
         let file = SealedImageFile::parse(sealed.clone(), self.inputs.limits().clone())?;
         let path = output.file().and_then(|path| absolute(path).ok());
-        let entry = CatalogEntry { original: Some(original), ..file.to_catalog_entry(file_name(input), path) };
+        let entry = CatalogEntry { original: Some(original_hash), ..file.to_catalog_entry(file_name(input), path) };
         Ok(owner.session.identity.save_catalog_entry(&entry)?)
     }
 }
@@ -193,8 +195,8 @@ impl Sealer<'_> {
         let start = now();
         let (sealed, node) = match self {
             Sealer::Unowned { cluster, encoding, .. } => {
-                let output = cluster.run(Job { id, image: original, name, work: JobSpec::Seal(*encoding) }).await?;
-                (output.image, Some(output.node))
+                let job_output = cluster.run(Job { id, image: original, name, work: JobSpec::Seal(*encoding) }).await?;
+                (job_output.image, Some(job_output.node))
             }
             Sealer::Owned(OwnerTerms { session, options, recipients, is_local: true, .. }) => {
                 let sealed = session.seal_locally((&name, &original), recipients, options, inputs.limits()).await?;
@@ -202,8 +204,8 @@ impl Sealer<'_> {
             }
             Sealer::Owned(OwnerTerms { session, options, is_local: false, .. }) => {
                 let signer = Arc::new(session.signer().clone());
-                let output = seal_on_node(&session.cluster, &signer, (&name, original), options, id).await?;
-                (output.image, Some(output.node))
+                let job_output = seal_on_node(&session.cluster, &signer, (&name, original), options, id).await?;
+                (job_output.image, Some(job_output.node))
             }
         };
         let expires = match self {

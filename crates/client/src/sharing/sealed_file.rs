@@ -73,7 +73,8 @@ impl SealedImageFile {
         ImageRightsLookupRequest { header: self.header_base64(), after }
     }
 
-    /// Unseals the view key in a view or lease response. Returns `None` if none of `secrets` matches.
+    /// Unseals the image's key from the response to the view or lease request `id`. The cluster has sealed it to the
+    /// user, so this returns `None` if none of the user's `secrets` matches.
     pub fn unseal_view_key<'a>(
         &self,
         signer: &UserRequestSigner,
@@ -113,14 +114,17 @@ impl Cluster {
         signer: &UserRequestSigner,
         file: &SealedImageFile,
     ) -> Result<Option<ImageAuditReport>, ClientError> {
-        let mut audit: Vec<ImageAuditEntry> = Vec::new();
+        let mut chain: Vec<ImageAuditEntry> = Vec::new();
         loop {
-            let after = audit.len() as u64;
-            let info = self.query_rights(signer, new_request_id(), &file.rights_query(after)).await?;
+            // Entries are numbered from 1.
+            let last_fetched_number = chain.len() as u64;
+            let info = self.query_rights(signer, new_request_id(), &file.rights_query(last_fetched_number)).await?;
             let Some(details) = info.owned else { return Ok(None) };
-            let fetched_entries = after + details.audit.len() as u64;
-            let is_last_page = details.audit.is_empty() || fetched_entries >= details.entries;
-            audit.extend(details.audit);
+            let page = details.audit;
+            let total_entries = details.entries;
+            let fetched_entries = last_fetched_number + page.len() as u64;
+            let is_last_page = page.is_empty() || fetched_entries >= total_entries;
+            chain.extend(page);
             if is_last_page {
                 return Ok(Some(ImageAuditReport {
                     image: file.image,
@@ -128,8 +132,8 @@ impl Cluster {
                     expires: info.expires,
                     rights: details.rights,
                     leases_returnable: details.leases_returnable,
-                    audit,
-                    entries: details.entries,
+                    audit: chain,
+                    entries: total_entries,
                     // The latest hash in the audit chain.
                     link: details.link,
                 }));

@@ -95,7 +95,8 @@ impl UserSession {
         copies: &[ShareLinkImageCopy],
         limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
-        add_and_commit(self.new_share_link(options).await?, copies, limits).await
+        let editor = self.new_share_link(options).await?;
+        add_and_commit(editor, copies, limits).await
     }
 
     /// Adds images to an existing share link without changing its URL.
@@ -106,7 +107,8 @@ impl UserSession {
         copies: &[ShareLinkImageCopy],
         limits: &ImageSizeLimits,
     ) -> Result<CreatedShareLink, SharingError> {
-        add_and_commit(self.edit_share_link(link, views).await?, copies, limits).await
+        let editor = self.edit_share_link(link, views).await?;
+        add_and_commit(editor, copies, limits).await
     }
 
     /// Builds a link's note, and seals it to the user's own keys.
@@ -116,32 +118,33 @@ impl UserSession {
         manifest: &ShareLinkManifest,
     ) -> Result<String, SharingError> {
         let names: Vec<&str> = manifest.listed_images().map(|entry| entry.name.as_str()).collect();
-        let summary = match &names[..] {
+        let description = match &names[..] {
             [] => "no images".to_owned(),
             [only] => (*only).to_owned(),
             [first, others @ ..] => format!("{first} and {}", pluralize(others.len() as u64, "other", "others")),
         };
-        let note = ShareLinkNote { secret: secret.encode(), name: manifest.recipient.clone(), description: summary };
-        self.seal_own_secret(&serde_json::to_vec(&note).expect("note should serialize to JSON"))
+        let note = ShareLinkNote { secret: secret.encode(), name: manifest.recipient.clone(), description };
+        self.seal_to_self(&serde_json::to_vec(&note).expect("note should serialize to JSON"))
     }
 
     /// Seals data about a share link to the user's own keys, and encodes it as base64.
-    pub(super) fn seal_own_secret(&self, secret: &[u8]) -> Result<String, SharingError> {
-        let sealed = seal(secret, &self.signer().keys().agreement, &self.note_context());
-        // Sealing fails only for an invalid public key. `NoClusterKey` is the closest error, though the key is the
-        // user's.
-        Ok(BASE64_STANDARD.encode(sealed.ok_or(SharingError::NoClusterKey)?))
+    pub(super) fn seal_to_self(&self, plaintext: &[u8]) -> Result<String, SharingError> {
+        let own_public_key = self.signer().keys().agreement;
+        // Sealing fails only for an invalid public key. There is no error for an invalid user key, so this reports the
+        // one for an invalid cluster key.
+        let sealed = seal(plaintext, &own_public_key, &self.note_context()).ok_or(SharingError::NoClusterKey)?;
+        Ok(BASE64_STANDARD.encode(sealed))
     }
 
-    /// Reverses [`seal_own_secret`](Self::seal_own_secret), with any of the user's keys on this machine.
-    pub(super) fn open_own_secret(&self, sealed: &str) -> Option<Vec<u8>> {
+    /// Reverses [`seal_to_self`](Self::seal_to_self), with any of the user's keys on this machine.
+    pub(super) fn open_sealed_to_self(&self, sealed: &str) -> Option<Vec<u8>> {
         let sealed = BASE64_STANDARD.decode(sealed).ok()?;
-        self.identity.secrets().find_map(|secret| open(&sealed, secret, &self.note_context()))
+        self.identity.secrets().find_map(|private_keys| open(&sealed, private_keys, &self.note_context()))
     }
 
     /// Returns `None` if the note is invalid, or was sealed to keys that are not on this machine.
     fn open_note(&self, sealed: &str) -> Option<ShareLinkNote> {
-        let json = self.open_own_secret(sealed)?;
+        let json = self.open_sealed_to_self(sealed)?;
         serde_json::from_slice(&json).ok()
     }
 
@@ -154,14 +157,16 @@ impl UserSession {
         let response = self.cluster.list_share_links(self.signer()).await?;
         let mut links = Vec::new();
         for link in response.links {
-            // Start with what is known without the note. The protocol's `pictures` holds the views of each image.
+            let views_by_image = link.pictures;
+            let fallback_description = pluralize(views_by_image.len() as u64, "image", "images");
+            // Start with what is known without the note.
             let mut decrypted = DecryptedShareLink {
                 number: link.number,
                 name: None,
-                pictures: pluralize(link.pictures.len() as u64, "image", "images"),
+                pictures: fallback_description,
                 url: None,
                 until: link.until,
-                rights: link.pictures,
+                rights: views_by_image,
                 opened: link.opened,
                 id: link.id,
             };

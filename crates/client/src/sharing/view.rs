@@ -22,7 +22,7 @@ use crate::keystore::{RequestJournalEntry, UserIdentity, ViewLeaseStore};
 
 /// The outcome of a view request.
 pub enum ImageViewOutcome {
-    /// The key was released.
+    /// The cluster allowed the view and sent the image's key.
     Released(ImageRightsActionResponse, ViewKey),
     /// The cluster denied the view. The error gives the reason.
     Denied(ClientError),
@@ -61,21 +61,21 @@ pub struct OpenedImage {
     pub original: Vec<u8>,
     /// The key, media type and name of the original.
     pub released: ViewKey,
-    /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
+    /// The recipient's view counters, or `None` for the owner, whose views are not counted.
     pub right: Option<ViewBalance>,
-    entry: RequestJournalEntry,
+    journal_entry: RequestJournalEntry,
 }
 
 impl OpenedImage {
     /// The ID of the view request.
     pub fn id(&self) -> RequestId {
-        self.entry.id
+        self.journal_entry.id
     }
 
     /// Completes the view. Call this once the image has been saved or displayed. Opening it again then spends another
     /// view.
     pub fn close(self) -> Result<(), SharingError> {
-        Ok(self.entry.close()?)
+        Ok(self.journal_entry.close()?)
     }
 }
 
@@ -85,7 +85,7 @@ pub struct SavedImageView {
     pub place: OutputDestination,
     /// The image size in bytes.
     pub bytes: usize,
-    /// The recipient's remaining right, or `None` for the owner, whose views are not counted.
+    /// The recipient's view counters, or `None` for the owner, whose views are not counted.
     pub right: Option<ViewBalance>,
 }
 
@@ -115,16 +115,18 @@ impl UserSession {
         if image_cluster != self.signer().cluster {
             return Err(denied(format!("the image belongs to a different cluster ({image_cluster})")));
         }
-        let entry = RequestJournalEntry::acquire(&self.identity, file.image, ImageRightsAction::View, id)?;
+        let journal_entry = RequestJournalEntry::acquire(&self.identity, file.image, ImageRightsAction::View, id)?;
         // The errors below leave the journal entry open, because the view may already be spent: the response may be
         // lost, or the file may turn out to be corrupt. A retry is then free.
-        let (_, outcome) = request_view(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
+        let (_tried_nodes, outcome) =
+            request_view(&self.cluster, self.signer(), self.identity.secrets(), file, journal_entry.id).await;
         match outcome? {
             ImageViewOutcome::Released(response, view_key) => {
-                Ok(OpenedImage { original: file.open(&view_key)?, released: view_key, right: response.right, entry })
+                let original = file.open(&view_key)?;
+                Ok(OpenedImage { original, released: view_key, right: response.right, journal_entry })
             }
             ImageViewOutcome::Denied(error) => {
-                entry.mark_denied()?;
+                journal_entry.mark_denied()?;
                 Err(denied(error.to_string()))
             }
         }
@@ -145,8 +147,9 @@ impl UserSession {
     pub fn mark_seen(&self, image: ImageId) -> Result<(), SharingError> {
         if self.has_pending_view(image)? {
             // `acquire` returns the pending entry, so the new ID goes unused.
-            let entry = RequestJournalEntry::acquire(&self.identity, image, ImageRightsAction::View, new_request_id())?;
-            entry.close()?;
+            let journal_entry =
+                RequestJournalEntry::acquire(&self.identity, image, ImageRightsAction::View, new_request_id())?;
+            journal_entry.close()?;
         }
         Ok(())
     }
@@ -156,7 +159,7 @@ impl UserSession {
     /// # Errors
     /// Returns [`SharingError::Denied`], with the path of the saved cover, if access is denied.
     pub async fn view(&self, prepared: PreparedImageView<'_>) -> Result<SavedImageView, SharingError> {
-        let PreparedImageView { output, file, pending: writer } = prepared;
+        let PreparedImageView { output, file, writer } = prepared;
         let opened = match self.open_image(file).await {
             Err(SharingError::Denied { why, .. }) => {
                 let cover = output.write_cover(&file.bytes);
@@ -183,7 +186,7 @@ pub fn view_offline(
     identity: &UserIdentity,
     prepared: PreparedImageView<'_>,
 ) -> Result<SavedOfflineView, SharingError> {
-    let PreparedImageView { output, file, pending: writer } = prepared;
+    let PreparedImageView { output, file, writer } = prepared;
     spend_leased_view(identity, file, |original, key| Ok(output.write(writer, original, key, &file.bytes)?))
 }
 
@@ -195,19 +198,23 @@ pub(super) fn spend_leased_view(
     save: impl FnOnce(&[u8], &ViewKey) -> Result<OutputDestination, SharingError>,
 ) -> Result<SavedOfflineView, SharingError> {
     let leases = ViewLeaseStore::open(identity)?;
-    // `spend` runs the closure, and then deducts the view. If the deduction fails, the closure's result is lost.
+    // `spend` runs the closure, and then deducts the view. If the deduction fails, `spend` returns only the error, so
+    // the saved file is remembered here.
     let mut file_to_roll_back = None;
     let result = leases.spend(file.image, UnixMillis(unix_millis()), |key| {
         let original = file.open(key)?;
-        let place = save(&original, key)?;
-        file_to_roll_back = Some(place.clone());
-        Ok((place, original.len()))
+        let destination = save(&original, key)?;
+        file_to_roll_back = Some(destination.clone());
+        Ok((destination, original.len()))
     });
     match result {
-        Ok(((place, bytes), left)) => Ok(SavedOfflineView { place, bytes, left }),
+        Ok((saved_file, views_left)) => {
+            let (destination, bytes) = saved_file;
+            Ok(SavedOfflineView { place: destination, bytes, left: views_left })
+        }
         Err(error) => {
-            if let Some(place) = file_to_roll_back {
-                place.roll_back();
+            if let Some(destination) = file_to_roll_back {
+                destination.roll_back();
             }
             Err(error)
         }

@@ -90,8 +90,8 @@ enum Payment {
     Lease,
 }
 
-/// An unsealed image that is ready to be saved.
-struct Unsealed<'a> {
+/// An image that is ready to be saved.
+struct DecryptedImage<'a> {
     image: ImageId,
     original: &'a [u8],
     key: &'a ViewKey,
@@ -107,7 +107,7 @@ impl<'a> ViewBatch<'a> {
         let record = BatchRecord::<RecordedView>::open(&viewer.identity().directory, command, inputs, Some(outputs))?;
         // Keep this run from overwriting the results of the earlier one.
         for earlier in record.earlier_results() {
-            earlier.file.protect(outputs);
+            earlier.file.protect_from_overwrite(outputs);
         }
         Ok(ViewBatch { viewer, inputs, outputs, record })
     }
@@ -123,9 +123,11 @@ impl<'a> ViewBatch<'a> {
     /// Opens and saves one image. Waiting for its `turn` saves the images in input order, so that every run picks the
     /// same file names.
     pub async fn view(&self, image: &PlannedImage, turn: Turn) -> Result<FromFile<ViewedImage>, BatchError> {
+        // The inputs may have several copies of the image. `try_files` uses the first one that is not damaged.
         let view_file = async |_: &Path, file: SealedImageFile| Ok(self.view_file(&file, &turn).await?);
         let result = self.inputs.try_files(image, view_file).await;
-        self.record.settle(result)
+        // Count the image as finished, unless its error leaves it for the next run.
+        self.record.count_if_finished(result)
     }
 
     /// Takes the first of these ways that is possible:
@@ -165,8 +167,9 @@ impl<'a> ViewBatch<'a> {
         let opened = session.open_image(file).await?;
         turn.wait().await;
         let payment = Payment::Request { id: opened.id(), right: opened.right };
-        let unsealed = Unsealed { image: file.image, original: &opened.original, key: &opened.released, payment };
-        let (output, recorded) = self.record_and_save(&unsealed, writer)?;
+        let decrypted =
+            DecryptedImage { image: file.image, original: &opened.original, key: &opened.released, payment };
+        let (output, recorded) = self.record_and_save(&decrypted, writer)?;
         self.mark_collected(file.image, recorded)?;
         let viewed = ViewedImage { output, bytes: opened.original.len(), left: ViewsLeft::InCluster(opened.right) };
         opened.close()?;
@@ -182,8 +185,8 @@ impl<'a> ViewBatch<'a> {
     ) -> Result<ViewedImage, SharingError> {
         let mut view_to_collect = None;
         let saved = spend_leased_view(identity, file, |original, key| {
-            let unsealed = Unsealed { image: file.image, original, key, payment: Payment::Lease };
-            let (output, recorded) = self.record_and_save(&unsealed, writer)?;
+            let decrypted = DecryptedImage { image: file.image, original, key, payment: Payment::Lease };
+            let (output, recorded) = self.record_and_save(&decrypted, writer)?;
             view_to_collect = Some(recorded);
             Ok(output)
         })?;
@@ -202,22 +205,23 @@ impl<'a> ViewBatch<'a> {
         writer: PendingOutputWriter,
         turn: &Turn,
     ) -> Result<ViewedImage, SharingError> {
-        let key = if let Viewer::Online(session) = self.viewer
-            && let Payment::Request { id, .. } = payment
-        {
-            repeat_request(session, file, id).await?
-        } else {
-            let leases = ViewLeaseStore::open(self.viewer.identity())?;
-            leases.key(file.image, UnixMillis(unix_millis()))?
+        let key = match (self.viewer, payment) {
+            (Viewer::Online(session), Payment::Request { id, .. }) => repeat_request(session, file, id).await?,
+            // Online and offline runs have separate records, so this is an offline run that paid from a lease.
+            _ => {
+                let leases = ViewLeaseStore::open(self.viewer.identity())?;
+                leases.key(file.image, UnixMillis(unix_millis()))?
+            }
         };
         let original = file.open(&key)?;
         turn.wait().await;
-        let unsealed = Unsealed { image: file.image, original: &original, key: &key, payment };
-        let (output, recorded) = self.record_and_save(&unsealed, writer)?;
+        let decrypted = DecryptedImage { image: file.image, original: &original, key: &key, payment };
+        let (output, recorded) = self.record_and_save(&decrypted, writer)?;
         self.finish_earlier_view(file.image, recorded, output, original.len())
     }
 
-    /// Completes the steps that an earlier run may have missed after it saved the image.
+    /// Completes the steps that an earlier run may have missed after it saved the image: collecting the view, and
+    /// removing its ID from the request journal.
     fn finish_earlier_view(
         &self,
         image: ImageId,
@@ -246,10 +250,10 @@ impl<'a> ViewBatch<'a> {
     /// Adds the image to the batch's record, and then writes its file.
     fn record_and_save(
         &self,
-        unsealed: &Unsealed<'_>,
+        decrypted: &DecryptedImage<'_>,
         writer: PendingOutputWriter,
     ) -> Result<(OutputDestination, RecordedView), SharingError> {
-        let Unsealed { image, original, key, payment } = *unsealed;
+        let DecryptedImage { image, original, key, payment } = *decrypted;
         let record_key = image.to_string();
         // A view that an earlier run collected stays collected when its image is saved again.
         let is_collected = self.record.earlier_result(&record_key).is_some_and(|earlier| earlier.is_collected);
@@ -257,7 +261,7 @@ impl<'a> ViewBatch<'a> {
         let name = PathBuf::from(safe_file_name(&key.name, original));
         let output = self.outputs.save_with(&name, |destination| {
             recorded.file.set_destination(destination);
-            self.record.note(&record_key, &recorded)?;
+            self.record.append(&record_key, &recorded)?;
             writer.publish(original, destination).map_err(SharingError::NotKept)
         })?;
         Ok((output, recorded))
@@ -266,13 +270,14 @@ impl<'a> ViewBatch<'a> {
     /// Durably records that the image was saved, so that its view now belongs to this batch.
     fn mark_collected(&self, image: ImageId, recorded: RecordedView) -> Result<(), SharingError> {
         let recorded = RecordedView { is_collected: true, ..recorded };
-        Ok(self.record.note_durably(&image.to_string(), &recorded)?)
+        Ok(self.record.append_durably(&image.to_string(), &recorded)?)
     }
 }
 
 /// Gets the key of a view that was already spent. The cluster denies it if the owner has revoked access since.
 async fn repeat_request(session: &UserSession, file: &SealedImageFile, id: RequestId) -> Result<ViewKey, SharingError> {
-    let (_, outcome) = request_view(&session.cluster, session.signer(), session.identity.secrets(), file, id).await;
+    let (_tried_nodes, outcome) =
+        request_view(&session.cluster, session.signer(), session.identity.secrets(), file, id).await;
     match outcome? {
         ImageViewOutcome::Released(_, key) => Ok(key),
         ImageViewOutcome::Denied(error) => Err(SharingError::Denied { why: error.to_string(), cover: Ok(None) }),

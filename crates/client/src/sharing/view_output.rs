@@ -42,7 +42,7 @@ pub struct ViewOutputTarget {
 pub struct PreparedImageView<'a> {
     pub(super) output: ViewOutputTarget,
     pub(super) file: &'a SealedImageFile,
-    pub(super) pending: PendingOutputWriter,
+    pub(super) writer: PendingOutputWriter,
 }
 
 impl ViewOutputTarget {
@@ -90,12 +90,12 @@ impl ViewOutputTarget {
     /// Fails if the sealed image is corrupt or the destination is not writable.
     pub fn prepare(self, file: &SealedImageFile) -> Result<PreparedImageView<'_>, SharingError> {
         file.check()?;
-        let pending = self.open_pending(&file.bytes)?;
-        Ok(PreparedImageView { output: self, file, pending })
+        let writer = self.open_writer(&file.bytes)?;
+        Ok(PreparedImageView { output: self, file, writer })
     }
 
     /// Returns the output path with `extension`. An explicit path keeps its own extension.
-    fn path(&self, extension: &str) -> PathBuf {
+    fn path_with_extension(&self, extension: &str) -> PathBuf {
         if self.naming == OutputFileNaming::Explicit {
             self.base_path.clone()
         } else {
@@ -103,22 +103,22 @@ impl ViewOutputTarget {
         }
     }
 
-    /// Returns a saver that may replace an earlier cover at `path`, and otherwise obeys the user's overwrite policy.
-    fn saver_replacing_cover(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
-        let overwrite = if self.is_earlier_cover(path, sealed) { OverwritePolicy::Replace } else { self.overwrite };
-        self.saver(overwrite)
+    /// Returns the user's overwrite policy, except that an earlier cover at `path` may always be replaced.
+    fn overwrite_policy_for(&self, path: &Path, sealed: &[u8]) -> OverwritePolicy {
+        if self.is_earlier_cover(path, sealed) { OverwritePolicy::Replace } else { self.overwrite }
     }
 
-    /// Returns a saver: a [`BatchOutputs`] for this one image, which never overwrites the sealed input.
-    fn saver(&self, overwrite: OverwritePolicy) -> BatchOutputs {
-        let current_directory = Path::new("");
-        BatchOutputs::new(current_directory, overwrite, [self.sealed_path.as_path()])
+    /// Validates the path given by the user. It must not be the sealed input, even with `--force`.
+    fn check_explicit_path(&self, sealed: &[u8]) -> Result<OutputDestination, OutputWriteError> {
+        let overwrite = self.overwrite_policy_for(&self.base_path, sealed);
+        BatchOutputs::protecting_input(&self.sealed_path, overwrite).check_named(&self.base_path)
     }
 
     /// Whether `path` holds the cover from an earlier denial, i.e. a second file with the contents of the input.
     fn is_earlier_cover(&self, path: &Path, sealed: &[u8]) -> bool {
         if !self.sealed_path.is_file() {
-            // The input is a pipe, so a file with the same contents may be the only copy of the image.
+            // The input is a pipe, which may be fed from `path`. That file could then be the only copy of the image,
+            // so it must not be replaced.
             return false;
         }
         has_contents(path, sealed) && !self.is_sealed_input(path)
@@ -129,26 +129,28 @@ impl ViewOutputTarget {
     }
 
     /// Opens the output, which proves that it is writable. A file gets its final name later, in [`write`](Self::write).
-    fn open_pending(&self, sealed: &[u8]) -> Result<PendingOutputWriter, OutputWriteError> {
-        let path = &self.base_path;
-        match self.naming {
-            OutputFileNaming::Explicit => self.saver_replacing_cover(path, sealed).check_named(path)?.open(),
-            _ => OutputDestination::Numbered(path.clone()).open(),
+    fn open_writer(&self, sealed: &[u8]) -> Result<PendingOutputWriter, OutputWriteError> {
+        if self.naming == OutputFileNaming::Explicit {
+            return self.check_explicit_path(sealed)?.open();
         }
+        // Only the directory is known so far. Opening a placeholder creates a temporary file in that directory, and
+        // leaves `base_path` itself untouched.
+        let placeholder = OutputDestination::New(self.base_path.clone());
+        placeholder.open()
     }
 
     /// Saves the decrypted image under its final name.
     pub(super) fn write(
         &self,
-        pending: PendingOutputWriter,
+        writer: PendingOutputWriter,
         original: &[u8],
         view_key: &ViewKey,
         sealed: &[u8],
     ) -> Result<OutputDestination, OutputWriteError> {
-        let publish = |destination: &OutputDestination| pending.publish(original, destination);
+        let publish = |destination: &OutputDestination| writer.publish(original, destination);
         match self.naming {
             OutputFileNaming::Explicit => {
-                let destination = self.saver_replacing_cover(&self.base_path, sealed).check_named(&self.base_path)?;
+                let destination = self.check_explicit_path(sealed)?;
                 publish(&destination)
             }
             OutputFileNaming::Default => {
@@ -156,13 +158,14 @@ impl ViewOutputTarget {
                     Some(format) => format.extension(&view_key.name),
                     None => "bin",
                 };
-                let path = self.path(extension);
-                self.saver_replacing_cover(&path, sealed).save_with(&path, publish)
+                let path = self.path_with_extension(extension);
+                let overwrite = self.overwrite_policy_for(&path, sealed);
+                BatchOutputs::protecting_input(&self.sealed_path, overwrite).save_with(&path, publish)
             }
             OutputFileNaming::Original | OutputFileNaming::OriginalOrCover => {
                 let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
                 // Covers are not saved under the original name, so there is none to replace.
-                self.saver(self.overwrite).save_with(&path, publish)
+                BatchOutputs::protecting_input(&self.sealed_path, self.overwrite).save_with(&path, publish)
             }
         }
     }
@@ -173,7 +176,7 @@ impl ViewOutputTarget {
         if self.naming == OutputFileNaming::Original {
             return Ok(None);
         }
-        save_cover(&self.path("png"), sealed)
+        save_cover(&self.path_with_extension("png"), sealed)
     }
 }
 
@@ -181,9 +184,7 @@ impl ViewOutputTarget {
 /// if that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already
 /// there.
 pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
-    // This check only tells a file from a pipe, so it passes `Replace` to accept an existing file.
-    let is_stream = OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none();
-    if is_stream {
+    if !OutputDestination::is_file_path(requested)? {
         return Ok(None);
     }
     let path = requested.with_extension("png");
@@ -191,8 +192,8 @@ pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, Out
         // The file is a cover from an earlier denial, or the sealed input itself.
         return Ok(None);
     }
-    // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
-    // with the cover.
+    // An existing file may be an image that was opened earlier. A cover must not replace it, even with `--force`, so
+    // the cover always gets an unused name.
     let written = OutputDestination::Numbered(path).write(sealed)?;
     Ok(Some(written.name()))
 }
@@ -218,16 +219,16 @@ mod tests {
             sealed_path: directory.path().join("locked.png"),
         };
         std::fs::write(directory.path().join("cat.jpg"), "mine").unwrap();
-        assert!(output("cat.jpg", OverwritePolicy::Refuse).open_pending(COVER).is_err());
-        assert!(output("cat.jpg", OverwritePolicy::Replace).open_pending(COVER).is_ok());
-        assert!(output("no/such/cat.jpg", OverwritePolicy::Refuse).open_pending(COVER).is_err());
+        assert!(output("cat.jpg", OverwritePolicy::Refuse).open_writer(COVER).is_err());
+        assert!(output("cat.jpg", OverwritePolicy::Replace).open_writer(COVER).is_ok());
+        assert!(output("no/such/cat.jpg", OverwritePolicy::Refuse).open_writer(COVER).is_err());
 
         let new_file = output("dog.jpg", OverwritePolicy::Refuse);
-        let pending = new_file.open_pending(COVER).unwrap();
+        let writer = new_file.open_writer(COVER).unwrap();
         let view_key =
             ViewKey { data_key: [0; 32], media_type: "image/jpeg".to_owned(), name: "../holiday.jpg".to_owned() };
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "the temporary file should exist");
-        new_file.write(pending, b"dog", &view_key, COVER).unwrap();
+        new_file.write(writer, b"dog", &view_key, COVER).unwrap();
         new_file.write_cover(COVER).unwrap();
         assert_eq!(std::fs::read(directory.path().join("dog.jpg")).unwrap(), b"dog");
         assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"cover");
@@ -239,17 +240,17 @@ mod tests {
         std::fs::remove_file(cover).unwrap();
         std::fs::write(directory.path().join("locked.png"), COVER).unwrap();
         std::fs::write(directory.path().join("denied.png"), COVER).unwrap();
-        assert!(output("locked.png", OverwritePolicy::Refuse).open_pending(COVER).is_err());
+        assert!(output("locked.png", OverwritePolicy::Refuse).open_writer(COVER).is_err());
         let retry = output("denied.png", OverwritePolicy::Refuse);
-        retry.write(retry.open_pending(COVER).unwrap(), b"granted", &view_key, COVER).unwrap();
+        retry.write(retry.open_writer(COVER).unwrap(), b"granted", &view_key, COVER).unwrap();
         assert_eq!(std::fs::read(directory.path().join("denied.png")).unwrap(), b"granted");
         let default_named =
             ViewOutputTarget { naming: OutputFileNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
         std::fs::remove_file(directory.path().join("cat.jpg")).unwrap();
         std::fs::write(directory.path().join("cat.png"), "cover").unwrap();
-        assert!(default_named.open_pending(COVER).is_ok(), "a cover from an earlier denial should be replaceable");
+        assert!(default_named.open_writer(COVER).is_ok(), "a cover from an earlier denial should be replaceable");
         std::fs::write(directory.path().join("cat.png"), "mine").unwrap();
-        assert!(default_named.open_pending(COVER).is_ok(), "the image should get a numeric suffix");
+        assert!(default_named.open_writer(COVER).is_ok(), "the image should get a numeric suffix");
         let original_named = ViewOutputTarget::with_original_name(
             directory.path(),
             OverwritePolicy::Refuse,
@@ -257,12 +258,12 @@ mod tests {
         );
         for name in ["holiday.jpg", "holiday-2.jpg"] {
             let destination = original_named
-                .write(original_named.open_pending(COVER).unwrap(), b"\xff\xd8\xff", &view_key, COVER)
+                .write(original_named.open_writer(COVER).unwrap(), b"\xff\xd8\xff", &view_key, COVER)
                 .unwrap();
             assert_eq!(destination.file(), Some(directory.path().join(name).as_path()));
             std::fs::read(directory.path().join(name)).unwrap();
         }
-        drop(output("cow.jpg", OverwritePolicy::Refuse).open_pending(COVER).unwrap());
+        drop(output("cow.jpg", OverwritePolicy::Refuse).open_writer(COVER).unwrap());
         assert_eq!(
             std::fs::read_dir(directory.path()).unwrap().count(),
             7,

@@ -80,9 +80,10 @@ impl WebPageServer {
         let code = data_encoding::HEXLOWER.encode(&bytes);
         let access = web::Data::new(PageAccessGuard { port: local_address.port(), code: code.clone() });
 
-        // The server requires an app factory that is `Clone` and `Send`, but the boxed routes are only `Send`.
+        // The server requires an app factory that is `Clone` and `Send`, but the boxed routes cannot be cloned. They
+        // are therefore shared through an `Arc`, which is `Send` only with the mutex.
         let api = Arc::new(Mutex::new(api));
-        let app = move || {
+        let app_factory = move || {
             let api_scope = web::scope("/api").configure(&*api.lock());
             // Deny by default: this scope matches every request that is not for an asset, however its path is spelled.
             let protected_scope = web::scope("").wrap(from_fn(require_code)).service(api_scope);
@@ -100,7 +101,8 @@ impl WebPageServer {
                 })
                 .service(protected_scope)
         };
-        let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
+        let server =
+            HttpServer::new(app_factory).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
         spawn(async { _ = server.await });
         Ok(WebPageServer { address: format!("http://{local_address}/#{code}"), handle })
@@ -130,14 +132,14 @@ fn security_headers() -> DefaultHeaders {
 /// Binds the first free loopback port, starting at `port`. Port 0 lets the system choose.
 fn listen(port: u16) -> io::Result<TcpListener> {
     let ports = if port == 0 { 0..=0 } else { port..=port.saturating_add(MAX_PORT_FALLBACKS) };
-    let mut error = io::Error::other("no port was tried");
+    let mut last_error = io::Error::other("no port was tried");
     for port in ports {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             Ok(listener) => return Ok(listener),
-            Err(bind_error) => error = bind_error,
+            Err(error) => last_error = error,
         }
     }
-    Err(error)
+    Err(last_error)
 }
 
 struct PageAccessGuard {

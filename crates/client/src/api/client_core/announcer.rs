@@ -45,14 +45,15 @@ pub(super) enum Purpose {
     Placement { is_urgent: bool },
     /// The client has chosen this node by itself, and only informs the nodes of its choice.
     Choice(NodeId),
-    /// The job only needs a new report. It triggers an announcement, but is left out of it.
+    /// The job only needs a new report. Queueing it makes an announcement due, but that announcement omits the job.
     Report,
 }
 
 #[derive(Debug)]
 struct QueuedJob {
     call: CallId,
-    /// The call's unsent attempt when the job was queued. Once the call has moved on, it ignores the response.
+    /// The attempt that the call was about to send when the job was queued. If that attempt has since been sent or
+    /// abandoned, the call ignores the response.
     attempt: Option<ExchangeId>,
     job: AnnouncedJob,
     purpose: Purpose,
@@ -79,11 +80,10 @@ pub(super) struct Announcer {
     /// The calls that wait for the next report.
     report_waiters: BTreeSet<CallId>,
     sent_at: MonotonicTime,
-    /// Whether the latest announcement carried several jobs.
-    had_several_jobs: bool,
+    last_batch_had_several_jobs: bool,
     /// Whether the latest announcement has exceeded the announce timeout. Its node is probed until it ends.
     is_late: bool,
-    /// Whether the previous announcement ended without a response.
+    /// Whether the last announcement to end got no response.
     has_failed: bool,
 }
 
@@ -101,7 +101,9 @@ impl Announcer {
         match purpose {
             // No job waits for this announcement, so it is delayed to let the upload go first.
             Purpose::Choice(_) => now + 2 * BATCH_INTERVAL,
-            Purpose::Placement { is_urgent: false } if self.had_several_jobs => self.sent_at + BATCH_INTERVAL,
+            Purpose::Placement { is_urgent: false } if self.last_batch_had_several_jobs => {
+                self.sent_at + BATCH_INTERVAL
+            }
             Purpose::Placement { .. } => now,
             Purpose::Report => next_poll,
         }
@@ -116,16 +118,16 @@ impl Announcer {
         calls: &mut BTreeMap<CallId, Box<Call>>,
         ready: &mut BTreeSet<CallId>,
     ) {
-        for (position, item) in self.batch.drain(..).enumerate() {
-            let Some(call) = calls.get_mut(&item.call) else { continue };
-            let has_moved_on = call.unsent_attempt != item.attempt;
-            if has_moved_on {
+        for (position, queued) in self.batch.drain(..).enumerate() {
+            let Some(call) = calls.get_mut(&queued.call) else { continue };
+            let is_response_obsolete = call.unsent_attempt != queued.attempt;
+            if is_response_obsolete {
                 continue;
             }
             let Some(round) = &mut call.round else { continue };
             round.record_result(node, result, position);
             if !round.is_waiting_for_coordinator(now) {
-                ready.insert(item.call);
+                ready.insert(queued.call);
             }
         }
     }
@@ -134,15 +136,15 @@ impl Announcer {
 impl ClientCore {
     /// Announces a job to all nodes, and returns those whose queues had room for it.
     pub(super) fn announce(&mut self, now: MonotonicTime, call: &Call, purpose: Purpose) -> Vec<NodeIndex> {
-        let mut asked = Vec::new();
+        let mut recipients = Vec::new();
         for node in 0..self.nodes.all.len() {
             let has_room = self.announcers.get(&node).is_none_or(|announcer| announcer.queue.len() < MAX_QUEUED);
             if self.nodes[node].is_listed && has_room {
                 self.enqueue(now, call, node, purpose);
-                asked.push(node);
+                recipients.push(node);
             }
         }
-        asked
+        recipients
     }
 
     /// Whether the node's report is at most one probe interval old.
@@ -155,7 +157,7 @@ impl ClientCore {
     pub(super) fn renew_reports(&mut self, now: MonotonicTime, call: &Call) {
         for index in 0..self.nodes.all.len() {
             let node = &self.nodes[index];
-            // A node that is known to be active without a report runs a release that never sends one.
+            // An active node has responded. If it still has no report, it runs an older release that never sends one.
             let runs_older_release = node.report.is_active && node.reported_at.is_none();
             if node.is_listed && !runs_older_release && !self.has_fresh_report(now, index) {
                 self.request_report(now, call, index);
@@ -211,45 +213,53 @@ impl ClientCore {
         debug_assert!(announcer.in_flight.is_none(), "a node has at most one announcement in flight");
         // Every announcement takes its signer and request ID from one job. Save a job for that purpose, because pruning
         // may empty the queue. The announcement is then sent without jobs, to fetch the report.
-        let Some(fallback_job) = announcer.queue.front().map(|item| item.job.clone()) else { return };
+        let Some(fallback_job) = announcer.queue.front().map(|queued| queued.job.clone()) else { return };
         self.prune_queue(announcer);
 
         // An announcement has a single signature, so other users' jobs go into the next one.
-        let signed_as = announcer.queue.front().map_or(fallback_job, |item| item.job.clone());
+        let signing_job = announcer.queue.front().map_or(fallback_job, |queued| queued.job.clone());
         let user_of = |job: &AnnouncedJob| job.signer.as_ref().map(|signer| signer.user);
         let same_user_jobs =
-            announcer.queue.iter().take_while(|item| user_of(&item.job) == user_of(&signed_as)).count();
+            announcer.queue.iter().take_while(|queued| user_of(&queued.job) == user_of(&signing_job)).count();
         let batch_size = same_user_jobs.min(JobAnnouncementBatch::MAX_REQUESTS);
         announcer.batch = announcer.queue.drain(..batch_size).collect();
 
         let id = self.next_id();
         announcer.in_flight = Some(id);
         announcer.sent_at = now;
-        announcer.had_several_jobs = same_user_jobs > 1;
+        announcer.last_batch_had_several_jobs = same_user_jobs > 1;
         announcer.is_late = false;
-        self.nodes[node].contact.asked_at = Some(now);
+        self.nodes[node].contact.announcement_sent_at = Some(now);
 
         let hints = self.placement_hints(now, node, &announcer.batch);
-        let requests = announcer.batch.iter().map(|item| item.job.request.clone()).collect();
+        let requests = announcer.batch.iter().map(|queued| queued.job.request.clone()).collect();
         let url = self.nodes[node].url.clone();
         let timeout = self.settings.announce_hang.max(RESPONSE_TIMEOUT);
-        self.effects.push(ClientEffect::Announce(Announcement { id, url, requests, hints, signed_as, timeout }));
+        self.effects.push(ClientEffect::Announce(Announcement {
+            id,
+            url,
+            requests,
+            hints,
+            signed_as: signing_job,
+            timeout,
+        }));
     }
 
     /// Removes the queued jobs that need not be announced.
     fn prune_queue(&self, announcer: &mut Announcer) {
-        let is_on_time = !announcer.is_late && !announcer.has_failed;
-        announcer.queue.retain(|item| match item.purpose {
-            // After a delay, a job may already have gone elsewhere, and the coordinator must not place it again.
-            Purpose::Placement { .. } => is_on_time || self.is_waiting_for_placement(item),
+        let was_last_response_on_time = !announcer.is_late && !announcer.has_failed;
+        announcer.queue.retain(|queued| match queued.purpose {
+            // A job that was queued behind a late or failed announcement may have been sent to a node by now. The
+            // coordinator must not place such a job again.
+            Purpose::Placement { .. } => was_last_response_on_time || self.is_waiting_for_placement(queued),
             // A choice is only informational, so it is not kept for a node that does not respond.
             Purpose::Choice(_) => !announcer.has_failed,
             Purpose::Report => false,
         });
     }
 
-    fn is_waiting_for_placement(&self, item: &QueuedJob) -> bool {
-        self.calls.get(&item.call).is_some_and(|call| call.unsent_attempt == item.attempt)
+    fn is_waiting_for_placement(&self, queued: &QueuedJob) -> bool {
+        self.calls.get(&queued.call).is_some_and(|call| call.unsent_attempt == queued.attempt)
     }
 
     /// Returns the hints for an announcement. Only a node that may be the coordinator gets the client's measurements.
@@ -298,15 +308,16 @@ impl ClientCore {
 
     /// Records the result of an announcement, passes it to the waiting calls, and schedules the next announcement.
     pub(super) fn on_announced(&mut self, now: MonotonicTime, id: ExchangeId, result: AnnouncementResult) {
-        let sender = self.announcers.iter_mut().find(|(_, announcer)| announcer.in_flight == Some(id));
-        let Some((&index, announcer)) = sender else { return };
+        let matching_announcer = self.announcers.iter_mut().find(|(_, announcer)| announcer.in_flight == Some(id));
+        let Some((&index, announcer)) = matching_announcer else { return };
 
         let verdict = self.nodes.record_result(now, index, &result);
         let node = &mut self.nodes[index];
         node.contact.unwatch(id);
-        node.contact.asked_at = None;
+        node.contact.announcement_sent_at = None;
         announcer.in_flight = None;
-        announcer.has_failed = verdict != Some(Health::Live);
+        let has_responded = verdict == Some(Health::Live);
+        announcer.has_failed = !has_responded;
         match &result {
             Ok((responses, report)) => {
                 node.link.record_round_trip(now, now.since(announcer.sent_at));
@@ -326,7 +337,7 @@ impl ClientCore {
         self.ready.append(&mut announcer.report_waiters);
 
         let probe_interval = self.settings.probe_interval;
-        let send_times = announcer.queue.iter().map(|item| announcer.send_time(now, item.purpose, probe_interval));
+        let send_times = announcer.queue.iter().map(|queued| announcer.send_time(now, queued.purpose, probe_interval));
         announcer.due_at = send_times.min();
         self.announce_at = earliest(self.announce_at, announcer.due_at);
     }
@@ -343,7 +354,8 @@ impl Round {
                 }
             }
             Err(error) => {
-                // `NoClusterId` is retryable, but is kept because it names the nodes that a new cluster is waiting for.
+                // A final error is saved for the caller. So is `NoClusterId`, although it is retryable, because its
+                // message names the nodes that a new cluster is waiting for.
                 if !error.is_retryable() || error.problem_code() == Some(ProblemCode::NoClusterId) {
                     self.rejection = Some(error.clone());
                 }
@@ -352,7 +364,7 @@ impl Round {
     }
 
     fn is_waiting_for_coordinator(&self, now: MonotonicTime) -> bool {
-        let Some(coordinator) = self.awaited else { return false };
+        let Some(coordinator) = self.awaited_coordinator else { return false };
         self.pending.contains(&coordinator.node) && now < coordinator.until
     }
 }

@@ -2,25 +2,7 @@
 //! the call starts another attempt, a *hedge*, and whether that spends the retry budget (`budget.rs`).
 //!
 //! A *call* is one logical request, such as an image *job*, and an *attempt* sends it to one node. An attempt *moves*
-//! while its bytes arrive, and its *stall* is the time since they last did. The terms *overdue*, *late*, *silent* and
-//! *congested* are defined below the table.
-//!
-//! | Status | Evidence | What follows |
-//! |---|---|---|
-//! | `Moving` | Bytes arrive, or it is too early to tell. | No hedge. |
-//! | `Waiting` | Nothing moves, but nothing is overdue. | A queued job may move to a node with a much shorter queue. |
-//! | `Slow` | Overdue, but the link is congested, and bytes have arrived within 9 s. | A hedge only if other jobs were much faster, because the slow link may be the client's own. |
-//! | `Stuck` | Overdue, and the connection has carried nothing for 1 s (3 s on a congested link) although the node responds. | A hedge at a much faster node, or a new connection to this node. |
-//! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
-//! | `Silent` | The node is silent or lost. | A hedge at any other node. |
-//!
-//! A job is *overdue* in two cases:
-//!
-//! - Its stall or its rate so far suggests over 200 ms more (`expected_delay`).
-//! - It is not moving, and its node is over 200 ms late. An upload on a congested link counts as moving.
-//!
-//! Any call is overdue once it has not moved for its progress timeout, which for a job is half of its deadline. A hedge
-//! may then go to any other node, not only to a much faster one.
+//! while its bytes arrive, and its *stall* is the time since they last did.
 //!
 //! The node's [`Health`] is an input. With the default settings, a node that stops responding is:
 //!
@@ -32,6 +14,23 @@
 //!
 //! Each limit grows by up to three round trips. The link is *congested* for 5 s after any transfer, including this
 //! one, that was still moving after half a second, unless 15 or more responses arrive per second.
+//!
+//! A job is *overdue* in two cases:
+//!
+//! - Its stall or its rate so far suggests that it needs over 200 ms more (`expected_delay`).
+//! - It is not moving, and its node is over 200 ms late. An upload on a congested link counts as moving.
+//!
+//! Any call is overdue once it has not moved for its progress timeout, which for a job is half of its deadline. A hedge
+//! may then go to any other node, not only to a much faster one.
+//!
+//! | Status | Evidence | What follows |
+//! |---|---|---|
+//! | `Moving` | Bytes arrive, or it is too early to tell. | No hedge. |
+//! | `Waiting` | Nothing moves, but nothing is overdue. | A queued job may move to a node with a much shorter queue. |
+//! | `Slow` | Overdue, but the link is congested, and bytes have arrived within 9 s. | A hedge only if other jobs were much faster, because the slow link may be the client's own. |
+//! | `Stuck` | Overdue, and the connection has carried nothing for 1 s (3 s on a congested link) although the node responds. | A hedge at a much faster node, or a new connection to this node. |
+//! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
+//! | `Silent` | The node is silent or lost. | A hedge at any other node. |
 
 use std::time::Duration;
 
@@ -89,17 +88,19 @@ pub(super) enum Remaining {
 pub(super) struct Assessment {
     pub status: Status,
     pub remaining: Remaining,
-    pub look_again_at: Option<MonotonicTime>,
+    pub recheck_at: Option<MonotonicTime>,
     queue: QueuePlace,
 }
 
 impl Assessment {
+    /// The assessment of an attempt about which nothing is known yet.
     pub fn new(sent_at: MonotonicTime) -> Assessment {
         let queue = QueuePlace { place: 0, advanced_at: sent_at };
-        Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at: None, queue }
+        Assessment { status: Status::Moving, remaining: Remaining::Little, recheck_at: None, queue }
     }
 
-    /// Whether the attempt may soon be compared with other nodes, which needs their reports.
+    /// Whether the client needs the nodes' load reports to look for a faster node. A moving attempt needs no other
+    /// node, and any node is faster than an unlimited remaining time.
     pub fn needs_reports(&self) -> bool {
         self.status != Status::Moving && self.remaining != Remaining::Unlimited
     }
@@ -109,6 +110,7 @@ impl Assessment {
 struct QueuePlace {
     /// A job on a worker has place 0.
     place: u32,
+    /// When the job last moved up in the queue.
     advanced_at: MonotonicTime,
 }
 
@@ -133,22 +135,22 @@ impl OpenAttempt {
 }
 
 impl ClientCore {
-    /// Assesses an attempt. `job` is the job's size if it is placed by load. Other calls get no time estimate.
+    /// Assesses an attempt. Only a job that is placed by load has a `job_size`. Other calls get no estimate.
     pub(super) fn assess(
         &self,
         now: MonotonicTime,
         attempt: &OpenAttempt,
         hedging: Hedging,
-        job: Option<JobSize>,
+        job_size: Option<JobSize>,
     ) -> Assessment {
         let queue = attempt.assessment.queue;
-        let unlimited = |status| Assessment { status, remaining: Remaining::Unlimited, look_again_at: None, queue };
+        let unlimited = |status| Assessment { status, remaining: Remaining::Unlimited, recheck_at: None, queue };
         if self.health_of(now, attempt) >= Health::Silent {
             return unlimited(Status::Silent);
         }
 
-        let moved_at = attempt.sent_at.max(self.transfers.active_at(now, attempt.id));
-        let times_out_at = hedging.progress_timeout().map(|timeout| moved_at + timeout);
+        let progressed_at = attempt.sent_at.max(self.transfers.active_at(now, attempt.id));
+        let times_out_at = hedging.progress_timeout().map(|timeout| progressed_at + timeout);
         if times_out_at.is_some_and(|time| now >= time) {
             return unlimited(self.overdue_status(now, attempt));
         }
@@ -156,7 +158,7 @@ impl ClientCore {
         // A node of an older release sends no reports, so there is nothing to estimate from.
         let has_report = self.nodes[attempt.node].reported_at.is_some();
         let assessment = if has_report
-            && let Some(size) = job
+            && let Some(size) = job_size
             && let Some(transfer) = self.transfers.get(attempt.id)
         {
             self.assess_job(now, attempt, transfer, size)
@@ -164,24 +166,25 @@ impl ClientCore {
             // Without an estimate, the attempt counts as `Moving`.
             Assessment::new(attempt.sent_at)
         };
-        Assessment { look_again_at: earliest(assessment.look_again_at, times_out_at), ..assessment }
+        Assessment { recheck_at: earliest(assessment.recheck_at, times_out_at), ..assessment }
     }
 
     fn assess_job(&self, now: MonotonicTime, attempt: &OpenAttempt, transfer: &Transfer, size: JobSize) -> Assessment {
-        let (place, queue_time) = self.nodes.queue_place(now, attempt.node, attempt.id, size);
+        let (place, completion_seconds) = self.nodes.queue_place(now, attempt.node, attempt.id, size);
         let previous = attempt.assessment.queue;
-        let advanced_at = if place < previous.place { now } else { previous.advanced_at };
+        let has_advanced = place < previous.place;
+        let advanced_at = if has_advanced { now } else { previous.advanced_at };
         let queue = QueuePlace { place, advanced_at };
 
-        // A node's lateness grows with time alone, and no event wakes the call for that. So poll while it is newly
-        // late.
+        // Lateness is how long the node has left a request for its load unanswered. It grows without any event that
+        // would wake the call, so the call polls.
         let lateness = self.nodes[attempt.node].lateness(now);
         let is_newly_late = self.settings.probe_interval < lateness && lateness < LATENESS_WINDOW;
-        let look_again_at = is_newly_late.then_some(now + TICK_INTERVAL);
+        let recheck_at = is_newly_late.then_some(now + TICK_INTERVAL);
 
         let delay = self.expected_delay(now, attempt, transfer, advanced_at);
         if delay <= TIMING_NOISE && self.is_presumed_moving(now, transfer) {
-            return Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at, queue };
+            return Assessment { status: Status::Moving, remaining: Remaining::Little, recheck_at, queue };
         }
 
         // A node that is late by some time is expected to need that long again.
@@ -191,10 +194,10 @@ impl ClientCore {
         // A long queue adds to the remaining time, but does not make the job overdue. It counts only with a fresh
         // report, because an older one may include jobs that have ended since.
         if self.has_fresh_report(now, attempt.node) {
-            time_left = time_left.max(seconds(queue_time));
+            time_left = time_left.max(seconds(completion_seconds));
         }
         let remaining = if time_left > TIMING_NOISE { Remaining::About(time_left) } else { Remaining::Little };
-        Assessment { status, remaining, look_again_at, queue }
+        Assessment { status, remaining, recheck_at, queue }
     }
 
     /// Classifies an overdue attempt as `Slow`, `Stuck` or `Stalled`.
@@ -207,6 +210,7 @@ impl ClientCore {
         }
         let is_congested = self.nodes.is_congested(now);
         let max_pause = if is_congested { STALL_TIMEOUT } else { MAX_PAUSE };
+        // A trickling transfer has started to arrive, and has stalled for no longer than a crowded link explains.
         if is_congested && transfer.is_trickling(contact) {
             Status::Slow
         } else if transfer.stall(contact) >= max_pause {
@@ -245,11 +249,11 @@ impl ClientCore {
 
         // If packets queue on the way to every node, the slow link is the client's own, and no other node would help.
         let is_own_link_slow = self.transfers.window.has_queue;
-        let has_shown_rate = transfer.arrived > 0 && age >= STALL_TIMEOUT;
+        let has_shown_rate = transfer.arrived_bytes > 0 && age >= STALL_TIMEOUT;
         if has_shown_rate && !is_own_link_slow {
             // The link's rate varies, so only half of the time at that rate counts.
-            let time = node.link.measured(now).transfer_time(transfer.bytes_to_come());
-            return expected_stall.max(seconds(time / 2.0));
+            let transfer_seconds = node.link.measured(now).transfer_time(transfer.bytes_to_come());
+            return expected_stall.max(seconds(transfer_seconds / 2.0));
         }
         expected_stall
     }
@@ -271,7 +275,7 @@ impl ClientCore {
         // with the upload, so it is allowed extra time to get through.
         let first_sign_due = transfer.started_at + self.transfers.usual_upload_time();
         let probe_delay = transfer.upload_time.min(SLOW_TRANSFER);
-        let next_sign_due = transfer.moved_at + self.settings.probe_interval + probe_delay;
+        let next_sign_due = transfer.progressed_at + self.settings.probe_interval + probe_delay;
         now < first_sign_due || now < next_sign_due
     }
 

@@ -35,7 +35,8 @@ impl RetryBudget {
 
     /// Whether the bucket holds at least `count` attempts.
     fn has_attempts(&self, count: u32) -> bool {
-        self.debt <= (MAX_BURST - count) * CALLS_PER_ATTEMPT
+        let max_spent_attempts = MAX_BURST - count;
+        self.debt <= max_spent_attempts * CALLS_PER_ATTEMPT
     }
 
     pub fn spend(&mut self) {

@@ -67,7 +67,7 @@ pub(super) struct LogEntry {
 pub(super) struct Round {
     pub started_at: MonotonicTime,
     /// Set if the client could choose a node by itself. It then waits only for the coordinator, not for all nodes.
-    pub awaited: Option<AwaitedCoordinator>,
+    pub awaited_coordinator: Option<AwaitedCoordinator>,
     /// The nodes that have not responded yet.
     pub pending: Vec<NodeIndex>,
     pub responses: Vec<EncryptionResponse>,
@@ -82,10 +82,24 @@ pub(super) struct AwaitedCoordinator {
     pub until: MonotonicTime,
 }
 
+/// A hedge, and the node of an overdue attempt that it competes with.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HedgeRace {
+    pub hedge: ExchangeId,
+    pub overdue_node: NodeIndex,
+}
+
 /// Since when a node is excluded from a call, and why.
 #[derive(Clone, Debug)]
 struct Exclusion {
     since: MonotonicTime,
+    error: NodeRequestError,
+}
+
+#[derive(Debug)]
+struct LastFailure {
+    at: MonotonicTime,
+    node: Option<NodeIndex>,
     error: NodeRequestError,
 }
 
@@ -106,12 +120,10 @@ pub(super) struct Call {
     pub link_wait: Duration,
     /// When the call last made progress. A stall timeout counts from this time.
     pub active_at: MonotonicTime,
-    /// The end of the current backoff.
-    pub not_before: MonotonicTime,
+    pub backoff_until: MonotonicTime,
     /// The number of concurrent hedges that the retry budget has paid for. Replacing a rejected hedge is free.
-    pub granted_hedges: usize,
-    /// Pairs of a node with an overdue attempt, and the ID of the hedge that was started against that attempt.
-    pub hedged: Vec<(NodeIndex, ExchangeId)>,
+    pub paid_hedges: usize,
+    pub hedge_races: Vec<HedgeRace>,
     /// The node to try next, which the caller or a redirect has named.
     pub preferred: Option<NodeIndex>,
     /// Where the rotation through the listed nodes continues.
@@ -124,13 +136,14 @@ pub(super) struct Call {
     exclusions: BTreeMap<NodeIndex, Exclusion>,
     backoffs: u32,
     has_redirected: bool,
-    last_failure: Option<(MonotonicTime, Failure)>,
-    /// The first error that led to [`Recovery::OtherNodesOnly`].
-    final_rejection: Option<Failure>,
+    last_failure: Option<LastFailure>,
+    /// The first error from a node that will never serve the call ([`Recovery::OtherNodesOnly`]).
+    permanent_rejection: Option<Failure>,
 }
 
 impl Call {
-    pub fn new(id: CallId, CallSpec { kind, rules, started_at, .. }: CallSpec, preferred: Option<NodeIndex>) -> Call {
+    pub fn new(id: CallId, spec: CallSpec, preferred: Option<NodeIndex>) -> Call {
+        let CallSpec { kind, rules, started_at, .. } = spec;
         Call {
             id,
             kind,
@@ -143,9 +156,9 @@ impl Call {
             round: None,
             link_wait: Duration::ZERO,
             active_at: started_at,
-            not_before: started_at,
-            granted_hedges: 0,
-            hedged: Vec::new(),
+            backoff_until: started_at,
+            paid_hedges: 0,
+            hedge_races: Vec::new(),
             preferred,
             cursor: 0,
             interruptions: 0,
@@ -154,7 +167,7 @@ impl Call {
             backoffs: 0,
             has_redirected: false,
             last_failure: None,
-            final_rejection: None,
+            permanent_rejection: None,
         }
     }
 
@@ -185,7 +198,7 @@ impl Call {
     /// Whether the call has an open attempt, and its rules allow another one now.
     pub fn may_hedge(&self, now: MonotonicTime) -> bool {
         let allows_hedges = !self.is_trial() && self.rules.hedging != Hedging::Never;
-        allows_hedges && !self.open.is_empty() && now >= self.not_before
+        allows_hedges && !self.open.is_empty() && now >= self.backoff_until
     }
 
     /// Whether every open attempt is taking longer than expected. See `attempt.rs`.
@@ -222,11 +235,11 @@ impl Call {
     pub fn eligible(&self, nodes: &NodeTable) -> impl Iterator<Item = NodeIndex> {
         let rotation =
             nodes.listed_from(self.cursor).map(|(index, _)| index).filter(|index| Some(*index) != self.preferred);
-        let is_unused = |index: &NodeIndex| self.open.iter().all(|attempt| attempt.node != *index);
+        let has_no_open_attempt = |index: &NodeIndex| self.open.iter().all(|attempt| attempt.node != *index);
         self.preferred
             .into_iter()
             .chain(rotation)
-            .filter(is_unused)
+            .filter(has_no_open_attempt)
             .filter(|index| !self.exclusions.contains_key(index))
     }
 
@@ -263,12 +276,13 @@ impl Call {
 
     /// Returns the error for a call that has reached its deadline. A recent rejection says more than a timeout.
     pub fn timeout_failure(&self, now: MonotonicTime) -> Failure {
-        if let Some((failed_at, (node, error))) = &self.last_failure
-            && self.explains_timeout(error, now.since(*failed_at))
+        if let Some(last) = &self.last_failure
+            && self.explains_timeout(&last.error, now.since(last.at))
         {
-            return (*node, error.clone());
+            return (last.node, last.error.clone());
         }
-        (self.open.first().map(|attempt| attempt.node), NodeRequestError::Timeout(self.rules.deadline))
+        let awaited_node = self.open.first().map(|attempt| attempt.node);
+        (awaited_node, NodeRequestError::Timeout(self.rules.deadline))
     }
 
     /// Whether the call's last error, which occurred `age` ago, is the likely reason for its timeout.
@@ -282,20 +296,21 @@ impl Call {
         if is_not_found(error) {
             return false;
         }
+        // A diagnostic error names a cause, instead of only showing a lack of response.
         age <= REJECTION_TTL && error.is_diagnostic()
     }
 
     /// Returns the error for a call that has no node left to try, or `None` if the call should keep waiting.
     /// `are_attempts_lost` is true if no attempt is open, or if all open ones are at nodes that have long been silent.
     pub fn final_failure(&self, are_attempts_lost: bool) -> Option<Failure> {
-        if self.final_rejection.is_some() {
-            return if are_attempts_lost { self.final_rejection.clone() } else { None };
+        if self.permanent_rejection.is_some() {
+            return if are_attempts_lost { self.permanent_rejection.clone() } else { None };
         }
         if self.rules.outlasts_outages {
             return None;
         }
 
-        // The node that has not responded may be the only one that has the resource.
+        // After `NotFound` from one node, keep waiting, because an open attempt's node may have the resource.
         let is_missing_elsewhere = self.exclusions.values().any(|exclusion| is_not_found(&exclusion.error));
         if is_missing_elsewhere && !self.open.is_empty() {
             return None;
@@ -316,10 +331,10 @@ impl Call {
     }
 
     /// Gives all nodes another chance after none could be chosen, and returns how the call continues. Fails instead if
-    /// a node's rejection was final, and no open attempt can still succeed.
+    /// a node's rejection was permanent, and no open attempt can still succeed.
     fn reset_after_failed_placement(&mut self, error: &NodeRequestError) -> Result<Recovery, Failure> {
         if self.open.is_empty()
-            && let Some(rejection) = &self.final_rejection
+            && let Some(rejection) = &self.permanent_rejection
         {
             return Err(rejection.clone());
         }
@@ -340,8 +355,9 @@ impl Call {
         if let Some(target) = target
             && let Some(exclusion) = self.exclusions.get(&target)
         {
-            if exclusion.error.problem_code().is_some() {
-                // The target has already rejected the call, so the redirect is stale. Exclude its source as well.
+            let has_target_rejected_call = exclusion.error.problem_code().is_some();
+            if has_target_rejected_call {
+                // The redirect is stale. Exclude its source as well.
                 self.exclude(source, exclusion.clone());
                 return;
             }
@@ -352,7 +368,7 @@ impl Call {
         // Only the first redirect is followed immediately, because a node keeps redirecting to a failed leader until it
         // detects the failure.
         if self.has_redirected {
-            self.not_before = now + self.default_delay(now);
+            self.backoff_until = now + self.default_delay(now);
         }
         self.has_redirected = true;
     }
@@ -376,7 +392,7 @@ impl ClientCore {
     /// call must give up.
     pub(super) fn recover(&mut self, now: MonotonicTime, call: &mut Call, failure: Failure) -> Result<(), Failure> {
         let (node, error) = failure.clone();
-        call.last_failure = Some((now, failure.clone()));
+        call.last_failure = Some(LastFailure { at: now, node, error: error.clone() });
         let was_interrupted_too_often = call.interruptions >= MAX_INTERRUPTIONS && call.open.is_empty();
         if call.is_trial() || was_interrupted_too_often {
             return Err(failure);
@@ -392,8 +408,8 @@ impl ClientCore {
             Recovery::OtherNodesOnly => {
                 // Each remaining node gets one chance. If none succeeds, the call ends with the first such rejection.
                 call.rules.outlasts_outages = false;
-                if call.final_rejection.is_none() {
-                    call.final_rejection = Some(failure);
+                if call.permanent_rejection.is_none() {
+                    call.permanent_rejection = Some(failure);
                 }
                 call.exclude(node, Exclusion { since: now, error });
             }
@@ -403,12 +419,13 @@ impl ClientCore {
             }
             Recovery::Backoff => {
                 self.back_off(now, call, error.retry_after());
-                let is_too_late_to_retry = call.not_before + MIN_ATTEMPT_TIME >= call.deadline();
+                let is_too_late_to_retry = call.backoff_until + MIN_ATTEMPT_TIME >= call.deadline();
                 if call.open.is_empty() && is_too_late_to_retry {
                     return Err(failure);
                 }
                 let is_cluster_problem = error.problem_code().is_some_and(|code| code != ProblemCode::Busy);
-                if is_cluster_problem && call.not_before.since(call.started_at) >= LONG_WAIT {
+                let total_wait = call.backoff_until.since(call.started_at);
+                if is_cluster_problem && total_wait >= LONG_WAIT {
                     self.effects.push(ClientEffect::ReportWait(call.id, error));
                 }
             }
@@ -426,8 +443,8 @@ impl ClientCore {
         let jitter = max_jitter.mul_f64(self.rng.random());
 
         call.backoffs = call.backoffs.saturating_add(1);
-        call.not_before = now + delay + jitter;
-        call.wake_by(call.not_before);
+        call.backoff_until = now + delay + jitter;
+        call.wake_by(call.backoff_until);
     }
 }
 

@@ -40,6 +40,14 @@ pub(super) struct CompletedProbe {
     pub took: Duration,
 }
 
+/// The node's failure at a job that another node then completed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JobFailure {
+    pub at: MonotonicTime,
+    /// The node is expected to fail all jobs of at least this size.
+    pub min_work: JobWork,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Contact {
     /// The IDs of the requests and callers that wait for the node. The node is probed while there are any.
@@ -47,18 +55,16 @@ pub(super) struct Contact {
     /// What probes and connections have shown: `Live`, `Silent` or `Lost`.
     pub verdict: Health,
     /// When the node last showed a sign of life or refused a connection.
-    pub heard_at: Option<MonotonicTime>,
+    pub last_contact_at: Option<MonotonicTime>,
     pub silence: Option<Silence>,
     /// When the unanswered *announcement*, if any, was sent. That request describes new jobs and asks for the node's
     /// load.
-    pub asked_at: Option<MonotonicTime>,
+    pub announcement_sent_at: Option<MonotonicTime>,
     /// When the latest probe was sent.
     pub probed_at: Option<MonotonicTime>,
     pub is_probe_open: bool,
     pub last_probe: Option<CompletedProbe>,
-    /// When the node last failed a job that another node completed, and the smallest job size that it is expected to
-    /// fail.
-    pub failure: Option<(MonotonicTime, JobWork)>,
+    pub last_job_failure: Option<JobFailure>,
     /// When an overdue attempt at the node was last overtaken by a later attempt of the same call.
     pub overtaken_at: Option<MonotonicTime>,
 }
@@ -82,12 +88,12 @@ impl Contact {
     }
 
     pub fn announcement_age(&self, now: MonotonicTime) -> Duration {
-        self.asked_at.map_or(Duration::ZERO, |asked_at| now.since(asked_at))
+        self.announcement_sent_at.map_or(Duration::ZERO, |sent_at| now.since(sent_at))
     }
 
     /// Whether the node has shown no sign of life for this long.
     pub fn is_quiet(&self, now: MonotonicTime, interval: Duration) -> bool {
-        self.heard_at.is_none_or(|time| now.since(time) >= interval)
+        self.last_contact_at.is_none_or(|time| now.since(time) >= interval)
     }
 
     pub fn is_probe_due(&self, now: MonotonicTime, interval: Duration) -> bool {

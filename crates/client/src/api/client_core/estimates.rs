@@ -42,11 +42,12 @@ const FULL_LOAD: u32 = 100;
 impl NodeTable {
     /// Describes a node for the model. Its backlog consists of this client's jobs and those of other clients.
     fn describe_for_model(&self, now: MonotonicTime, node: &Node) -> Candidate {
-        let others = node.report.others;
-        let jobs = others.jobs.saturating_add(node.open_jobs.len() as u32);
+        let other_clients = node.report.others;
+        let jobs = other_clients.jobs.saturating_add(node.open_jobs.len() as u32);
+        let work = JobWork(other_clients.work.0.saturating_add(node.open_work));
         Candidate {
             workers: node.report.workers,
-            backlog: WorkReport { jobs, work: JobWork(others.work.0.saturating_add(node.open_work)), ..others },
+            backlog: WorkReport { jobs, work, ..other_clients },
             extra_load: node.report.extra_load,
             link: self.link_estimate(now, node),
             last_used_at: node.last_job_at,
@@ -64,12 +65,13 @@ impl NodeTable {
             return link.with_delays(now, link.measured(now), unanswered_for);
         }
         let all_links = self.active().map(|(_, other)| &other.link);
+        // A wait that is no longer than a recent round trip is noise too.
         let unusual_wait = if unanswered_for > link.longest_round_trip { unanswered_for } else { Duration::ZERO };
         link.with_delays(now, link.without_noise(now, all_links), unusual_wait)
     }
 
     fn has_other_clients(&self, now: MonotonicTime) -> bool {
-        self.shared_at.is_some_and(|time| now.since(time) < OTHER_CLIENTS_TTL)
+        self.other_clients_seen_at.is_some_and(|time| now.since(time) < OTHER_CLIENTS_TTL)
     }
 
     /// What the coordinator needs to know to place this client's jobs.
@@ -83,13 +85,13 @@ impl NodeTable {
             open_work: JobWork(node.open_work),
             jobs_ended: node.report.jobs_ended,
             // The smallest job size to keep away from the node. Zero covers all jobs.
-            avoided_from: if is_down { Some(JobWork(0)) } else { node.failing_from(now) },
+            avoided_from: if is_down { Some(JobWork(0)) } else { node.min_failing_work(now) },
         })
     }
 
     /// Returns the nodes that accept jobs and respond.
     pub fn active(&self) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
-        self.listed_from(self.first).filter(|(_, node)| node.report.is_active && !node.contact.is_silent())
+        self.listed_from(self.comparison_start).filter(|(_, node)| node.report.is_active && !node.contact.is_silent())
     }
 
     /// Whether the reports suffice to place a job: every active node has sent one, and at least one is recent.
@@ -119,6 +121,7 @@ impl NodeTable {
 
     /// Returns the active nodes among `allowed`. Nodes that have recently failed such jobs are the last resort.
     fn candidates(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Vec<(NodeIndex, Candidate)> {
+        // `Health` is ordered from best to worst, and `Late` comes just before `Failing`.
         let not_failing = self.candidates_no_worse_than(Health::Late, now, job, allowed);
         if !not_failing.is_empty() {
             return not_failing;
@@ -146,7 +149,7 @@ impl NodeTable {
     /// be free, whereas other nodes may only look idle between the jobs of other clients.
     fn candidate_with_tiebreak(&self, now: MonotonicTime, index: NodeIndex) -> Candidate {
         let mut candidate = self.describe_for_model(now, &self[index]);
-        let has_freed_worker = self.freed == Some(index) && candidate.backlog.jobs < candidate.workers;
+        let has_freed_worker = self.node_with_freed_worker == Some(index) && candidate.backlog.jobs < candidate.workers;
         if has_freed_worker && self.has_other_clients(now) {
             // The model gives a tie to the least recently used node.
             candidate.last_used_at = MonotonicTime::default();
@@ -154,17 +157,17 @@ impl NodeTable {
         candidate
     }
 
-    /// Returns the place in the node's queue of the job with this attempt ID, and the seconds until it is complete.
-    /// Both are zero if it has a worker.
-    pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> (u32, f64) {
+    /// Returns a job's place in the node's queue, and the seconds until the job is complete. Both are zero if the job
+    /// already has a worker.
+    pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, attempt_id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
-        let others = node.report.others;
+        let other_clients = node.report.others;
 
         // Count what is ahead of the job: first the jobs of other clients, then this client's earlier jobs.
-        let mean_work_of_others = others.work.0 / u64::from(others.jobs.max(1));
+        let mean_work_of_others = other_clients.work.0 / u64::from(other_clients.jobs.max(1));
         let mut jobs_ahead = node.report.jobs_ahead;
         let mut work_ahead = mean_work_of_others.saturating_mul(jobs_ahead.into());
-        for (_, work) in node.open_jobs.range(..id) {
+        for (_, work) in node.open_jobs.range(..attempt_id) {
             jobs_ahead = jobs_ahead.saturating_add(1);
             work_ahead = work_ahead.saturating_add(work.0);
         }
@@ -174,8 +177,10 @@ impl NodeTable {
         candidate.backlog.jobs = jobs_ahead;
         candidate.backlog.work = JobWork(work_ahead);
         candidate.extra_load = NodeLoad::default();
-        // Assume the fastest link. The upload is over, so one slow measurement must not make the job change nodes.
-        candidate.link.micros_per_mb = candidate.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
+        // The upload is over, so one slow measurement of the link must not make the job change nodes. Predict with the
+        // rate of the client's fastest link instead.
+        let fastest_micros_per_mb = node.link.assumed_micros_per_mb;
+        candidate.link.micros_per_mb = candidate.link.micros_per_mb.min(fastest_micros_per_mb);
 
         let jobs_including_this = jobs_ahead.saturating_add(1);
         let place = jobs_including_this.saturating_sub(candidate.workers);
@@ -183,15 +188,14 @@ impl NodeTable {
         (place, completion)
     }
 
-    /// Returns the least recently used node that is due for a trial. `has_room` says whether the client's link has room
-    /// for another upload.
-    pub fn due_trial(&self, now: MonotonicTime, job: JobSize, has_room: bool) -> Option<NodeIndex> {
+    /// Returns the least recently used node that is due for a trial.
+    pub fn due_trial(&self, now: MonotonicTime, job: JobSize, has_room_for_upload: bool) -> Option<NodeIndex> {
         let last_slowdown_at = self.all.iter().map(|node| node.link.slowed_at).max()?;
         // Load that all nodes have, e.g. because they run on one busy computer, counts against none of them.
         let common_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
         self.active()
             .filter(|(_, node)| is_idle(node, common_load))
-            .filter(|(index, _)| self.is_trial_due(now, *index, job, last_slowdown_at, has_room))
+            .filter(|(index, _)| self.is_trial_due(now, *index, job, last_slowdown_at, has_room_for_upload))
             .min_by_key(|(_, node)| node.last_job_at)
             .map(|(index, _)| index)
     }
@@ -203,7 +207,7 @@ impl NodeTable {
         index: NodeIndex,
         job: JobSize,
         last_slowdown_at: MonotonicTime,
-        has_room: bool,
+        has_room_for_upload: bool,
     ) -> bool {
         let node = &self[index];
         let unused_for = now.since(node.last_job_at);
@@ -222,21 +226,22 @@ impl NodeTable {
         let model = self.model();
         let predict = |node: &Node| model.predict(&self.describe_for_model(now, node), job);
         let prediction = predict(node);
-        let best_time = self.active().map(|(_, other)| predict(other).alone).fold(f64::MAX, f64::min);
-        if !prediction.is_slower_than(best_time) {
+        let seconds_by_node = self.active().map(|(_, other)| predict(other).alone);
+        let best_seconds = seconds_by_node.fold(f64::MAX, f64::min);
+        if !prediction.is_slower_than(best_seconds) {
             return false;
         }
 
         // Expired measurements are renewed even on a full link, where the trial delays other jobs.
-        let expiry = seconds(model.expiry().max(EXPIRY_IN_JOB_TIMES * best_time));
-        if unused_for >= expiry {
+        let measurement_ttl = seconds(model.expiry().max(EXPIRY_IN_JOB_TIMES * best_seconds));
+        if unused_for >= measurement_ttl {
             return true;
         }
 
-        // Routine trials take at most half of the node's time.
+        // Routine trials start at least two job times apart, so they take at most half of the node's time.
         let routine_interval = seconds(2.0 * prediction.alone);
         let is_routine_due = self.jobs_since_trial >= JOBS_PER_ROUTINE_TRIAL && unused_for >= routine_interval;
-        has_room && (is_routine_due || is_measurement_suspect)
+        has_room_for_upload && (is_routine_due || is_measurement_suspect)
     }
 
     fn model(&self) -> CompletionModel {

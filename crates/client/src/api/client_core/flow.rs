@@ -13,7 +13,7 @@ use image_cloud_base::time::MonotonicTime;
 use super::ClientCore;
 use super::announcer::Purpose;
 use super::attempt::{Assessment, OpenAttempt, Status};
-use super::call::{Call, Failure, LogEntry, Round};
+use super::call::{Call, Failure, HedgeRace, LogEntry, Round};
 use super::hedge::{Action, NextAttempt};
 use super::messages::{Attempt, CallId, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
 use super::nodes::NodeIndex;
@@ -43,7 +43,7 @@ impl ClientCore {
         let decision = self.decide(now, call);
 
         // 3. Act.
-        if let Some(time) = decision.look_again_at {
+        if let Some(time) = decision.recheck_at {
             call.wake_by(time);
         }
         match decision.action {
@@ -64,8 +64,9 @@ impl ClientCore {
 
     /// Advances the calls that are ready, and then those whose uploads now have room on the link.
     pub(super) fn advance_ready_calls(&mut self, now: MonotonicTime) {
-        if self.nodes.has_changed {
-            self.nodes.has_changed = false;
+        // A node that has fallen silent or returned may affect any call.
+        if self.nodes.has_verdict_changed {
+            self.nodes.has_verdict_changed = false;
             self.ready.extend(self.calls.keys());
         }
         while let Some(id) = self.pop_ready_or_admit_upload(now) {
@@ -95,7 +96,8 @@ impl ClientCore {
 
     /// Makes the call's stall timeout count from the latest progress of any of its attempts.
     fn postpone_stall_timeout(&self, now: MonotonicTime, call: &mut Call) {
-        for id in call.open.iter().map(|attempt| attempt.id).chain(call.unsent_attempt) {
+        let open_ids = call.open.iter().map(|attempt| attempt.id);
+        for id in open_ids.chain(call.unsent_attempt) {
             call.active_at = call.active_at.max(self.transfers.active_at(now, id));
         }
     }
@@ -114,11 +116,11 @@ impl ClientCore {
     }
 
     fn update_assessments(&mut self, now: MonotonicTime, call: &mut Call) {
-        let job = call.balanced_job().map(|(_, size)| size);
+        let job_size = call.balanced_job().map(|(_, size)| size);
         for position in 0..call.open.len() {
-            let assessment = self.assess(now, &call.open[position], call.rules.hedging, job);
+            let assessment = self.assess(now, &call.open[position], call.rules.hedging, job_size);
             call.open[position].assessment = assessment;
-            if let Some(time) = assessment.look_again_at {
+            if let Some(time) = assessment.recheck_at {
                 call.wake_by(time);
             }
             if assessment.needs_reports() {
@@ -155,10 +157,11 @@ impl ClientCore {
                 since: call.started_at,
                 deadline: call.fixed_deadline(),
             };
-            self.transfers.request(now, call.id, id, demand, processing_time);
+            self.transfers.queue_upload(now, call.id, id, demand, processing_time);
             call.unsent_attempt = Some(id);
             // The room may go to another call's upload, in which case that call must be advanced.
-            if let Some(admitted) = self.transfers.admit(now)
+            let admitted_call = self.transfers.admit(now);
+            if let Some(admitted) = admitted_call
                 && admitted != call.id
             {
                 self.ready.insert(admitted);
@@ -186,21 +189,23 @@ impl ClientCore {
         next: &NextAttempt,
     ) -> Result<(), Failure> {
         let is_unannounced_job = call.balanced_job().is_some() && call.round.is_none();
-        // The nodes are about to be compared, which needs the current backlog of each link.
+        // Unless a faster node has already been picked, `place` compares the nodes, which needs each link's backlog.
         if is_unannounced_job && !next.targets_faster_node {
-            self.transfers.update_link_queues(now, &mut self.nodes);
+            self.transfers.update_competing_bytes(now, &mut self.nodes);
         }
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
 
         match self.place(now, call, next) {
-            Placement::Ask { awaited, is_urgent } => {
+            Placement::Ask { awaited_coordinator, is_urgent } => {
                 let pending = self.announce(now, call, Purpose::Placement { is_urgent });
-                call.round = Some(Round { started_at, awaited, pending, responses: Vec::new(), rejection: None });
-                // Evaluate the new round immediately, because it may have no response worth waiting for.
+                call.round =
+                    Some(Round { started_at, awaited_coordinator, pending, responses: Vec::new(), rejection: None });
+                // Evaluate the new round immediately, because it may have no response worth waiting for. This recurses
+                // only once, because a call with a round never gets `Placement::Ask`.
                 self.place_and_send(now, call, id, next)?;
             }
-            Placement::Pending { look_again_at: Some(time) } => call.wake_by(time),
-            Placement::Pending { look_again_at: None } => {}
+            Placement::Pending { recheck_at: Some(time) } => call.wake_by(time),
+            Placement::Pending { recheck_at: None } => {}
             Placement::Node(node, placed_by) => {
                 // The coordinator was not asked, so inform it of the client's choice.
                 if is_unannounced_job && let Some(node_id) = self.nodes[node].id {
@@ -233,11 +238,12 @@ impl ClientCore {
         if next.spends_budget {
             debug_assert!(!call.open.is_empty(), "a call's only attempt is free");
             self.budget.spend();
-            call.granted_hedges = call.open.len();
+            // With the new attempt, there are `open.len() + 1`, of which all but one are hedges.
+            call.paid_hedges = call.open.len();
         }
         for attempt in &call.open {
             if attempt.status().is_overdue() {
-                call.hedged.push((attempt.node, id));
+                call.hedge_races.push(HedgeRace { hedge: id, overdue_node: attempt.node });
             }
         }
     }
@@ -249,7 +255,7 @@ impl ClientCore {
             self.effects.push(ClientEffect::Cancel(Some(call.id), stuck.id));
             self.fail_attempt(now, call, &stuck, NodeRequestError::Timeout(now.since(stuck.sent_at)));
             // The replacement uses up the hedge that was paid for, so a further hedge must pay again.
-            call.granted_hedges = call.granted_hedges.min(call.open.len());
+            call.paid_hedges = call.paid_hedges.min(call.open.len());
         }
     }
 

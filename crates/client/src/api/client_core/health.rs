@@ -19,7 +19,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
-use super::contact::{CompletedProbe, Health, Silence};
+use super::contact::{CompletedProbe, Health, JobFailure, Silence};
 use super::link::HANDSHAKE_ROUND_TRIPS;
 use super::nodes::{Node, NodeIndex, NodeTable};
 use crate::api::error::NodeRequestError;
@@ -51,18 +51,18 @@ impl Node {
     /// How long the node has shown no sign of life since it was asked for its load, minus two round trips, which a busy
     /// link explains. It is zero if no such request is open.
     pub fn lateness(&self, now: MonotonicTime) -> Duration {
-        let Some(asked_at) = self.contact.asked_at else { return Duration::ZERO };
-        let quiet_since = match self.contact.heard_at {
-            Some(heard_at) => asked_at.max(heard_at),
-            None => asked_at,
+        let Some(announcement_sent_at) = self.contact.announcement_sent_at else { return Duration::ZERO };
+        let quiet_since = match self.contact.last_contact_at {
+            Some(last_contact_at) => announcement_sent_at.max(last_contact_at),
+            None => announcement_sent_at,
         };
         now.since(quiet_since).saturating_sub(2 * self.link.longest_round_trip)
     }
 
     /// The smallest job size for which the node is [`Health::Failing`].
-    pub fn failing_from(&self, now: MonotonicTime) -> Option<JobWork> {
-        let (failed_at, work) = self.contact.failure?;
-        if now.since(failed_at) < EVIDENCE_TTL { Some(work) } else { None }
+    pub fn min_failing_work(&self, now: MonotonicTime) -> Option<JobWork> {
+        let failure = self.contact.last_job_failure?;
+        if now.since(failure.at) < EVIDENCE_TTL { Some(failure.min_work) } else { None }
     }
 
     /// Returns the silence that begins now, if any.
@@ -81,7 +81,7 @@ impl Node {
             return Duration::ZERO;
         }
         let Some(sent_at) = self.contact.probed_at else { return Duration::ZERO };
-        let has_responded_since = self.contact.heard_at.is_some_and(|heard_at| heard_at >= sent_at);
+        let has_responded_since = self.contact.last_contact_at.is_some_and(|time| time >= sent_at);
         if has_responded_since { Duration::ZERO } else { now.since(sent_at) }
     }
 
@@ -103,8 +103,8 @@ impl Node {
         let has_bad_verdict = self.contact.is_silent();
         let lacks_signs_of_life = self.contact.silence.is_some();
         // After one slow response, a second probe shows whether the node is distant or was only paused.
-        // `current_round_trip` is the shorter of the last two round trips.
-        let is_slower_than_previous = self.link.last_round_trip > self.link.current_round_trip + JITTER;
+        let shorter_of_last_two = self.link.current_round_trip;
+        let is_slower_than_previous = self.link.last_round_trip > shorter_of_last_two + JITTER;
         let has_slowed = self.contact.last_probe.is_some() && is_slower_than_previous;
         self.is_listed && (has_bad_verdict || lacks_signs_of_life || has_slowed)
     }
@@ -120,8 +120,8 @@ impl NodeTable {
 
     /// The node's health for a new job of this size.
     pub fn health_for(&self, now: MonotonicTime, index: NodeIndex, work: JobWork) -> Health {
-        match self[index].failing_from(now) {
-            Some(from) if work.0 >= from.0 => self.health(now, index).max(Health::Failing),
+        match self[index].min_failing_work(now) {
+            Some(min_work) if work.0 >= min_work.0 => self.health(now, index).max(Health::Failing),
             _ => self.health(now, index),
         }
     }
@@ -148,9 +148,10 @@ impl NodeTable {
             Err(NodeRequestError::Connection(_)) => Health::Silent,
             _ => Health::Live,
         };
-        // Even a refused connection ends the period of silence, because it settles the verdict.
+        // A `Silence` is timed only to reach a verdict. A refused connection gives the verdict `Silent` immediately, so
+        // it stops that timing, just as a response does.
         let contact = &mut self.all[index].contact;
-        contact.heard_at = Some(now);
+        contact.last_contact_at = Some(now);
         contact.silence = None;
         self.set_verdict(index, verdict);
         Some(verdict)
@@ -170,27 +171,29 @@ impl NodeTable {
     }
 
     /// Records that the node would fail jobs of at least this size.
-    pub fn record_failure(&mut self, now: MonotonicTime, index: NodeIndex, from: JobWork) {
-        let smallest = match self[index].failing_from(now) {
-            Some(earlier) => JobWork(from.0.min(earlier.0)),
-            None => from,
+    pub fn record_failure(&mut self, now: MonotonicTime, index: NodeIndex, work: JobWork) {
+        let min_work = match self[index].min_failing_work(now) {
+            Some(earlier) => JobWork(work.0.min(earlier.0)),
+            None => work,
         };
-        self[index].contact.failure = Some((now, smallest));
+        self[index].contact.last_job_failure = Some(JobFailure { at: now, min_work });
     }
 
     /// Updates the verdicts, and returns the nodes to probe.
     pub fn tick(&mut self, now: MonotonicTime) -> Vec<NodeIndex> {
-        // A longer gap between ticks means that the client was starved or suspended, which is not the nodes' fault.
+        // A long gap between ticks means that the client was starved or suspended. That is not the nodes' fault, so
+        // each tick adds at most `JITTER` to a silence.
         let elapsed = now.since(self.ticked_at).min(JITTER);
         self.ticked_at = now;
-        let is_idle = now.since(self.used_at) >= IDLE_TIMEOUT && !self.all.iter().any(|node| node.contact.is_watched());
+        let is_unused = now.since(self.used_at) >= IDLE_TIMEOUT;
+        let is_client_idle = is_unused && !self.all.iter().any(|node| node.contact.is_watched());
         let last_probes: Vec<_> = self.all.iter().filter_map(|node| node.contact.last_probe).collect();
 
         let mut needs_witness = false;
         for index in 0..self.all.len() {
             let node = &mut self.all[index];
             // Forget the verdict on a node that is no longer probed, because nothing could correct that verdict.
-            if is_idle || !node.may_be_probed() {
+            if is_client_idle || !node.may_be_probed() {
                 node.forget_verdict();
             }
             match node.contact.silence {
@@ -219,7 +222,8 @@ impl NodeTable {
                 let witnesses = last_probes.iter().filter(|probe| probe.sent_at >= silence.since);
                 let Some(witness_round_trip) = witnesses.map(|probe| probe.took).min() else { return Health::Live };
                 let timeout = if self.is_congested(now) { CONGESTED_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
-                // The probe may need a new connection. A slow witness shows that the client's own link is slow.
+                // The probe may need a new connection, so allow time for a handshake. If even the fastest witness was
+                // slow, the client's own link is slow, and the handshake is allowed that round trip.
                 let handshake = HANDSHAKE_ROUND_TRIPS * round_trip.max(witness_round_trip);
                 if silence.observed >= timeout + handshake { Health::Silent } else { Health::Live }
             }
@@ -235,7 +239,7 @@ impl NodeTable {
         debug_assert!(!matches!(verdict, Health::Late | Health::Failing), "these verdicts are derived, not stored");
         if self[index].contact.verdict != verdict {
             self[index].contact.verdict = verdict;
-            self.has_changed = true;
+            self.has_verdict_changed = true;
         }
     }
 

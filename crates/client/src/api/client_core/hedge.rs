@@ -3,8 +3,11 @@
 //! A call without an open attempt starts one for free. Otherwise, the new attempt is a *hedge*: both stay open, and the
 //! first response wins. The exception is a hedge to a stuck attempt's own node, which replaces that attempt.
 //!
-//! The function `hedge` asks two questions, from the [`Status`] and the [`Remaining`] time that `attempt.rs` has given
-//! each open attempt:
+//! A node that stops responding becomes *late*, then *silent*, then *lost* (see [`Health`]). An attempt is *overdue* if
+//! it takes longer than expected, and *stuck* if its connection carries nothing although its node responds.
+//!
+//! The function `plan_hedge` asks two questions, from the [`Status`] and the [`Remaining`] time that `attempt.rs` has
+//! given each open attempt:
 //!
 //! 1. Would a hedge finish much sooner? If the remaining time is unlimited, any responsive node would.
 //! 2. Is it free? Leaving a lost node is free, and so is leaving a late or silent one unless the link is congested.
@@ -12,9 +15,6 @@
 //!    20 successful calls. Without budget, the call keeps waiting.
 //!
 //! A *trial* is a copy of a job that only measures one node. It is never hedged, and never goes to another node.
-//!
-//! A node that stops responding becomes *late*, then *silent*, then *lost* (see [`Health`]). An attempt is *overdue* if
-//! it takes longer than expected, and *stuck* if its connection carries nothing although its node responds.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ const MIN_TRIAL_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Decision {
     pub action: Action,
     /// When to decide again, unless something happens earlier.
-    pub look_again_at: Option<MonotonicTime>,
+    pub recheck_at: Option<MonotonicTime>,
 }
 
 pub(super) enum Action {
@@ -73,23 +73,20 @@ impl ClientCore {
         if call.is_trial()
             && let Some(attempt) = call.open.first()
         {
-            return Decision {
-                action: self.review_trial(now, call, attempt),
-                look_again_at: Some(now + MIN_TRIAL_TIME),
-            };
+            return Decision { action: self.review_trial(now, call, attempt), recheck_at: Some(now + MIN_TRIAL_TIME) };
         }
-        if now < call.not_before {
-            return Decision { action: Action::Wait, look_again_at: Some(call.not_before) };
+        if now < call.backoff_until {
+            return Decision { action: Action::Wait, recheck_at: Some(call.backoff_until) };
         }
         if call.open.is_empty() {
-            return Decision { action: self.choose_action(now, call), look_again_at: None };
+            return Decision { action: self.choose_action(now, call), recheck_at: None };
         }
         if !call.may_hedge(now) {
-            return Decision { action: Action::Wait, look_again_at: None };
+            return Decision { action: Action::Wait, recheck_at: None };
         }
-        // Older calls are checked less often: waiting for the next decision adds about a quarter to a call's age.
+        // The older a call is, the less a short delay matters, so the interval is a quarter of its age.
         let interval = (now.since(call.started_at) / 4).clamp(JITTER, MAX_ASSESSMENT_INTERVAL);
-        Decision { action: self.choose_action(now, call), look_again_at: Some(now + interval) }
+        Decision { action: self.choose_action(now, call), recheck_at: Some(now + interval) }
     }
 
     fn choose_action(&self, now: MonotonicTime, call: &Call) -> Action {
@@ -106,14 +103,14 @@ impl ClientCore {
         if call.open.is_empty() {
             return Action::Start(NextAttempt { candidates, targets_faster_node: false, spends_budget: false });
         }
-        match self.hedge(now, call, candidates) {
+        match self.plan_hedge(now, call, candidates) {
             Some(hedge) => Action::Start(hedge),
             None => Action::Wait,
         }
     }
 
     /// Returns the hedge to start, if any. The `candidates` are the responsive nodes that the call has yet to try.
-    fn hedge(&self, now: MonotonicTime, call: &Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
+    fn plan_hedge(&self, now: MonotonicTime, call: &Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
         // The node of a stuck attempt is a candidate too. After an outage, TCP may wait a long time before it
         // retransmits, whereas a new connection works immediately.
         let stuck = call.open.iter().filter(|attempt| attempt.status() == Status::Stuck);
@@ -128,7 +125,7 @@ impl ClientCore {
 
         // The hedge must beat the most promising open attempt.
         let remaining = call.open.iter().map(|attempt| attempt.assessment.remaining).min()?;
-        let candidates = match remaining {
+        let targets = match remaining {
             Remaining::Little => return None,
             Remaining::About(time) => vec![self.much_faster_node(now, call, time, candidates)?],
             // Any candidate is better than waiting, so the usual placement chooses among them.
@@ -140,7 +137,7 @@ impl ClientCore {
         if spends_budget && !self.budget.allows_hedge() {
             return None;
         }
-        Some(NextAttempt { candidates, targets_faster_node, spends_budget })
+        Some(NextAttempt { candidates: targets, targets_faster_node, spends_budget })
     }
 
     /// Whether a hedge needs no budget. Leaving a failed node must be free, because that node may hold more calls than
@@ -155,7 +152,8 @@ impl ClientCore {
         }
         // A call is entitled to its first attempt plus the hedges that it has paid for. If fewer attempts are open, one
         // was rejected, and this hedge replaces it.
-        if call.open.len() <= call.granted_hedges {
+        let entitled_attempts = 1 + call.paid_hedges;
+        if call.open.len() < entitled_attempts {
             return true;
         }
 
@@ -199,9 +197,10 @@ impl ClientCore {
         let size = call.job_size()?;
         candidates.retain(|node| self.nodes.health_for(now, *node, size.work) != Health::Failing);
         let (node, prediction) = self.nodes.earliest(now, size, &candidates)?;
-        let time = self.predicted_hedge_seconds(now, call, node, prediction)?;
-        let limit = remaining.div_f64(MIN_SPEEDUP).min(remaining.saturating_sub(TIMING_NOISE));
-        (time <= limit.as_secs_f64()).then_some(node)
+        let hedge_seconds = self.predicted_hedge_seconds(now, call, node, prediction)?;
+        let has_min_speedup = hedge_seconds <= remaining.div_f64(MIN_SPEEDUP).as_secs_f64();
+        let saves_more_than_noise = hedge_seconds <= remaining.saturating_sub(TIMING_NOISE).as_secs_f64();
+        if has_min_speedup && saves_more_than_noise { Some(node) } else { None }
     }
 
     /// The seconds that a hedge at this node would take: its prediction, corrected by what the latest attempt shows.
@@ -218,25 +217,27 @@ impl ClientCore {
         if latest.status() == Status::Slow {
             // The slow link may be the client's own. So assume that the hedge takes as long as recent jobs did, or as
             // long as the target's link needs for the upload and the download, whichever is longer.
-            // If the target's link has not been measured, its rate is copied from another link, possibly the slow one.
-            // That rate is ignored.
+            //
+            // An unmeasured link is left out, because its rate is only copied from another link, possibly the slow one.
             let is_measured = target.link.measured_micros_per_mb(now).is_some();
-            let link_time = if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
+            let link_seconds =
+                if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
             let usual_seconds = self.usual_seconds(size)?;
-            return Some(usual_seconds.max(link_time) + prediction.worker_wait);
+            return Some(usual_seconds.max(link_seconds) + prediction.worker_wait);
         }
 
         let has_waited_long = latest.status().is_overdue() && now.since(latest.sent_at) >= STALL_TIMEOUT;
-        if has_waited_long && prediction.worker_wait == 0.0 {
+        let is_target_idle = prediction.worker_wait == 0.0;
+        if has_waited_long && is_target_idle {
             // An idle node's measurements may be missing, or date from a fault, so its prediction is capped at the time
             // of a usual job.
             let has_reported_speed = target.report.others.service_time.is_some();
-            let optimistic_time = match self.usual_seconds(size) {
+            let max_seconds = match self.usual_seconds(size) {
                 Some(usual) => usual,
                 None if has_reported_speed => prediction.completion,
                 None => UNMEASURED_JOB_TIME.as_secs_f64(),
             };
-            return Some(prediction.completion.min(optimistic_time));
+            return Some(prediction.completion.min(max_seconds));
         }
 
         // The hedge must repeat the upload, so it takes at least as long as that upload has.
@@ -258,10 +259,13 @@ impl ClientCore {
 
     /// Ends a trial whose link is still slow or stuck, because it occupies the link and prevents the next trial.
     fn review_trial(&self, now: MonotonicTime, call: &Call, attempt: &OpenAttempt) -> Action {
-        let Some(usual) = call.job_size().and_then(|size| self.usual_seconds(size)) else { return Action::Wait };
-        let is_slow = now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(MIN_TRIAL_TIME);
-        let is_on_link = self.transfers.get(attempt.id).is_some_and(|transfer| self.transfers.is_on_link(transfer));
-        if is_slow && is_on_link { Action::GiveUp(call.timeout_failure(now)) } else { Action::Wait }
+        let Some(size) = call.job_size() else { return Action::Wait };
+        let Some(usual_seconds) = self.usual_seconds(size) else { return Action::Wait };
+        let time_limit = seconds(MIN_SPEEDUP * usual_seconds).max(MIN_TRIAL_TIME);
+        let is_slow = now.since(attempt.sent_at) >= time_limit;
+        let waits_for_network =
+            self.transfers.get(attempt.id).is_some_and(|transfer| self.transfers.is_on_link(transfer));
+        if is_slow && waits_for_network { Action::GiveUp(call.timeout_failure(now)) } else { Action::Wait }
     }
 
     /// Decides for a call whose nodes have all failed it or are silent.

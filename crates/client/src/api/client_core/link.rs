@@ -42,7 +42,7 @@ const TO_MICROS_PER_MB: f64 = 1e12;
 #[derive(Debug, Default)]
 pub(super) struct Link {
     round_trips: Samples,
-    /// The distance to the node: the shortest round trip since the link was last unknown.
+    /// The round trip without any queue: the shortest one so far. It starts afresh once all samples have expired.
     base_round_trip: Duration,
     /// The shortest and the longest of the recent round trips.
     pub shortest_round_trip: Duration,
@@ -50,8 +50,7 @@ pub(super) struct Link {
     pub last_round_trip: Duration,
     /// The shorter of the last two round trips. A single slow one may only mean that the node was paused.
     pub current_round_trip: Duration,
-    /// When a packet loss was last detected.
-    lost_at: Option<MonotonicTime>,
+    last_packet_loss_at: Option<MonotonicTime>,
     /// The times of one-way transfers.
     transfer_times: Samples,
     micros_per_mb: u32,
@@ -75,7 +74,7 @@ impl Link {
         self.base_round_trip = if is_known { self.base_round_trip.min(time) } else { time };
 
         if self.was_last_response_retransmitted(time) {
-            self.lost_at = Some(now);
+            self.last_packet_loss_at = Some(now);
         }
 
         self.current_round_trip = self.last_round_trip.min(time);
@@ -102,12 +101,13 @@ impl Link {
     }
 
     pub fn has_loss(&self, now: MonotonicTime) -> bool {
-        self.lost_at.is_some_and(|time| now.since(time) < LOSS_TTL)
+        self.last_packet_loss_at.is_some_and(|time| now.since(time) < LOSS_TTL)
     }
 
     /// Whether packets queue in the network, so that even the fastest recent round trip was delayed.
     pub fn has_queue(&self) -> bool {
-        self.shortest_round_trip.min(self.current_round_trip) >= self.base_round_trip + MIN_QUEUE_DELAY
+        let fastest_recent = self.shortest_round_trip.min(self.current_round_trip);
+        fastest_recent >= self.base_round_trip + MIN_QUEUE_DELAY
     }
 
     /// Measures the link by a finished job, which spent `at_node` in the node's queue and on its worker. `concurrency`
@@ -124,10 +124,11 @@ impl Link {
             return;
         }
         let total = now.since(sent_at);
-        let one_way = total.saturating_sub(at_node + self.shortest_round_trip) / 2;
+        let upload_and_download = total.saturating_sub(at_node + self.shortest_round_trip);
+        let one_way = upload_and_download / 2;
 
-        // A measurement of progress during the job is more precise, so it takes precedence. The exception is a much
-        // faster job, which shows that the measured progress was held up by a pause, and not by the link.
+        // If `record_progress` has measured the link during this job, that sample is more precise, so skip this one.
+        // But if the whole job was much faster than that sample predicts, the sample only caught a pause.
         let has_measured_progress = self.progress_measured_at > sent_at;
         if has_measured_progress && !self.is_much_faster(now, one_way, bytes) {
             return;
@@ -160,7 +161,8 @@ impl Link {
     }
 
     fn add_transfer_sample(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
-        // A much faster sample shows that the progress just measured was held up by a pause, so start afresh.
+        // If this sample is much faster than what `record_progress` has just measured, that measurement caught a pause
+        // and not the link's rate. Discard the earlier samples.
         let has_recent_progress = now < self.progress_measured_at + CHANGE_WINDOW;
         if has_recent_progress && self.is_much_faster(now, time, bytes) {
             self.transfer_times = Samples::default();
@@ -207,11 +209,11 @@ impl Link {
         }
     }
 
-    /// Raises the estimate's round trip to cover the time for the `competing_bytes`, and the `wait` so far for an
-    /// unanswered request.
-    pub fn with_delays(&self, now: MonotonicTime, estimate: LinkEstimate, wait: Duration) -> LinkEstimate {
+    /// Raises the estimate's round trip to cover the time for the `competing_bytes`, and the time for which a
+    /// request has been unanswered.
+    pub fn with_delays(&self, now: MonotonicTime, estimate: LinkEstimate, unanswered_for: Duration) -> LinkEstimate {
         let competing_micros = (self.measured(now).transfer_time(self.competing_bytes) * 1e6) as u32;
-        let round_trip_micros = estimate.round_trip_micros.max(competing_micros).max(micros(wait));
+        let round_trip_micros = estimate.round_trip_micros.max(competing_micros).max(micros(unanswered_for));
         LinkEstimate { round_trip_micros, ..estimate }
     }
 }

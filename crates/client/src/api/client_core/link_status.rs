@@ -79,8 +79,8 @@ impl ClientCore {
         error: NodeRequestError,
     ) -> NodeRequestError {
         let Some(transfer) = self.transfers.get(id) else { return error };
-        let link = self.link_status(now);
-        let progress = describe_progress(transfer, &link);
+        let status = self.link_status(now);
+        let progress = describe_progress(transfer, &status);
         match error {
             NodeRequestError::Refused(mut problem)
                 if problem.code == ProblemCode::TooSlow && problem.detail.ends_with("(http.upload_s)") =>
@@ -89,7 +89,7 @@ impl ClientCore {
                 NodeRequestError::Refused(problem)
             }
             // A node gives no reason when it closes an old connection, so infer that from a long, slow transfer.
-            NodeRequestError::Broken(_) if link.is_congested && transfer.phase != Phase::AtNode => {
+            NodeRequestError::Broken(_) if status.is_congested && transfer.phase != Phase::AtNode => {
                 let Some(limit) = self.transfers.connection_limit else { return error };
                 // The connection may have been idle in the pool before the transfer started.
                 let possible_connection_age = now.since(transfer.started_at) + POOL_IDLE_TIMEOUT;
@@ -106,13 +106,17 @@ impl ClientCore {
     }
 }
 
-fn describe_progress(transfer: &Transfer, link: &LinkStatus) -> String {
-    let bytes_per_second = if transfer.arrived > 0 {
-        let time = transfer.moved_at.since(transfer.phase_started_at);
-        transfer.arrived as f64 / time.as_secs_f64().max(MIN_RATE_SECONDS)
+fn describe_progress(transfer: &Transfer, status: &LinkStatus) -> String {
+    let bytes_per_second = if transfer.arrived_bytes > 0 {
+        let time = transfer.progressed_at.since(transfer.phase_started_at);
+        transfer.arrived_bytes as f64 / time.as_secs_f64().max(MIN_RATE_SECONDS)
     } else {
-        link.upload_rate.unwrap_or(0.0)
+        status.upload_rate.unwrap_or(0.0)
     };
     let rate = format_rate(bytes_per_second);
-    format!("with {} of {} transferred at {rate}", format_size(transfer.arrived), format_size(transfer.total))
+    format!(
+        "with {} of {} transferred at {rate}",
+        format_size(transfer.arrived_bytes),
+        format_size(transfer.total_bytes)
+    )
 }

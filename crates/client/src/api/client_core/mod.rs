@@ -109,7 +109,7 @@ impl ClientCore {
     /// Creates a core whose IDs are derived from `first_id`. That number must be random, because nodes tell the uploads
     /// of different clients apart only by their IDs.
     pub fn new(settings: Arc<ClientSettings>, first_id: u64) -> ClientCore {
-        // Separate processes start at different nodes.
+        // The seed picks the first node, so that separate processes do not all start at the same one.
         let first_node = (settings.seed % settings.nodes.len().max(1) as u64) as usize;
         let mut nodes = NodeTable::new(first_node, settings.probe_interval);
         for address in &settings.nodes {
@@ -143,13 +143,14 @@ impl ClientCore {
     }
 
     /// Adds a node. If its ID is known, this replaces its earlier address.
-    pub fn add_node(&mut self, NodeAddress { node: id, url }: &NodeAddress) {
+    pub fn add_node(&mut self, address: &NodeAddress) {
         for node in &mut self.nodes.all {
-            if id.is_some() && node.id == *id {
+            let is_same_node = address.node.is_some() && node.id == address.node;
+            if is_same_node {
                 node.is_listed = false;
             }
         }
-        self.nodes.add(url, *id);
+        self.nodes.add(&address.url, address.node);
     }
 
     pub fn set_id(&mut self, url: &str, id: NodeId) {
@@ -184,7 +185,8 @@ impl ClientCore {
         self.handle_input(now, input);
         self.advance_ready_calls(now);
 
-        // Even a due announcement waits for the timer, so that calls that start together share one announcement.
+        // Announcements are sent only on `ClientInput::Time`, even if they are already due. Calls that start together
+        // can thus all queue their jobs first, and share one announcement.
         if is_timer {
             self.send_announcements(now);
         }
@@ -202,10 +204,10 @@ impl ClientCore {
                 self.calls.insert(id, Box::new(Call::new(id, *spec, preferred)));
                 self.ready.insert(id);
             }
-            ClientInput::Watch(id, url, health) => {
+            ClientInput::Watch(id, url, threshold) => {
                 let node = self.nodes.track(&url);
                 self.nodes[node].contact.watch(id);
-                self.watches.insert(id, Watch { node, threshold: health });
+                self.watches.insert(id, Watch { node, threshold });
             }
             ClientInput::Download(id, url, bytes) => {
                 let node = self.nodes.track(&url);
@@ -255,7 +257,7 @@ impl ClientCore {
         let health_probes = self.nodes.tick(now);
         let progress_probes = self.transfers.tick(now, &mut self.nodes);
         for index in health_probes.into_iter().chain(progress_probes) {
-            let uploads = self.transfers.query(index);
+            let uploads = self.transfers.start_query(index);
             let timeout = self.transfers.probe_timeout(now, &self.nodes);
             self.effects.push(ClientEffect::Probe(Probe { url: self.nodes[index].url.clone(), uploads, timeout }));
         }

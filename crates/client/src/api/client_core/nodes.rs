@@ -49,14 +49,13 @@ pub(super) struct Node {
 pub(super) struct NodeTable {
     pub all: Vec<Node>,
     /// The node at which comparisons start, so it wins a tie between unused nodes.
-    pub first: NodeIndex,
+    pub comparison_start: NodeIndex,
     pub probe_interval: Duration,
     /// The coordinator with the highest reported term.
     coordinator: Option<ElectedCoordinator>,
     /// The node that completed the last job, until it gets another one.
-    pub freed: Option<NodeIndex>,
-    /// When a node last reported jobs of other clients.
-    pub shared_at: Option<MonotonicTime>,
+    pub node_with_freed_worker: Option<NodeIndex>,
+    pub other_clients_seen_at: Option<MonotonicTime>,
     /// The number of jobs sent since the last *trial*, a copy of a job that measures a slow node again.
     pub jobs_since_trial: u32,
     /// When a transfer last showed that the client's link is congested.
@@ -65,12 +64,12 @@ pub(super) struct NodeTable {
     pub used_at: MonotonicTime,
     pub ticked_at: MonotonicTime,
     /// Whether a node has fallen silent or returned since the calls were last advanced.
-    pub has_changed: bool,
+    pub has_verdict_changed: bool,
 }
 
 impl NodeTable {
-    pub fn new(first: NodeIndex, probe_interval: Duration) -> NodeTable {
-        NodeTable { first, probe_interval, ..NodeTable::default() }
+    pub fn new(comparison_start: NodeIndex, probe_interval: Duration) -> NodeTable {
+        NodeTable { comparison_start, probe_interval, ..NodeTable::default() }
     }
 
     pub fn find(&self, url: &str) -> Option<NodeIndex> {
@@ -139,34 +138,34 @@ impl NodeTable {
         self[index].report = report;
         self[index].reported_at = Some(now);
         if report.others.jobs > 0 {
-            self.shared_at = Some(now);
+            self.other_clients_seen_at = Some(now);
         }
     }
 
     /// Counts a job against a node, until it is closed.
-    pub fn open_job(&mut self, now: MonotonicTime, index: NodeIndex, id: u64, work: JobWork) {
+    pub fn open_job(&mut self, now: MonotonicTime, index: NodeIndex, attempt_id: u64, work: JobWork) {
         self.jobs_since_trial = self.jobs_since_trial.saturating_add(1);
-        if self.freed == Some(index) {
-            self.freed = None;
+        if self.node_with_freed_worker == Some(index) {
+            self.node_with_freed_worker = None;
         }
         let node = &mut self[index];
-        node.open_jobs.insert(id, work);
+        node.open_jobs.insert(attempt_id, work);
         node.open_work += work.0;
         // Zero is reserved for a node that has never had a job.
         node.last_job_at = now.max(MonotonicTime(1));
     }
 
-    pub fn close_job(&mut self, index: NodeIndex, id: u64) {
+    pub fn close_job(&mut self, index: NodeIndex, attempt_id: u64) {
         let node = &mut self[index];
-        if let Some(work) = node.open_jobs.remove(&id) {
+        if let Some(work) = node.open_jobs.remove(&attempt_id) {
             node.open_work -= work.0;
         }
         debug_assert!(!node.open_jobs.is_empty() || node.open_work == 0, "only open jobs count as work");
     }
 
     /// Applies `measure` to a node's link, and updates the rate that is assumed for unmeasured links.
-    /// An unmeasured link is assumed to be as fast as the best measured one. If it counted as instant instead, the
-    /// slowest link would attract jobs, because its first measurement takes the longest to arrive.
+    /// An unmeasured link is assumed to be as fast as the best measured one. The slowest link stays unmeasured the
+    /// longest, so it would attract jobs if unmeasured links counted as instant.
     pub fn measure_link(&mut self, now: MonotonicTime, index: NodeIndex, measure: impl FnOnce(&mut Link)) {
         measure(&mut self[index].link);
         let fastest = self.all.iter().filter_map(|node| node.link.measured_micros_per_mb(now)).min().unwrap_or(0);

@@ -100,11 +100,11 @@ impl ClientCore {
         attempt: &OpenAttempt,
         error: NodeRequestError,
     ) {
-        let moved_at = self.transfers.active_at(now, attempt.id);
-        call.active_at = call.active_at.max(moved_at);
+        let progressed_at = self.transfers.active_at(now, attempt.id);
+        call.active_at = call.active_at.max(progressed_at);
         // Progress can postpone the deadline, so an upload that keeps breaking could run forever. Count such failures,
         // which `recover` limits.
-        let has_made_progress = moved_at > attempt.sent_at;
+        let has_made_progress = progressed_at > attempt.sent_at;
         let is_past_original_deadline = now > call.started_at + call.rules.deadline;
         if has_made_progress && is_past_original_deadline {
             call.interruptions += 1;
@@ -124,9 +124,9 @@ impl ClientCore {
         if !call.is_trial() {
             self.budget.record_success();
         }
-        for &(overdue_node, hedge) in &call.hedged {
-            if hedge == winner.id {
-                self.nodes[overdue_node].contact.overtaken_at = Some(now);
+        for race in &call.hedge_races {
+            if race.hedge == winner.id {
+                self.nodes[race.overdue_node].contact.overtaken_at = Some(now);
             }
         }
         if let Some(size) = call.job_size() {
@@ -140,12 +140,14 @@ impl ClientCore {
         let Some(time_at_node) = transfer.time_at_node else { return };
 
         // Average the number of jobs that shared the link at the start and at the end of the attempt.
-        let concurrency = (winner.concurrency + self.nodes[winner.node].open_jobs.len()) as f64 / 2.0;
+        let jobs_at_start = winner.concurrency;
+        let jobs_at_end = self.nodes[winner.node].open_jobs.len();
+        let concurrency = (jobs_at_start + jobs_at_end) as f64 / 2.0;
         self.nodes.measure_link(now, winner.node, |link| {
             link.record_job(now, winner.sent_at, time_at_node, size.bytes, concurrency);
         });
         // The node now has a free worker, which breaks a tie when the next job is placed.
-        self.nodes.freed = Some(winner.node);
+        self.nodes.node_with_freed_worker = Some(winner.node);
         if call.balanced_job().is_some() {
             self.finished_jobs.truncate(MAX_SAMPLES - 1);
             self.finished_jobs.push_front(FinishedJob { work: size.work, took: now.since(winner.sent_at) });
@@ -173,8 +175,8 @@ impl ClientCore {
 
     /// Ends a call, and reports its outcome to the caller.
     pub(super) fn finish(&mut self, now: MonotonicTime, call: &mut Call, result: Result<OpenAttempt, Failure>) {
-        let trial = if result.is_ok() { self.due_trial(now, call) } else { None };
-        if let Some(node) = trial {
+        let trial_node = if result.is_ok() { self.due_trial(now, call) } else { None };
+        if let Some(node) = trial_node {
             // The caller starts the trial later. Account for it now, so that the next job to finish does not request
             // one too.
             self.budget.spend();
@@ -186,11 +188,16 @@ impl ClientCore {
         let attempts = self.attempt_records(now, call, winner_index);
         let url_of = |node: NodeIndex| self.nodes[node].url.clone();
         let outcome_unknown = call.outcome_unknown || !call.open.is_empty();
-        let result = match result {
+        let result_for_caller = match result {
             Ok(winner) => Ok(url_of(winner.node)),
             Err((node, error)) => Err(CallFailure { url: node.map(url_of), error, outcome_unknown }),
         };
-        let outcome = CallOutcome { result, attempts, link_wait: call.link_wait, trial: trial.map(url_of) };
+        let outcome = CallOutcome {
+            result: result_for_caller,
+            attempts,
+            link_wait: call.link_wait,
+            trial: trial_node.map(url_of),
+        };
         self.effects.push(ClientEffect::Finish(call.id, Box::new(outcome)));
         self.release(call);
     }
@@ -204,17 +211,17 @@ impl ClientCore {
         self.nodes.due_trial(now, size, self.transfers.has_room())
     }
 
-    /// Lists a job's attempts for the caller. `winner` is the position of the successful attempt in the call's log.
-    fn attempt_records(&self, now: MonotonicTime, call: &Call, winner: Option<usize>) -> Vec<JobAttempt> {
+    /// Lists a job's attempts for the caller. `winner_index` locates the successful attempt in the call's log.
+    fn attempt_records(&self, now: MonotonicTime, call: &Call, winner_index: Option<usize>) -> Vec<JobAttempt> {
         if !call.is_job() {
             return Vec::new();
         }
         let mut attempts = Vec::with_capacity(call.log.len());
-        for (position, entry) in call.log.iter().enumerate() {
+        for (log_index, entry) in call.log.iter().enumerate() {
             let (ended_at, failure) = match &entry.failure {
                 Some((failed_at, error)) => (*failed_at, Some(error.code())),
-                None if winner == Some(position) => (now, None),
-                None if was_cancelled(call, position, winner) => (now, Some("cancelled".to_owned())),
+                None if winner_index == Some(log_index) => (now, None),
+                None if was_cancelled(call, log_index, winner_index) => (now, Some("cancelled".to_owned())),
                 None => (now, Some("timeout".to_owned())),
             };
             attempts.push(JobAttempt {
@@ -225,9 +232,9 @@ impl ClientCore {
                 failure,
             });
         }
-        if let Some(winner) = winner {
+        if let Some(winner_index) = winner_index {
             // Move the successful attempt to the end.
-            attempts[winner..].rotate_left(1);
+            attempts[winner_index..].rotate_left(1);
         }
         attempts
     }
@@ -249,9 +256,9 @@ impl ClientCore {
 }
 
 /// Whether the unfinished attempt at this position of the log was merely no longer needed, as opposed to too slow.
-fn was_cancelled(call: &Call, position: usize, winner: Option<usize>) -> bool {
-    let Some(winner) = winner else { return false };
-    let started_after_winner = position > winner;
-    let was_on_time = call.open.iter().any(|attempt| attempt.log_index == position && !attempt.status().is_overdue());
+fn was_cancelled(call: &Call, log_index: usize, winner_index: Option<usize>) -> bool {
+    let Some(winner_index) = winner_index else { return false };
+    let started_after_winner = log_index > winner_index;
+    let was_on_time = call.open.iter().any(|attempt| attempt.log_index == log_index && !attempt.status().is_overdue());
     started_after_winner || was_on_time
 }

@@ -37,12 +37,12 @@ pub(super) enum Placement {
     /// is about to be free.
     Ask {
         /// `None` if the client knows too little to choose by itself, and therefore waits for all nodes.
-        awaited: Option<AwaitedCoordinator>,
+        awaited_coordinator: Option<AwaitedCoordinator>,
         is_urgent: bool,
     },
     /// Wait for more of the round's responses.
     Pending {
-        look_again_at: Option<MonotonicTime>,
+        recheck_at: Option<MonotonicTime>,
     },
     Node(NodeIndex, JobPlacementSource),
     Failed(NodeRequestError),
@@ -74,7 +74,7 @@ impl ClientCore {
     /// Chooses a node for a job, unless the client knows too little or asking the coordinator is cheap.
     fn choose_or_ask(&self, now: MonotonicTime, size: JobSize, candidates: &[NodeIndex]) -> Placement {
         let Some((node, prediction)) = self.choose_from_reports(now, size, candidates) else {
-            return Placement::Ask { awaited: None, is_urgent: false };
+            return Placement::Ask { awaited_coordinator: None, is_urgent: false };
         };
         let own_choice = Placement::Node(node, JobPlacementSource::Client);
         let Some(coordinator) = self.nodes.coordinator() else { return own_choice };
@@ -83,26 +83,31 @@ impl ClientCore {
             return own_choice;
         }
 
-        // Do not ask if that would outlast the job's wait for a worker, and add noticeably to the job's own time.
+        // Asking is free while the job would wait for a worker anyway. Otherwise it delays the job, which is acceptable
+        // only if the delay is small compared with the job's time on an idle node (`prediction.alone`).
         let worker_wait = self.expected_worker_wait(prediction);
         let link = &self.nodes[coordinator].link;
-        let cost = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
-        let would_delay_job = ROUND_TRIPS_IN_QUEUE * cost > worker_wait;
-        let is_delay_significant = cost > ASKING_SHARE_OF_JOB * prediction.alone;
+        let asking_seconds = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
+        let would_delay_job = ROUND_TRIPS_IN_QUEUE * asking_seconds > worker_wait;
+        let is_delay_significant = asking_seconds > ASKING_SHARE_OF_JOB * prediction.alone;
         if would_delay_job && is_delay_significant {
             return own_choice;
         }
 
         // Limit the wait for the coordinator, allowing for how much its recent round trips have varied.
         let spread = link.longest_round_trip.saturating_sub(link.shortest_round_trip);
-        let max_wait = TICK_INTERVAL + spread.min(self.settings.announce_timeout) + seconds(cost + worker_wait);
+        let margin = TICK_INTERVAL + spread.min(self.settings.announce_timeout);
+        let max_wait = margin + seconds(asking_seconds + worker_wait);
         // If an earlier announcement is still unanswered, the wait counts from that one, and may be over already.
-        let waiting_since = self.nodes[coordinator].contact.asked_at.unwrap_or(now);
+        let waiting_since = self.nodes[coordinator].contact.announcement_sent_at.unwrap_or(now);
         let until = waiting_since + max_wait;
         if until <= now {
             return own_choice;
         }
-        Placement::Ask { awaited: Some(AwaitedCoordinator { node: coordinator, until }), is_urgent: would_delay_job }
+        Placement::Ask {
+            awaited_coordinator: Some(AwaitedCoordinator { node: coordinator, until }),
+            is_urgent: would_delay_job,
+        }
     }
 
     /// Returns the best candidate, or `None` if the client knows too little to choose.
@@ -124,9 +129,10 @@ impl ClientCore {
     /// The seconds that a job would wait for a worker.
     fn expected_worker_wait(&self, prediction: Prediction) -> f64 {
         // On a busy computer, a queue moves more slowly than predicted, so the waits of recent jobs count too.
-        let measured = self.transfers.window.queue_time().min(self.settings.announce_timeout.as_secs_f64());
+        let max_seconds = self.settings.announce_timeout.as_secs_f64();
+        let recent_wait = self.transfers.window.queue_time().min(max_seconds);
         let would_queue = prediction.worker_wait > 0.0;
-        if would_queue { prediction.worker_wait.max(measured) } else { 0.0 }
+        if would_queue { prediction.worker_wait.max(recent_wait) } else { 0.0 }
     }
 
     /// Follows the coordinator's placement as soon as it arrives. Without one, the client chooses once no useful
@@ -141,16 +147,16 @@ impl ClientCore {
         if let Some(deadline) = self.round_deadline(now, round, candidates)
             && now < deadline
         {
-            return Placement::Pending { look_again_at: Some(deadline) };
+            return Placement::Pending { recheck_at: Some(deadline) };
         }
 
-        let mut known = candidates.to_vec();
-        let waits_for_all_nodes = round.awaited.is_none();
+        let mut choices = candidates.to_vec();
+        let waits_for_all_nodes = round.awaited_coordinator.is_none();
         if waits_for_all_nodes {
             // The client knew too little to choose before this round, so it considers only nodes that have responded.
-            known.retain(|node| !round.pending.contains(node));
+            choices.retain(|node| !round.pending.contains(node));
         }
-        if let Some((node, _)) = self.nodes.best(now, size, &known) {
+        if let Some((node, _)) = self.nodes.best(now, size, &choices) {
             return Placement::Node(node, JobPlacementSource::Client);
         }
         // The assigned node is unhealthy, but the client knows no better one.
@@ -162,19 +168,22 @@ impl ClientCore {
 
     /// Returns when the last useful response of a round is due, or `None` if none is outstanding.
     fn round_deadline(&self, now: MonotonicTime, round: &Round, candidates: &[NodeIndex]) -> Option<MonotonicTime> {
-        if let Some(coordinator) = round.awaited {
+        if let Some(coordinator) = round.awaited_coordinator {
             return round.pending.contains(&coordinator.node).then_some(coordinator.until);
         }
-        let last_asked_at = candidates
+        // A response is useful if it is pending from a candidate whose previous announcement did not fail.
+        let latest_sent_at = candidates
             .iter()
             .filter(|node| round.pending.contains(node) && !self.has_announcement_failed(**node))
-            .map(|node| self.nodes[*node].contact.asked_at.unwrap_or(now))
+            .map(|node| self.nodes[*node].contact.announcement_sent_at.unwrap_or(now))
             .max()?;
         // Announcements that were already in flight when the round started have used up part of the timeout.
-        Some(last_asked_at.min(round.started_at) + self.settings.announce_timeout)
+        let timeout_starts_at = latest_sent_at.min(round.started_at);
+        Some(timeout_starts_at + self.settings.announce_timeout)
     }
 
-    /// Returns the node that the coordinator of the highest reported term has assigned in its own response.
+    /// Returns the node that the coordinator has assigned. Responses may name different coordinators, so the one with
+    /// the highest term counts, and only if its own response confirms that it is the coordinator of that term.
     fn coordinator_placement(&self, round: &Round) -> Option<NodeIndex> {
         let coordinator = round.responses.iter().filter_map(|response| response.coordinator).max()?;
         let response = round
@@ -192,7 +201,7 @@ fn fail_or_keep_waiting(round: &Round, candidates: &[NodeIndex]) -> Placement {
         return Placement::Failed(rejection.clone());
     }
     if candidates.iter().any(|node| round.pending.contains(node)) {
-        return Placement::Pending { look_again_at: None };
+        return Placement::Pending { recheck_at: None };
     }
     Placement::Failed(NodeRequestError::NoNode)
 }

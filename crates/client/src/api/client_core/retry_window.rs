@@ -12,8 +12,8 @@ use std::time::Duration;
 use image_cloud_base::time::ClockReading;
 
 /// How long a write may be sent again: half of the minute for which the ledger remembers its ID. The other half lets
-/// the last attempt reach the ledger, despite network delays, the nodes' request timeout of 5 s, and pauses of under 5
-/// s at a follower and at the leader.
+/// the last attempt reach the ledger, despite network delays, the nodes' request timeout of 5 s, and pauses of under
+/// 5 s at a follower and at the leader.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(30);
 
 /// The attempts of one write that may have been applied, including the open ones.

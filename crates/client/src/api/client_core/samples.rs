@@ -76,21 +76,25 @@ impl Samples {
 
     /// The mean of the latest `count` samples minus their possible noise, in seconds per unit. It is zero for a single
     /// sample, whose noise is unknown.
+    ///
+    /// For example, round trips of 190, 210, 190 and 210 ms each have an error of 10 ms. The noise of their total is
+    /// 2.8 × √(4 × 10²) + 100 = 156 ms, so the lower bound is 200 - 156 / 4 = 161 ms.
     fn lower_bound_of(&self, count: usize) -> f64 {
         let samples = self.all.iter().rev().take(count);
         if samples.len() < 2 {
             return 0.0;
         }
         let mean = seconds_per_unit(samples.clone());
-        let mut units = 0.0;
+        let mut total_units = 0.0;
         let mut squared_errors = 0.0;
         for sample in samples {
             let error = sample.time.as_secs_f64() - mean * sample.units as f64;
             squared_errors += error * error;
-            units += sample.units as f64;
+            total_units += sample.units as f64;
         }
+        // This is the noise of the samples' total time, so dividing it by their total units gives that of the mean.
         let noise_seconds = STANDARD_ERRORS * squared_errors.sqrt() + UNSEEN_NOISE.as_secs_f64();
-        mean - noise_seconds / units
+        mean - noise_seconds / total_units
     }
 }
 

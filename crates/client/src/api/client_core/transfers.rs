@@ -74,7 +74,7 @@ pub(super) struct Transfers {
     /// tick clears it, and so do events that may change the decision.
     is_admission_paused: bool,
     /// When any transfer last moved.
-    link_moved_at: MonotonicTime,
+    link_progressed_at: MonotonicTime,
     /// When the window last held a transfer.
     busy_at: MonotonicTime,
     /// When the latest responses began, newest first.
@@ -93,7 +93,7 @@ impl Transfers {
             open: BTreeMap::new(),
             queried: BTreeMap::new(),
             is_admission_paused: false,
-            link_moved_at: MonotonicTime::default(),
+            link_progressed_at: MonotonicTime::default(),
             busy_at: MonotonicTime::default(),
             recent_responses: VecDeque::new(),
             last_upload_time: STALL_TIMEOUT,
@@ -113,15 +113,15 @@ impl Transfers {
         let Some(transfer) = self.get(id) else { return MonotonicTime::default() };
         match transfer.phase {
             // Waiting for room is not a stall as long as any other transfer moves.
-            Phase::Waiting => self.link_moved_at,
+            Phase::Waiting => self.link_progressed_at,
             // The time that the node is allowed for processing is not a stall either.
-            Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
+            Phase::AtNode => now.min(transfer.progressed_at + transfer.processing_time),
             // An older node does not report progress, so it may already be processing the upload.
             Phase::Uploading if self.has_older_node => {
-                let last_seen_at = transfer.moved_at.max(transfer.started_at);
+                let last_seen_at = transfer.progressed_at.max(transfer.started_at);
                 now.min(last_seen_at + transfer.processing_time)
             }
-            _ => transfer.moved_at,
+            _ => transfer.progressed_at,
         }
     }
 
@@ -148,7 +148,7 @@ impl Transfers {
 
     /// Computes the bytes that a new job would compete with on each link. Without congestion, they count as
     /// zero, because fast transfers are not tracked closely enough.
-    pub fn update_link_queues(&self, now: MonotonicTime, nodes: &mut NodeTable) {
+    pub fn update_competing_bytes(&self, now: MonotonicTime, nodes: &mut NodeTable) {
         for node in &mut nodes.all {
             node.link.competing_bytes = 0;
         }
@@ -156,11 +156,13 @@ impl Transfers {
             return;
         }
         for transfer in self.open.values().filter(|transfer| transfer.phase != Phase::Admitted) {
-            let Some(Running { demand, upload, download, .. }) = transfer.remaining() else { continue };
+            let Some(Running { demand, upload_bytes_left, download_bytes_left, .. }) = transfer.remaining() else {
+                continue;
+            };
             let expected_response = (demand.bytes as f64 * self.window.response_ratio()) as u64;
-            let response = download.unwrap_or(expected_response);
+            let response = download_bytes_left.unwrap_or(expected_response);
             // Upload bytes count three times: sharing the uplink delays the new upload, this upload, and its response.
-            nodes[transfer.node].link.competing_bytes += 3 * upload + response;
+            nodes[transfer.node].link.competing_bytes += 3 * upload_bytes_left + response;
         }
     }
 
@@ -173,7 +175,7 @@ impl Transfers {
     }
 
     /// Adds an upload, which waits for [`admit`](Self::admit).
-    pub fn request(
+    pub fn queue_upload(
         &mut self,
         now: MonotonicTime,
         call: CallId,
@@ -183,7 +185,14 @@ impl Transfers {
     ) {
         self.open.insert(
             id,
-            Transfer { call, demand, processing_time, total: demand.bytes, started_at: now, ..Transfer::default() },
+            Transfer {
+                call,
+                demand,
+                processing_time,
+                total_bytes: demand.bytes,
+                started_at: now,
+                ..Transfer::default()
+            },
         );
         self.waiting.insert((demand.order(), id), demand);
         self.is_admission_paused = false;
@@ -206,13 +215,13 @@ impl Transfers {
         };
 
         self.waiting.remove(&(order, id));
-        let link_moved_at = self.link_moved_at;
+        let link_progressed_at = self.link_progressed_at;
         let admitted = self.update(id, |transfer| {
             transfer.phase = Phase::Admitted;
             transfer.link_wait = now.since(transfer.started_at);
             // The time spent waiting behind moving transfers does not count as a stall.
             if !transfer.link_wait.is_zero() {
-                transfer.moved_at = link_moved_at;
+                transfer.progressed_at = link_progressed_at;
             }
             transfer.started_at = now;
         });
@@ -236,10 +245,10 @@ impl Transfers {
         let mark = self.window.down.mark;
         self.open.entry(id).or_insert(Transfer { node, started_at: now, ..Transfer::default() });
         self.update(id, |transfer| {
-            transfer.total = bytes.min(MAX_RESPONSE_BYTES);
-            transfer.arrived = 0;
+            transfer.total_bytes = bytes.min(MAX_RESPONSE_BYTES);
+            transfer.arrived_bytes = 0;
             transfer.has_yielded_room = false;
-            transfer.moved_at = now;
+            transfer.progressed_at = now;
             transfer.continuity = Continuity::Steady;
             transfer.enter(now, Phase::Downloading, mark, nodes);
         });
@@ -269,7 +278,7 @@ impl Transfers {
                 // Even a hung node's kernel accepts the first bytes, so only later ones show that the upload moves.
                 let first_buffered_at = *transfer.first_buffered_at.get_or_insert(now);
                 if now.since(first_buffered_at) >= JITTER {
-                    // Only the node's report says how many bytes have arrived.
+                    // Record the movement without any bytes, because only the node's report says how many have arrived.
                     let confirmed_bytes = 0;
                     self.record_arrival(now, id, confirmed_bytes, now, nodes);
                 }
@@ -289,8 +298,8 @@ impl Transfers {
         if head.node.is_some() {
             nodes[node].id = head.node;
         }
-        if let Some(report) = head.report {
-            nodes.record_report(now, node, report);
+        if let Some(load_report) = head.report {
+            nodes.record_report(now, node, load_report);
         }
         self.recent_responses.truncate(FREQUENT_RESPONSES - 1);
         self.recent_responses.push_front(now);
@@ -303,8 +312,9 @@ impl Transfers {
             self.record_arrival(now, id, demand.bytes, arrived_at, nodes);
         }
         if demand.has_download {
-            let (queue, work) = head.queue_and_work.unwrap_or_default();
-            self.window.record_job(demand.bytes, head.bytes.min(MAX_RESPONSE_BYTES), queue.min(STALL_TIMEOUT), work);
+            let (queue_time, work_time) = head.queue_and_work.unwrap_or_default();
+            let response_bytes = head.bytes.min(MAX_RESPONSE_BYTES);
+            self.window.record_job(demand.bytes, response_bytes, queue_time.min(STALL_TIMEOUT), work_time);
             self.add_download(now, id, node, head.bytes, nodes);
         }
     }
@@ -323,7 +333,7 @@ impl Transfers {
     /// Selects the uploads that a probe of this node asks about, remembers them for [`on_report`](Self::on_report), and
     /// returns them oldest first. If there are too many, they take turns. Those in the window go first, because they
     /// occupy it until a report shows that they have arrived.
-    pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
+    pub fn start_query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
         // The order is: uploads in the window first, then the least recently queried, then the oldest.
         let mut by_priority = BTreeSet::new();
         for (id, transfer) in &self.open {
@@ -338,7 +348,7 @@ impl Transfers {
         ids
     }
 
-    /// Handles the response to a probe, which reports on the uploads that [`query`](Self::query) returned.
+    /// Handles the response to a probe, which reports on the uploads that [`Self::start_query`] returned.
     pub fn on_report(
         &mut self,
         now: MonotonicTime,
@@ -347,29 +357,30 @@ impl Transfers {
         nodes: &mut NodeTable,
     ) {
         let ids = self.queried.remove(&node).unwrap_or_default();
-        let expected_report = !ids.is_empty();
-        if expected_report && report.is_none() {
+        let was_report_requested = !ids.is_empty();
+        if was_report_requested && report.is_none() {
             self.has_older_node = true;
         }
         let UploadReport { received: received_per_upload, limits } = report.unwrap_or_default();
         if let Some(limits) = limits {
             self.connection_limit = Some(Duration::from_millis(limits.connection_ms));
-            self.window.upload_time_limit =
-                Duration::from_millis(limits.upload_ms.min(limits.connection_ms)).max(JITTER);
+            // An upload also ends when its connection does.
+            let time_limit = Duration::from_millis(limits.upload_ms.min(limits.connection_ms));
+            self.window.upload_time_limit = time_limit.max(JITTER);
         }
 
-        let sent_at = nodes[node].contact.probed_at.unwrap_or(now);
+        let probe_sent_at = nodes[node].contact.probed_at.unwrap_or(now);
         let mut oldest_unfinished = None;
         for (id, received) in ids.into_iter().zip(received_per_upload) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
             transfer.is_known_to_node = received.is_some();
-            transfer.queried_at = sent_at;
+            transfer.queried_at = probe_sent_at;
             let Some(bytes) = received else {
                 transfer.record_absence_from_node();
                 continue;
             };
             if transfer.phase == Phase::Uploading && bytes > 0 {
-                if bytes < transfer.total && oldest_unfinished.is_none() {
+                if bytes < transfer.total_bytes && oldest_unfinished.is_none() {
                     oldest_unfinished = Some(id);
                 }
                 self.record_reported_total(now, id, bytes, nodes);
@@ -379,7 +390,7 @@ impl Transfers {
         // Transfers that did not fit into this probe count as probed too. Otherwise, waiting for their turn would look
         // like a stall or an outage.
         for transfer in self.open.values_mut().filter(|open| open.node == node) {
-            transfer.probed_at = sent_at;
+            transfer.probed_at = probe_sent_at;
         }
         // An unfinished upload has kept the link busy throughout, so it can measure the link's rate.
         if let Some(id) = oldest_unfinished {
@@ -390,19 +401,19 @@ impl Transfers {
     /// Records that the node has received this much of an upload in total.
     fn record_reported_total(&mut self, now: MonotonicTime, id: ExchangeId, received: u64, nodes: &mut NodeTable) {
         let Some(transfer) = self.open.get_mut(&id) else { return };
-        if received <= transfer.arrived {
+        if received <= transfer.arrived_bytes {
             return;
         }
         // After a long gap between reports, the bytes may have arrived at any time, so they cannot measure the link.
-        let last_seen_at = transfer.probed_at.max(transfer.moved_at).max(transfer.started_at);
+        let last_seen_at = transfer.probed_at.max(transfer.progressed_at).max(transfer.started_at);
         let gap = now.since(last_seen_at);
         let is_after_outage = gap >= MIN_OUTAGE;
         transfer.outage = if is_after_outage { gap } else { Duration::ZERO };
         if is_after_outage && transfer.continuity == Continuity::Steady {
             transfer.continuity = Continuity::Resumed;
         }
-        let bytes = received - transfer.arrived;
-        self.record_arrival(now, id, bytes, now, nodes);
+        let new_bytes = received - transfer.arrived_bytes;
+        self.record_arrival(now, id, new_bytes, now, nodes);
         self.is_admission_paused = false;
     }
 
@@ -415,7 +426,10 @@ impl Transfers {
         let room_timeout = self.room_timeout();
         let is_congested = nodes.is_congested(now);
         let mut probed = Vec::new();
-        for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
+        for transfer in self.open.values_mut() {
+            if matches!(transfer.phase, Phase::Waiting | Phase::Admitted) {
+                continue;
+            }
             let contact = &mut nodes[transfer.node].contact;
             // A slow transfer keeps its room, because a further upload would crowd the link even more.
             let is_slow = is_congested && transfer.is_trickling(contact);
@@ -456,8 +470,11 @@ impl Transfers {
         }
         // Until the rate is known, probe at every tick.
         let Some(rate) = self.window.up.rate() else { return Duration::ZERO };
-        let probed_nodes = (self.window.up.transfers as usize).clamp(1, nodes.all.len().max(1));
-        seconds(probed_nodes as f64 * BYTES_PER_PROBE / rate).min(nodes.probe_interval)
+        // All probed nodes share one probe per `BYTES_PER_PROBE`. Assume that each upload goes to a different node.
+        let node_count = nodes.all.len().max(1);
+        let probed_nodes = (self.window.up.transfers as usize).clamp(1, node_count);
+        let interval = seconds(probed_nodes as f64 * BYTES_PER_PROBE / rate);
+        interval.min(nodes.probe_interval)
     }
 
     /// The time without progress after which a transfer loses its room.
@@ -490,9 +507,10 @@ impl Transfers {
         nodes: &mut NodeTable,
     ) {
         let Some(transfer) = self.open.get_mut(&id) else { return };
-        let bytes = bytes.min(transfer.total - transfer.arrived);
+        let bytes = bytes.min(transfer.total_bytes - transfer.arrived_bytes);
         let direction = if transfer.phase == Phase::Downloading { &mut self.window.down } else { &mut self.window.up };
         if bytes > 0 {
+            // A mark is a reading of the direction's clock. These bytes are timed from the transfer's previous mark.
             direction.record_delivery(bytes, transfer.mark);
             transfer.mark = direction.mark;
         }
@@ -508,8 +526,8 @@ impl Transfers {
         // The window's sums must exclude the transfer while the transfer changes.
         transfer.remove_from(&mut self.window);
         transfer.record_progress(now, bytes);
-        self.link_moved_at = now;
-        if transfer.phase == Phase::Uploading && transfer.arrived == transfer.total {
+        self.link_progressed_at = now;
+        if transfer.phase == Phase::Uploading && transfer.arrived_bytes == transfer.total_bytes {
             transfer.phase = Phase::AtNode;
             self.last_upload_time = arrived_at.since(transfer.started_at);
         } else if transfer.phase == Phase::Uploading {
@@ -528,6 +546,7 @@ impl Transfers {
     }
 
     fn has_frequent_responses(&self, now: MonotonicTime) -> bool {
+        // The list is newest first, so if its last entry is recent, all of them are.
         let Some(oldest) = self.recent_responses.get(FREQUENT_RESPONSES - 1) else { return false };
         now.since(*oldest) <= STALL_TIMEOUT
     }

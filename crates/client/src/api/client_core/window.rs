@@ -27,7 +27,9 @@ use image_cloud_base::time::MonotonicTime;
 
 pub(super) use self::direction::Mark;
 use self::direction::{Direction, MIN_GAIN};
-use self::forecast::{Capacity, DOWNLOAD, EndTimes, Forecast, RemainingJob, SAFETY_FACTOR, UPLOAD, WORK};
+use self::forecast::{
+    Capacity, DOWNLOAD, EndTimes, Forecast, NO_TIME_LIMIT, RemainingJob, SAFETY_FACTOR, UPLOAD, WORK,
+};
 use super::health::JITTER;
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 
@@ -76,10 +78,9 @@ impl Demand {
 pub(super) struct Running {
     pub demand: Demand,
     pub started_at: MonotonicTime,
-    /// The bytes left to upload.
-    pub upload: u64,
-    /// The bytes left to download, or `None` until the response begins.
-    pub download: Option<u64>,
+    pub upload_bytes_left: u64,
+    /// `None` until the response begins.
+    pub download_bytes_left: Option<u64>,
 }
 
 /// Sums over the recent jobs, in bytes and seconds, in which older jobs weigh less. Dividing by `count` gives a mean.
@@ -88,8 +89,8 @@ struct RecentJobs {
     count: f64,
     uploaded: f64,
     downloaded: f64,
-    queue: f64,
-    work: f64,
+    queue_seconds: f64,
+    work_seconds: f64,
 }
 
 #[derive(Debug, Default)]
@@ -113,7 +114,7 @@ pub(super) struct Window {
     /// The number of live nodes, each of which may have a link of its own.
     pub live_nodes: usize,
     request_deadline: Duration,
-    jobs: RecentJobs,
+    recent_jobs: RecentJobs,
     updated_at: MonotonicTime,
     saturated_until: MonotonicTime,
 }
@@ -134,19 +135,19 @@ impl Window {
     }
 
     pub fn record_job(&mut self, uploaded: u64, downloaded: u64, queue: Duration, work: Duration) {
-        let add = |sum: f64, value: f64| sum * (SMOOTHED_JOBS - 1.0) / SMOOTHED_JOBS + value;
-        self.jobs = RecentJobs {
-            count: add(self.jobs.count, 1.0),
-            uploaded: add(self.jobs.uploaded, uploaded as f64),
-            downloaded: add(self.jobs.downloaded, downloaded as f64),
-            queue: add(self.jobs.queue, queue.as_secs_f64()),
-            work: add(self.jobs.work, work.min(self.request_deadline).as_secs_f64()),
+        let fade_and_add = |sum: f64, value: f64| sum * (SMOOTHED_JOBS - 1.0) / SMOOTHED_JOBS + value;
+        self.recent_jobs = RecentJobs {
+            count: fade_and_add(self.recent_jobs.count, 1.0),
+            uploaded: fade_and_add(self.recent_jobs.uploaded, uploaded as f64),
+            downloaded: fade_and_add(self.recent_jobs.downloaded, downloaded as f64),
+            queue_seconds: fade_and_add(self.recent_jobs.queue_seconds, queue.as_secs_f64()),
+            work_seconds: fade_and_add(self.recent_jobs.work_seconds, work.min(self.request_deadline).as_secs_f64()),
         };
     }
 
     /// The seconds that recent jobs have spent in a node's queue.
     pub fn queue_time(&self) -> f64 {
-        self.mean_per_job(self.jobs.queue)
+        self.mean_per_job(self.recent_jobs.queue_seconds)
     }
 
     /// Records that the link is full: a transfer was slow, or an upload found the `size` used up. Only on a full link
@@ -171,7 +172,9 @@ impl Window {
     }
 
     /// Returns the upload to start now, if any. The `waiting` ones are sorted by [`Demand::order`].
-    /// `has_been_idle` says whether the link has had no transfers for a while.
+    ///
+    /// If the link `has_been_idle` for a while, the chosen job starts whatever the forecast says, because the
+    /// measurements may be outdated, and only an upload renews them.
     pub fn choose<K>(
         &self,
         now: MonotonicTime,
@@ -179,18 +182,17 @@ impl Window {
         running: impl Iterator<Item = Running>,
         has_been_idle: bool,
     ) -> Option<K> {
-        let (first, demand) = waiting.clone().next()?;
+        let (first_key, first_demand) = waiting.clone().next()?;
         // A job that leaves a slow node must not wait for its own first attempt.
-        if demand.skips_window {
-            return Some(first);
+        if first_demand.skips_window {
+            return Some(first_key);
         }
         if !self.has_room() {
             return None;
         }
 
-        let Some(forecast) = self.forecast() else { return Some(first) };
+        let Some(forecast) = self.forecast() else { return Some(first_key) };
 
-        // An idle link admits any job, because its measurements may be outdated, and only an upload renews them.
         let is_saturated = now < self.saturated_until;
         if is_saturated {
             let (key, job) = self.choose_by_slack(now, &forecast, waiting)?;
@@ -200,9 +202,9 @@ impl Window {
             let running_jobs = running.map(|other| self.remaining_job(now, other)).collect();
             self.fits_saturated_link(&forecast, job, running_jobs).then_some(key)
         } else {
-            let job = self.unstarted_job(now, demand);
+            let job = self.unstarted_job(now, first_demand);
             let may_start = has_been_idle || self.fits_downlink(&forecast, &job);
-            may_start.then_some(first)
+            may_start.then_some(first_key)
         }
     }
 
@@ -238,10 +240,11 @@ impl Window {
             let time_with_waits = time_alone + self.queue_time() + self.max_download_wait();
             // Sharing the link may double the time.
             let comfortable_time = 2.0 * SAFETY_FACTOR * time_with_waits;
-            if job.limits.completion >= comfortable_time {
+            let time_left = job.limits.completion;
+            if time_left >= comfortable_time {
                 return Some((key, job));
             }
-            let slack = job.limits.completion - time_alone;
+            let slack = time_left - time_alone;
             if best.is_none() || slack > best_slack {
                 best = Some((key, job));
                 best_slack = slack;
@@ -254,7 +257,7 @@ impl Window {
     /// That rate may be due to one node's slow link, and trying another node cannot make things worse.
     fn should_try_another_node(&self, forecast: &Forecast, job: &RemainingJob, running: &[RemainingJob]) -> bool {
         let deadline = self.request_deadline.as_secs_f64();
-        let has_deadline = job.limits.completion.is_finite();
+        let has_deadline = job.limits.completion < NO_TIME_LIMIT;
         let would_fail = has_deadline && forecast.alone(job).completion > deadline;
         self.is_size_used_up() && would_fail && running.iter().all(|other| self.is_hopeless(forecast, other))
     }
@@ -276,7 +279,9 @@ impl Window {
         let shared_link_bytes = self.bytes_carried_during_upload(job);
 
         // The total rate may instead come from several nodes' links. In the worst case, this upload shares one of them
-        // with a second upload. That link has only `rate / parallelism`, so the pair's bytes are scaled up to match.
+        // with a second upload. That link has only `rate / parallelism`, so the pair takes:
+        //
+        //     pair_bytes / (rate / parallelism) = (pair_bytes × parallelism) / rate
         let pair_bytes = shared_link_bytes.min(2.0 * job.amounts[UPLOAD]);
         let scaled_pair_bytes = pair_bytes * self.up.parallelism();
 
@@ -294,18 +299,19 @@ impl Window {
     /// The expected size of a response relative to its upload. Both sums are padded, which keeps the ratio near 1 after
     /// very small uploads, since those say little about other responses.
     pub fn response_ratio(&self) -> f64 {
-        (self.jobs.downloaded + MIN_WINDOW) / (self.jobs.uploaded + MIN_WINDOW)
+        (self.recent_jobs.downloaded + MIN_WINDOW) / (self.recent_jobs.uploaded + MIN_WINDOW)
     }
 
     /// The seconds of upload that the window holds, so that the link stays busy until the next upload starts.
     fn horizon(&self) -> f64 {
         // It takes three round trips to learn of an upload's progress, place the next job and start it.
         let refill_time = HANDSHAKE_ROUND_TRIPS * (self.round_trip + JITTER);
-        // `max_download_wait` is two horizons. That wait must neither look like a stall nor take over a quarter of a
-        // time limit.
+        // A response may queue for two horizons (`max_download_wait`). That wait must neither look like a stall nor
+        // take over a quarter of a time limit, which caps the horizon.
         let time_limit = self.request_deadline.min(self.upload_time_limit);
         let max_wait = STALL_TIMEOUT.min(time_limit / 4);
-        refill_time.min(max_wait / 2).as_secs_f64()
+        let max_horizon = max_wait / 2;
+        refill_time.min(max_horizon).as_secs_f64()
     }
 
     /// The seconds for which a job's response may queue behind other responses.
@@ -315,8 +321,10 @@ impl Window {
 
     /// The bytes that the running uploads may have left to send.
     fn size(&self) -> f64 {
-        let size = self.up.rate().unwrap_or(0.0) * self.horizon();
-        size.min(MAX_GROWTH * self.up.recent_bytes()).max(MIN_WINDOW)
+        let bytes_per_horizon = self.up.rate().unwrap_or(0.0) * self.horizon();
+        let growth_limit = MAX_GROWTH * self.up.recent_bytes();
+        let measured_size = bytes_per_horizon.min(growth_limit);
+        measured_size.max(MIN_WINDOW)
     }
 
     fn uploads(&self) -> i64 {
@@ -333,10 +341,11 @@ impl Window {
             return self.width_under_loss(direction);
         }
         if self.has_queue {
-            // The link is full, so the width stops doubling. Each node may still have a link of its own.
+            // The link is full, so the width stops at the parallelism instead of doubling it. But each node may have a
+            // link of its own, so that cap is never below one connection per node.
             let possible_links = self.live_nodes.max(2) as f64;
-            let useful = direction.parallelism().round().max(possible_links);
-            return direction.width().min(useful);
+            let useful_connections = direction.parallelism().round().max(possible_links);
+            return direction.width().min(useful_connections);
         }
         direction.width()
     }
@@ -363,7 +372,7 @@ impl Window {
     }
 
     fn mean_per_job(&self, sum: f64) -> f64 {
-        sum / self.jobs.count.max(1.0)
+        sum / self.recent_jobs.count.max(1.0)
     }
 
     /// Returns the capacities for predicting jobs, or `None` if the uplink has not been measured.
@@ -377,19 +386,23 @@ impl Window {
     }
 
     fn unstarted_job(&self, now: MonotonicTime, demand: Demand) -> RemainingJob {
-        self.remaining_job(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
+        self.remaining_job(
+            now,
+            Running { demand, started_at: now, upload_bytes_left: demand.bytes, download_bytes_left: None },
+        )
     }
 
     /// Converts a transfer to the forecast's terms: what is left of its upload, work and download, and of its time
     /// limits.
     fn remaining_job(&self, now: MonotonicTime, running: Running) -> RemainingJob {
-        let Running { demand, started_at, upload, download } = running;
-        let response = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
-        let amounts = match download {
+        let Running { demand, started_at, upload_bytes_left, download_bytes_left } = running;
+        let response_bytes = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
+        // The amounts are the bytes to upload, the seconds of work, and the bytes to download.
+        let amounts = match download_bytes_left {
             Some(bytes) => [0.0, 0.0, bytes as f64],
-            None => [upload as f64, self.mean_per_job(self.jobs.work), response],
+            None => [upload_bytes_left as f64, self.mean_per_job(self.recent_jobs.work_seconds), response_bytes],
         };
-        let upload_deadline = (upload > 0).then_some(started_at + self.upload_time_limit);
+        let upload_deadline = (upload_bytes_left > 0).then_some(started_at + self.upload_time_limit);
         let limits = EndTimes {
             upload: self.seconds_left(now, upload_deadline),
             completion: self.seconds_left(now, demand.deadline),
@@ -401,7 +414,7 @@ impl Window {
     fn seconds_left(&self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> f64 {
         match deadline {
             Some(deadline) => deadline.since(now).saturating_sub(self.round_trip).as_secs_f64(),
-            None => f64::INFINITY,
+            None => NO_TIME_LIMIT,
         }
     }
 
@@ -413,7 +426,8 @@ impl Window {
         own_bytes + other_bytes
     }
 
-    /// The seconds by which earlier responses would delay the response of a new job.
+    /// The seconds by which earlier responses would delay the response of a new job. The result is negative if the
+    /// downlink has capacity to spare.
     fn download_wait(&self, forecast: &Forecast, job: &RemainingJob) -> f64 {
         if self.down.rate().is_none() {
             return 0.0;

@@ -38,7 +38,7 @@ use super::settings::ClientSettings;
 /// created the client shuts down, and the call's deadline must still hold.
 const FALLBACK_TIMER_INTERVAL: Duration = Duration::from_secs(1);
 
-type Request<'a> = BoxFuture<'a, Result<(), NodeRequestError>>;
+type AttemptFuture<'a> = BoxFuture<'a, Result<(), NodeRequestError>>;
 
 pub(crate) struct Driver {
     /// Identifies this client to the nodes' job queues.
@@ -48,7 +48,7 @@ pub(crate) struct Driver {
     settings: Arc<ClientSettings>,
     runtime: Handle,
     /// Wakes the timer task when its due time moves earlier, or when the driver is dropped.
-    timer: Arc<Notify>,
+    timer_changed: Arc<Notify>,
     has_reported_wait: AtomicBool,
 }
 
@@ -90,10 +90,10 @@ impl Driver {
             state,
             settings,
             runtime,
-            timer: Arc::default(),
+            timer_changed: Arc::default(),
             has_reported_wait: AtomicBool::new(false),
         });
-        driver.runtime.spawn(run_timer(Arc::downgrade(&driver), driver.timer.clone()));
+        driver.runtime.spawn(run_timer(Arc::downgrade(&driver), driver.timer_changed.clone()));
         Ok(driver)
     }
 
@@ -153,10 +153,10 @@ impl Driver {
     async fn drive<'a>(
         self: &Arc<Self>,
         spec: CallSpec,
-        send: &(dyn Fn(Attempt) -> Request<'a> + Sync),
+        send: &(dyn Fn(Attempt) -> AttemptFuture<'a> + Sync),
     ) -> Box<CallOutcome> {
         let mut call = self.register(|id| ClientInput::Call(id, Box::new(spec)));
-        let mut attempts = FuturesUnordered::new();
+        let mut open_attempts = FuturesUnordered::new();
         let mut cancellers = Vec::new();
         loop {
             tokio::select! {
@@ -165,26 +165,22 @@ impl Driver {
                     ClientEffect::Send(_, attempt) => {
                         let (request, canceller) = abortable(send(attempt.clone()));
                         cancellers.push((attempt.id, canceller));
-                        attempts.push(request.map(|result| (attempt, result)));
+                        open_attempts.push(request.map(|result_or_aborted| (attempt, result_or_aborted)));
                     }
                     ClientEffect::Cancel(_, id) => {
-                        if let Some((_, canceller)) = cancellers.iter().find(|(open, _)| *open == id) {
+                        if let Some((_, canceller)) = cancellers.iter().find(|(attempt_id, _)| *attempt_id == id) {
                             canceller.abort();
                         }
                     }
                     ClientEffect::ReportWait(_, reason) => self.report_first_wait(&reason),
                     ClientEffect::Finish(_, mut outcome) => {
-                        // If this task was not polled in time, the core may have timed the call out although a response
-                        // has arrived. Use that response. Image jobs are the exception, because their outcome lists the
-                        // attempts, and would show the successful one as failed.
-                        let is_image_job = !outcome.attempts.is_empty();
-                        if outcome.result.is_ok() || is_image_job {
+                        if !may_use_late_response(&outcome) {
                             return outcome;
                         }
-                        let already_ended = attempts.next().now_or_never().flatten();
-                        if let Some((attempt, Ok(result))) = already_ended
-                            && result.is_ok()
-                        {
+                        let already_ended = open_attempts.next().now_or_never().flatten();
+                        let Some((attempt, result_or_aborted)) = already_ended else { return outcome };
+                        let has_succeeded = result_or_aborted.is_ok_and(|result| result.is_ok());
+                        if has_succeeded {
                             outcome.result = Ok(attempt.url);
                         }
                         return outcome;
@@ -192,8 +188,8 @@ impl Driver {
                     // These effects run in their own tasks, and are never sent to a caller.
                     ClientEffect::Announce(_) | ClientEffect::Probe(_) => {}
                 },
-                Some((Attempt { id, url, .. }, result)) = attempts.next() => {
-                    let result = match result {
+                Some((Attempt { id, url, .. }, result_or_aborted)) = open_attempts.next() => {
+                    let result = match result_or_aborted {
                         Ok(result) => result,
                         // The core has cancelled the attempt, and expects no result.
                         Err(Aborted) => continue,
@@ -217,15 +213,15 @@ impl Driver {
         }
     }
 
-    /// Probes the node, and resolves once its health is at least this bad.
-    pub async fn wait_for(self: &Arc<Self>, url: &str, health: Health) {
+    /// Probes the node, and resolves once its health is `health` or worse.
+    pub async fn wait_until_unhealthy(self: &Arc<Self>, url: &str, health: Health) {
         let mut watch = self.register(|id| ClientInput::Watch(id, url.into(), health));
         // The only effect of a watch is its end.
         watch.effects.next().await;
     }
 
-    /// Runs a request that cannot fail over. It times out after `limit`, or once the node's health is this bad.
-    pub async fn run_until<T>(
+    /// Runs a request that cannot fail over. It times out after `limit`, or once the node is at `health` or worse.
+    pub async fn run_while_healthy<T>(
         self: &Arc<Self>,
         url: &str,
         health: Health,
@@ -237,9 +233,9 @@ impl Driver {
             // A request that ends within one probe interval causes no probes.
             sleep(self.settings.probe_interval.min(limit)).await;
             let time_left = limit.saturating_sub(now().since(start));
-            match timeout(time_left, self.wait_for(url, health)).await {
-                // Round down to a tenth of a second, for the error message.
-                Ok(()) => Duration::from_millis(now().since(start).as_millis() as u64 / 100 * 100),
+            match timeout(time_left, self.wait_until_unhealthy(url, health)).await {
+                // The node became unhealthy first. The time is rounded because it appears in the error message.
+                Ok(()) => round_down_to_tenth_of_second(now().since(start)),
                 Err(_) => limit,
             }
         };
@@ -271,7 +267,7 @@ impl Driver {
                 }
                 ClientEffect::Probe(probe) => {
                     // A node may seem silent because this computer's address has changed.
-                    let affected_nodes = self.pool.renew_if_moved(&probe.url);
+                    let affected_nodes = self.pool.reconnect_if_address_changed(&probe.url);
                     disconnected.extend(affected_nodes);
                     self.spawn(requests::probe(self.pool.clone(), probe));
                 }
@@ -303,7 +299,7 @@ impl Driver {
             && state.timer_due.is_none_or(|scheduled| due < scheduled)
         {
             state.timer_due = Some(due);
-            self.timer.notify_one();
+            self.timer_changed.notify_one();
         }
     }
 
@@ -331,18 +327,30 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.timer.notify_one();
+        self.timer_changed.notify_one();
     }
 }
 
+/// Whether a response that the core has not seen may still turn a failed call into a success. There can be such a
+/// response if the caller's task was not polled in time, so that the core timed the call out.
+fn may_use_late_response(outcome: &CallOutcome) -> bool {
+    // Only an image job's outcome lists its attempts. That list would still show the successful attempt as failed.
+    let is_image_job = !outcome.attempts.is_empty();
+    outcome.result.is_err() && !is_image_job
+}
+
+fn round_down_to_tenth_of_second(duration: Duration) -> Duration {
+    Duration::from_millis(duration.as_millis() as u64 / 100 * 100)
+}
+
 /// Wakes the core whenever it is due, until the driver is dropped. The task holds no strong reference while it sleeps.
-async fn run_timer(driver: Weak<Driver>, changed: Arc<Notify>) {
+async fn run_timer(driver: Weak<Driver>, timer_changed: Arc<Notify>) {
     loop {
         let delay = match driver.upgrade() {
             Some(driver) => driver.fire_timer_if_due(),
             None => return,
         };
         // Sleep until the timer is due, or until its due time changes.
-        let _ = timeout(delay, changed.notified()).await;
+        let _ = timeout(delay, timer_changed.notified()).await;
     }
 }

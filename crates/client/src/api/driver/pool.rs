@@ -27,8 +27,9 @@ struct Route {
 impl Route {
     /// Whether this computer has lost the local address, and now reaches the node from another one. Merely being
     /// offline does not count: the computer may get the same address back, and its connections then continue.
-    fn is_replaced(&self) -> bool {
-        route_source(self.remote).is_some_and(|source| source != self.local) && !is_local(self.local)
+    fn is_obsolete(&self) -> bool {
+        let uses_other_address = route_source(self.remote).is_some_and(|source| source != self.local);
+        uses_other_address && !is_local(self.local)
     }
 }
 
@@ -58,18 +59,19 @@ impl ConnectionPool {
 
     /// If this computer has lost an address from which it reached this node, discards the idle connections, and returns
     /// all nodes that it reached from there.
-    pub(super) fn renew_if_moved(&self, url: &NodeUrl) -> Vec<NodeUrl> {
+    pub(super) fn reconnect_if_address_changed(&self, url: &NodeUrl) -> Vec<NodeUrl> {
         let mut routes = self.routes.lock();
-        let Some(replaced) = routes.iter().find(|route| route.url == *url && route.is_replaced()) else {
+        let Some(obsolete) = routes.iter().find(|route| route.url == *url && route.is_obsolete()) else {
             return Vec::new();
         };
-        let lost = replaced.local;
+        let lost_address = obsolete.local;
         let Ok(client) = build_http_client(&self.settings) else { return Vec::new() };
 
-        verbose!("this computer no longer has the address {lost}; reconnecting");
+        verbose!("this computer no longer has the address {lost_address}; reconnecting");
+        // The HTTP client owns the idle connections, so replacing it discards them.
         *self.client.lock() = client;
-        let urls = routes.iter().filter(|route| route.local == lost).map(|route| route.url.clone()).collect();
-        routes.retain(|route| route.local != lost);
+        let urls = routes.iter().filter(|route| route.local == lost_address).map(|route| route.url.clone()).collect();
+        routes.retain(|route| route.local != lost_address);
         urls
     }
 }
@@ -131,7 +133,7 @@ mod tests {
         let old_connections = futures::future::try_join_all(requests).await.unwrap();
 
         pool.routes.lock().insert(Route { url: url.clone(), local: LOOPBACK, remote: LOOPBACK });
-        assert!(pool.renew_if_moved(&url).is_empty(), "the address has not changed yet");
+        assert!(pool.reconnect_if_address_changed(&url).is_empty(), "the address has not changed yet");
         pool.routes.lock().insert(Route { url: url.clone(), local: LOST_ADDRESS, remote: LOOPBACK });
         let is_half_open = &AtomicBool::new(true);
         let send = |url: NodeUrl| async move {
@@ -142,6 +144,6 @@ mod tests {
         };
         let (_, connection) = driver.request(rules, None, send).await.unwrap();
         assert!(!old_connections.contains(&connection), "connection {connection} was reused");
-        assert!(pool.renew_if_moved(&url).is_empty(), "one change should cause one reconnection");
+        assert!(pool.reconnect_if_address_changed(&url).is_empty(), "one change should cause one reconnection");
     }
 }

@@ -26,7 +26,7 @@ impl Driver {
             let request = self.announcement_request(&url, &batch, &hints, &signed_as)?;
             let response = http::send(request).await?;
             self.pool.record_route(&node_url, &response);
-            let report = parse_node_report(response.headers());
+            let load_report = parse_node_report(response.headers());
             let responses: Vec<EncryptionResponse> = http::read_json(response).await?;
 
             let announced_ids = batch.requests.iter().map(|job| job.request_id);
@@ -34,7 +34,7 @@ impl Driver {
             if !response_ids.eq(announced_ids) {
                 return Err(NodeRequestError::BadAnswer("the responses do not match the announced requests".into()));
             }
-            Ok((responses, report))
+            Ok((responses, load_report))
         };
         let result = tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(NodeRequestError::Timeout(timeout)));
         if let Err(error) = &result {
@@ -43,6 +43,7 @@ impl Driver {
         ClientInput::Announced(id, result)
     }
 
+    /// Builds the request for `batch`. The signer and request ID of one job, `signed_as`, authenticate all of its jobs.
     fn announcement_request(
         &self,
         url: &str,
@@ -82,11 +83,11 @@ pub(super) async fn probe(pool: Arc<ConnectionPool>, Probe { url, uploads, timeo
     let exchange = async {
         let response = http::send(request).await?;
         pool.record_route(&url, &response);
-        let report =
+        let upload_report =
             response.headers().get(UPLOAD_REPORT).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
         // Reading the body returns the connection to the pool.
         http::read_body(response, MAX_PROBE_RESPONSE_BYTES).await?;
-        Ok(report)
+        Ok(upload_report)
     };
     let result = tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(NodeRequestError::Timeout(timeout)));
     ClientInput::Probed(url, result)

@@ -15,7 +15,8 @@ use reqwest::RequestBuilder;
 use super::Driver;
 use crate::api::client_core::{ClientInput, ExchangeId, Progress, RECORD_BYTES};
 
-/// The HTTP client queues 16 frames of a body without sending any, so only bytes beyond these show progress.
+/// The body is split into frames of one TLS record each. The HTTP client queues 16 frames even if it cannot send any,
+/// so only bytes beyond these show progress.
 const BUFFERED_BYTES: u64 = 16 * RECORD_BYTES;
 /// The minimum time between two progress reports, so that a burst of frames causes only one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(1);
@@ -27,15 +28,15 @@ impl Driver {
         if bytes.len() as u64 <= BUFFERED_BYTES {
             return request.body(bytes);
         }
-        let body = TrackedBody { remaining: bytes, accepted: 0, next_report: now(), driver: self.clone(), id };
+        let body = TrackedBody { remaining: bytes, accepted_bytes: 0, next_report_at: now(), driver: self.clone(), id };
         request.body(reqwest::Body::wrap(body))
     }
 }
 
 struct TrackedBody {
     remaining: Bytes,
-    accepted: u64,
-    next_report: MonotonicTime,
+    accepted_bytes: u64,
+    next_report_at: MonotonicTime,
     driver: Arc<Driver>,
     id: ExchangeId,
 }
@@ -45,16 +46,16 @@ impl Body for TrackedBody {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let length = self.remaining.len().min(RECORD_BYTES as usize);
-        self.accepted += length as u64;
-        if self.accepted > BUFFERED_BYTES && now() >= self.next_report {
-            self.next_report = now() + REPORT_INTERVAL;
+        let frame_length = self.remaining.len().min(RECORD_BYTES as usize);
+        self.accepted_bytes += frame_length as u64;
+        if self.accepted_bytes > BUFFERED_BYTES && now() >= self.next_report_at {
+            self.next_report_at = now() + REPORT_INTERVAL;
             self.driver.step(ClientInput::Progress(self.id, Progress::Buffered));
         }
-        if length == 0 {
+        if frame_length == 0 {
             return Poll::Ready(None);
         }
-        let chunk = self.remaining.split_to(length);
+        let chunk = self.remaining.split_to(frame_length);
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 

@@ -18,7 +18,8 @@ use crate::sharing::{AlbumRemoval, ImageSource, PreviewMetadata, ShareError, Sha
 
 /// An image that this edit sealed or found.
 pub struct AddedImage<'a> {
-    pub shared: SharedImage,
+    /// What the edit reports about the image.
+    pub report: SharedImage,
     /// The input, if it is the original. Reading it is cheaper than unsealing the image.
     pub original: Option<&'a ImageSource>,
 }
@@ -63,7 +64,8 @@ impl AlbumContext<'_> {
             async |source: &&'s ImageSource| self.seal_image(source, &sharer_without_expiry, &known).await;
         let results = self.sharer.for_each(&sources, seal_source).await?;
         // Add all successful images first, because `record_replacements` needs the complete set.
-        changes.add_images.extend(results.iter().flatten().map(|outcome| outcome.image));
+        let successes = results.iter().flatten();
+        changes.add_images.extend(successes.map(|outcome| outcome.image));
 
         let mut added = BTreeMap::new();
         for (source, result) in sources.iter().zip(results) {
@@ -86,10 +88,10 @@ impl AlbumContext<'_> {
     }
 
     fn known_images(&self) -> KnownImages<'_> {
-        let in_album = SealedImageIndex::new(self.entries().into_iter().cloned());
+        let in_album = SealedImageIndex::new(self.album_catalog_entries().into_iter().cloned());
         let in_catalog = SealedImageIndex::new(self.catalog.values().cloned());
         let mut by_name: BTreeMap<String, Vec<&CatalogEntry>> = BTreeMap::new();
-        for entry in self.entries() {
+        for entry in self.album_catalog_entries() {
             by_name.entry(normalize_name(&entry.name)).or_default().push(entry);
         }
         KnownImages { in_album, in_catalog, by_name }
@@ -103,7 +105,7 @@ impl AlbumContext<'_> {
         known: &KnownImages<'_>,
     ) -> Result<SealOutcome<'s>, ShareError> {
         // Inputs with the same output name take turns, so that their files are numbered in order.
-        let _name_lock = sharer_without_expiry.wait_for_namesakes(source).await;
+        let _output_path_guard = sharer_without_expiry.lock_output_path(source).await;
         let contents = source.read(&self.sharer.request.limits).await?;
         let hash = OriginalImageHash::from_bytes(&contents);
         let is_original = !image_cloud_image::has_sealed_prefix(&contents);
@@ -123,7 +125,7 @@ impl AlbumContext<'_> {
         let mut same_contents = known.in_album.get(&hash).to_vec();
         same_contents.sort_by_key(|entry| entry.name != source.name);
         for entry in &same_contents {
-            if is_sealed_at(self.sharer, entry, entry.file.as_deref()).await {
+            if file_holds_image(self.sharer, entry, entry.file.as_deref()).await {
                 return Ok(SealOutcome { image: entry.image, added: None, replaced });
             }
         }
@@ -145,7 +147,7 @@ impl AlbumContext<'_> {
         if is_new_to_album && let Some(entry) = same_contents.first() {
             replaced.push(ReplacedImage { image: entry.image, noun: "copy" });
         }
-        let added = AddedImage { shared: sealed.shared, original: is_original.then_some(source) };
+        let added = AddedImage { report: sealed.report, original: is_original.then_some(source) };
         Ok(SealOutcome { image, added: Some(added), replaced })
     }
 }
@@ -158,7 +160,7 @@ fn record_replacements(
     removals: &mut Vec<AlbumRemoval>,
 ) {
     for old in &outcome.replaced {
-        // An image that is also added under another name was renamed, not edited.
+        // If this edit also adds the old image, its original still exists under another name. It stays in the album.
         if changes.add_images.contains(&old.image) {
             continue;
         }
@@ -182,7 +184,7 @@ async fn was_sealed_from(sharer: &Sharer<'_>, entry: &CatalogEntry, source: &Ima
     }
     // If the folder was moved, the recorded path is gone, but the sealed file is still next to the original.
     let moved_path = sealed_path.file_name().map(|name| source_path.with_file_name(name));
-    !sealed_path.exists() && is_sealed_at(sharer, entry, moved_path.as_deref()).await
+    !sealed_path.exists() && file_holds_image(sharer, entry, moved_path.as_deref()).await
 }
 
 fn canonical_parent(path: &Path) -> Option<PathBuf> {
@@ -191,7 +193,7 @@ fn canonical_parent(path: &Path) -> Option<PathBuf> {
 }
 
 /// Whether the file at `path` holds the sealed image of `entry`.
-async fn is_sealed_at(sharer: &Sharer<'_>, entry: &CatalogEntry, path: Option<&Path>) -> bool {
+async fn file_holds_image(sharer: &Sharer<'_>, entry: &CatalogEntry, path: Option<&Path>) -> bool {
     let Some(path) = path else { return false };
     sharer.read_sealed(path).await.is_some_and(|file| file.image == entry.image)
 }

@@ -38,7 +38,7 @@ impl UserSession {
         let request = &ShareRequest { limits: limits.clone(), ..ShareRequest::default() };
         let sharer = Sharer::new(self, request, &|_event| ());
         let mut context = AlbumContext::load(&sharer, self.identity.find_album(name)?).await?;
-        if let Some(error) = context.damage.take() {
+        if let Some(error) = context.local_read_error.take() {
             return Err(error.into());
         }
         let plan = plan(&context.record, &context.current, &Changes::default());
@@ -51,7 +51,8 @@ impl UserSession {
 }
 
 impl AlbumContext<'_> {
-    /// Describes the differences of these kinds, and those of whole links. `plan` must be that of an empty edit.
+    /// Describes the per-image differences that are in `kinds`, and every difference that concerns a whole link. `plan`
+    /// must come from an edit that changes nothing.
     pub fn describe_differences(&self, plan: &Plan, kinds: &[Difference]) -> Vec<String> {
         let mut lines = Vec::new();
         for id in &plan.close_links {
@@ -73,7 +74,7 @@ impl AlbumContext<'_> {
         }
         for update in &plan.update_links {
             if let Some(id) = update.id
-                && let Some(until) = update.until
+                && let Some(until) = update.new_expiry
             {
                 lines.push(format!("{} should expire on {}", self.link_name(id), format_local(until.0)));
             }
@@ -120,9 +121,9 @@ impl AlbumContext<'_> {
             names.push(self.image_name(original).replace(char::is_control, "?"));
         }
         names.sort();
-        let others = images.len() - names.len();
-        if others > 0 {
-            names.push(pluralize(others as u64, "other image", "other images"));
+        let unnamed_count = images.len() - names.len();
+        if unnamed_count > 0 {
+            names.push(pluralize(unnamed_count as u64, "other image", "other images"));
         }
         format_list(names)
     }
@@ -144,8 +145,8 @@ fn share_again_hint(holder: &Holder, images: &BTreeSet<ImageId>) -> String {
                 .take(MAX_NAMED_IMAGES)
                 .map(|image| format!("{:.ID_PREFIX_LEN$} ", image.to_string()))
                 .collect();
-            let rest = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
-            format!("run `client grant {prefixes}{} --views N`{rest}", quote(name))
+            let remark_on_others = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
+            format!("run `client grant {prefixes}{} --views N`{remark_on_others}", quote(name))
         }
         Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
     }

@@ -97,7 +97,7 @@ impl UserSession {
         let context = AlbumContext::load(&sharer, stored).await?;
         // A damaged local record must not prevent revoking access. `run` reports the damage after the removals.
         if !edit.has_removals()
-            && let Some(error) = context.damage
+            && let Some(error) = context.local_read_error
         {
             return Err(error.into());
         }
@@ -130,9 +130,9 @@ impl UserSession {
 #[derive(Default)]
 struct Removals {
     changes: Changes,
-    /// What to report once they are complete.
+    /// What to report once the removals are complete.
     reports: Vec<AlbumRemoval>,
-    /// Whether any of them is still in the album.
+    /// Whether any selector matches something in the album, as opposed to something that was removed earlier.
     any_still_in_album: bool,
 }
 
@@ -163,6 +163,7 @@ impl AlbumContext<'_> {
                 continue;
             }
 
+            // If the selector is the path of an original, its contents can identify the image.
             let is_file = Path::new(selector).is_file();
             let contents = if is_file { ImageSource::file(selector).read(&edit.limits).await.ok() } else { None };
             let hash = contents.map(|contents| OriginalImageHash::from_bytes(&contents));
@@ -193,7 +194,8 @@ impl AlbumContext<'_> {
         select_image(selector, hash, &candidates)
     }
 
-    /// Finds the first removed image that matches `selector`. Each is tested alone, so several matches are allowed.
+    /// Finds the first removed image that matches `selector`. `select_image` fails if several candidates match,
+    /// so it gets one candidate at a time.
     fn select_former_image(&self, selector: &str, hash: Option<&OriginalImageHash>) -> Option<ImageId> {
         for former in &self.record.state.former_images {
             let entry = self.entry_or_placeholder(*former);
@@ -228,8 +230,8 @@ impl AlbumContext<'_> {
         for recipient in &edit.links {
             // Drafting a link validates the request and yields what the cluster supports. The draft is discarded.
             let limits = self.sharer.draft_link(recipient).await?.editor.limits();
-            let mut remaining = self.links.iter().filter(|link| !removals.remove_links.contains(&link.id));
-            let Some(link) = remaining.find(|link| has_name(link, &fold_name(&recipient.name))) else { continue };
+            let mut remaining_links = self.links.iter().filter(|link| !removals.remove_links.contains(&link.id));
+            let Some(link) = remaining_links.find(|link| has_name(link, &fold_name(&recipient.name))) else { continue };
             let has_view_limit = self.record.state.links.get(&link.id).is_some_and(|state| state.views.is_some());
             let wants_view_limit = recipient.views.is_some();
             // Both checks test for the same cluster feature and differ only in their message, so one is enough.
@@ -265,7 +267,7 @@ impl AlbumContext<'_> {
         }
 
         // Access has been revoked, so a damaged local record may now fail the edit.
-        if let Some(error) = self.damage {
+        if let Some(error) = self.local_read_error {
             return Err(error.into());
         }
         if edit.delete {
@@ -298,11 +300,11 @@ impl AlbumContext<'_> {
         }
 
         // `encryption` is set only if this edit encrypted the image, instead of reusing an existing file.
-        let just_sealed = added.iter().filter(|(_, added)| added.shared.encryption.is_some());
-        let just_sealed: BTreeSet<ImageId> = just_sealed.map(|(image, _)| *image).collect();
+        let just_sealed: BTreeSet<ImageId> =
+            added.iter().filter(|(_, image)| image.report.encryption.is_some()).map(|(id, _)| *id).collect();
         self.users.extend(recipients.iter().map(|(user, _)| (user.name.clone(), user.clone())));
         self.observe(&changes, &just_sealed).await?;
-        if let Some(error) = self.damage.take() {
+        if let Some(error) = self.local_read_error.take() {
             return Err(error.into());
         }
 
@@ -312,7 +314,9 @@ impl AlbumContext<'_> {
         for removal in replaced {
             sharer.report_removal(removal);
         }
-        for reason in self.describe_revocations(&sharing_plan, |holder| is_affected(holder, &changes, &sharing_plan)) {
+        let revocations =
+            self.describe_revocations(&sharing_plan, |holder| is_affected(holder, &changes, &sharing_plan));
+        for reason in revocations {
             sharer.warn(ShareWarning::StillRevoked { reason });
         }
         AlbumDelivery { context: self, sharer, added, changes }.deliver(&sharing_plan).await
@@ -326,7 +330,7 @@ fn is_affected(holder: &Holder, changes: &Changes, plan: &Plan) -> bool {
     }
     match holder {
         Holder::User(name) => changes.set_recipients.contains_key(name),
-        Holder::Link(id) => plan.update_links.iter().any(|update| update.id == Some(*id) && update.is_named),
+        Holder::Link(id) => plan.update_links.iter().any(|update| update.id == Some(*id) && update.is_named_in_edit),
     }
 }
 

@@ -36,11 +36,11 @@ pub struct AlbumContext<'a> {
     /// The numbers of the offers whose stored image the cluster has lost.
     pub lost_offers: BTreeMap<Access, Vec<u64>>,
     pub current: CurrentRights,
-    /// The first local record that is unreadable. Until it is fixed, an edit only revokes access.
-    pub damage: Option<SecretsError>,
+    /// The error of the first unreadable local record. Until that record is fixed, an edit only revokes access.
+    pub local_read_error: Option<SecretsError>,
     /// Whether another album or the list of direct shares is unreadable. A removal normally preserves the access that
     /// they also grant, but cannot in this case.
-    pub has_unknown_shares: bool,
+    pub has_unreadable_shares: bool,
 }
 
 impl<'a> AlbumContext<'a> {
@@ -65,16 +65,15 @@ impl<'a> AlbumContext<'a> {
             links: Vec::new(),
             lost_offers: BTreeMap::new(),
             current: CurrentRights { now, other_albums, direct_shares, ..CurrentRights::default() },
-            has_unknown_shares: shares_error.is_some(),
-            damage: shares_error.or(catalog.error),
+            has_unreadable_shares: shares_error.is_some(),
+            local_read_error: shares_error.or(catalog.error),
         };
         let just_sealed = BTreeSet::new();
         context.observe(&Changes::default(), &just_sealed).await?;
         Ok(context)
     }
 
-    /// Returns the catalog entries of the album's images.
-    pub fn entries(&self) -> Vec<&CatalogEntry> {
+    pub fn album_catalog_entries(&self) -> Vec<&CatalogEntry> {
         self.record.album.pictures.iter().filter_map(|image| self.catalog.get(image)).collect()
     }
 
@@ -103,15 +102,15 @@ impl<'a> AlbumContext<'a> {
     pub async fn observe(&mut self, changes: &Changes, just_sealed: &BTreeSet<ImageId>) -> Result<(), ShareError> {
         let AlbumRecord { album, state } = &self.record;
         for name in album.readers.keys().chain(&state.former_recipients) {
-            if !self.users.contains_key(name) {
-                match self.sharer.session.get_user(name).await {
-                    Ok(user) => {
-                        self.users.insert(name.clone(), user);
-                    }
-                    Err(SharingError::NoSuchUser { .. }) => {}
-                    Err(error) => return Err(error.into()),
-                }
+            if self.users.contains_key(name) {
+                continue;
             }
+            let user = match self.sharer.session.get_user(name).await {
+                Ok(user) => user,
+                Err(SharingError::NoSuchUser { .. }) => continue,
+                Err(error) => return Err(error.into()),
+            };
+            self.users.insert(name.clone(), user);
         }
 
         self.current.permissions.clear();
@@ -121,8 +120,8 @@ impl<'a> AlbumContext<'a> {
         images.extend(&changes.add_images);
         // Removed images that have a note are observed too, because restoring a backup may have undone their
         // revocation.
-        let noted = self.load_notes(&images);
-        images.extend(noted);
+        let images_with_notes = self.load_notes(&images);
+        images.extend(images_with_notes);
         self.observe_images(images, changes, just_sealed).await?;
         self.observe_lost_images().await
     }
@@ -136,7 +135,8 @@ impl<'a> AlbumContext<'a> {
         }
         self.links.clear();
         self.current.links.clear();
-        for link in session.share_links().await? {
+        let all_links = session.share_links().await?;
+        for link in all_links {
             let DecryptedShareLink { id, number, .. } = link;
             let state = &self.record.state;
             let is_recorded = state.links.contains_key(&id) || state.former_links.contains(&id);
@@ -170,22 +170,22 @@ impl<'a> AlbumContext<'a> {
         let is_wanted =
             |image| images.contains(&image) || state.former_images.contains(&image) || copies.contains(&image);
         let notes = self.sharer.session.identity.permission_notes(is_wanted);
-        if self.damage.is_none() {
-            self.damage = notes.error;
+        if self.local_read_error.is_none() {
+            self.local_read_error = notes.error;
         }
 
-        let mut noted = BTreeSet::new();
+        let mut images_with_notes = BTreeSet::new();
         for (image, id, balance) in notes.readable {
             let holder = match self.users.iter().find(|(_, user)| user.id == id) {
                 Some((name, _)) => {
-                    noted.insert(image);
+                    images_with_notes.insert(image);
                     Holder::User(name.clone())
                 }
                 None => Holder::Link(id),
             };
             self.current.permissions.entry((holder, image)).or_default().noted = Some(balance);
         }
-        noted
+        images_with_notes
     }
 
     /// Reads the expiries and the users' permissions of the `wanted` images. An image counts as usable if it was just
@@ -204,19 +204,21 @@ impl<'a> AlbumContext<'a> {
         self.current.expiries.clear();
         let has_holders = !self.users.is_empty() || !self.links.is_empty() || !changes.set_links.is_empty();
         let is_needed_for_plan = has_holders || !changes.replace_images.is_empty();
-        if unlisted.is_empty() || !is_needed_for_plan {
+        let are_all_just_sealed = unlisted.is_empty();
+        if are_all_just_sealed || !is_needed_for_plan {
             return Ok(());
         }
 
-        let mut reports = Vec::new();
-        for report in session.cluster.images(session.signer(), new_request_id()).await? {
+        let listed = session.cluster.images(session.signer(), new_request_id()).await?;
+        let mut wanted_reports = Vec::new();
+        for report in listed {
             // Record the expiry of every image, because the plan also needs those of the links' copies.
             if let Some(expiry) = report.expires {
                 self.current.expiries.insert(report.image, expiry);
             }
             let is_wanted = unlisted.remove(&report.image);
             if is_wanted {
-                reports.push(report);
+                wanted_reports.push(report);
             }
         }
 
@@ -226,9 +228,9 @@ impl<'a> AlbumContext<'a> {
             unlisted.retain(|image| changes.replace_images.contains_key(image));
         }
         let unlisted_entries = unlisted.iter().filter_map(|image| self.catalog.get(image));
-        reports.extend(session.unopened_images(unlisted_entries, &self.sharer.request.limits).await?);
+        wanted_reports.extend(session.unopened_images(unlisted_entries, &self.sharer.request.limits).await?);
 
-        for report in reports {
+        for report in wanted_reports {
             self.current.usable_images.insert(report.image);
             if let Some(expiry) = report.expires {
                 self.current.expiries.insert(report.image, expiry);
@@ -251,23 +253,23 @@ impl<'a> AlbumContext<'a> {
         if self.record.album.readers.is_empty() && self.links.is_empty() {
             return Ok(());
         }
-        // Older nodes do not report lost images.
+        // Older nodes do not report lost images, so a failed request counts as an empty list.
         let shares = session.cluster.lost_shares(session.signer()).await.unwrap_or_default().shares;
-        let mut offers = BTreeSet::new();
+        let mut lost_offer_numbers = BTreeSet::new();
         for share in shares {
             if let Some(link) = self.links.iter().find(|link| link.number == share.number) {
                 self.current.lost.extend(share.images.iter().map(|copy| (Holder::Link(link.id), *copy)));
             } else if !share.is_link {
-                offers.insert(share.number);
+                lost_offer_numbers.insert(share.number);
             }
         }
-        if offers.is_empty() {
+        if lost_offer_numbers.is_empty() {
             return Ok(());
         }
 
         // The inbox has the recipient of each lost offer.
         let inbox = session.cluster.list_inbox(session.signer()).await?;
-        for item in inbox.into_iter().filter(|item| offers.contains(&item.number)) {
+        for item in inbox.into_iter().filter(|item| lost_offer_numbers.contains(&item.number)) {
             let Some(recipient) = item.to else { continue };
             self.current.lost.insert((Holder::User(recipient.name.clone()), item.image));
             self.lost_offers.entry((recipient.name, item.image)).or_default().push(item.number);
@@ -279,7 +281,7 @@ impl<'a> AlbumContext<'a> {
     /// and the same hash of the original. An image whose hash is unknown matches by its stem alone.
     async fn match_copies(&self, link: &DecryptedShareLink) -> Result<BTreeMap<ImageId, ImageId>, ShareError> {
         let mut unmatched: BTreeMap<_, Vec<ImageId>> = BTreeMap::new();
-        for entry in self.entries() {
+        for entry in self.album_catalog_entries() {
             let original = match &entry.original {
                 Some(original) => Some(original.clone()),
                 None => self.hash_original(entry).await?,

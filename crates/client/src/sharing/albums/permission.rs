@@ -100,7 +100,7 @@ impl Permission {
         }
 
         // Give back the grants that the ledger lacks, but never more views than were left when the note was written.
-        // `is_behind` guarantees that the subtraction does not underflow.
+        // The ledger is behind the note here, so `actual.granted` is at most `noted.granted`.
         let missing_views = noted.granted - actual.granted;
         let left_after_repair = actual.left.saturating_add(missing_views);
         let left = left_after_repair.min(noted.left);

@@ -11,7 +11,7 @@
 //! - An [`Allowance`] is a number of remaining views, or `Revoked`, which compares as less than any number.
 //! - A *replacement* is a new version of an image, e.g. after the owner edited the photo.
 //!
-//! The executor saves [`Plan::notes`] and [`Plan::album`] before it does anything else, so every later plan includes
+//! The executor saves [`Plan::notes`] and [`Plan::record`] before it does anything else, so every later plan includes
 //! what an interruption, a failure or a restore left undone. `plan/tests/rules.rs` checks these rules:
 //!
 //! 1. An album's link opens only images that are in the album.
@@ -56,7 +56,7 @@ pub struct Changes {
 
 impl Changes {
     /// Returns the old images that `image` replaces.
-    fn replaced_by(&self, image: ImageId) -> impl Iterator<Item = ImageId> {
+    fn old_versions_of(&self, image: ImageId) -> impl Iterator<Item = ImageId> {
         self.replace_images.iter().filter(move |(_, new)| **new == image).map(|(old, _)| *old)
     }
 }
@@ -101,7 +101,7 @@ impl CurrentRights {
 
     /// Returns the allowance that a recipient carries over from an old image to its replacement. An unusable image is
     /// treated like an expired one, because it may have expired permanently.
-    fn inheritance(&self, old: &Access) -> Option<Allowance> {
+    fn inherited_allowance(&self, old: &Access) -> Option<Allowance> {
         let (_, image) = old;
         let can_be_opened = self.usable_images.contains(image) && !self.has_expired(*image);
         if can_be_opened { self.intended(old) } else { Some(Allowance::Revoked) }
@@ -161,12 +161,12 @@ pub struct Plan {
     /// The new list of direct shares.
     pub direct_shares: BTreeSet<Access>,
     /// The album after the edit.
-    pub album: AlbumRecord,
+    pub record: AlbumRecord,
     pub close_links: Vec<UserId>,
     /// Revokes or lowers views.
     pub restrict: Vec<(PermissionKey, Allowance)>,
     pub withdraw_offers: BTreeSet<Access>,
-    /// Links that list stale copies.
+    /// The links whose image lists still have images that the album no longer shares through them.
     pub prune_links: Vec<UserId>,
     /// Raises the remaining views.
     pub grant: Vec<(PermissionKey, u64)>,
@@ -175,7 +175,7 @@ pub struct Plan {
     pub update_links: Vec<LinkUpdate>,
 
     /// The number of images whose views each recipient keeps because of a direct share.
-    pub kept: BTreeMap<String, usize>,
+    pub retained_direct_shares: BTreeMap<String, usize>,
     pub differences: BTreeMap<(Difference, Holder), BTreeSet<ImageId>>,
     /// The images whose new link copies last longer than those that they replace, and the former expiries.
     pub dropped_expiries: BTreeMap<ImageId, UnixMillis>,
@@ -185,7 +185,7 @@ pub struct Plan {
 
 /// Returns the work that applies `changes` to `album` and makes the cluster match the result.
 pub fn plan(album: &AlbumRecord, current: &CurrentRights, changes: &Changes) -> Plan {
-    let mut plan = Plan { album: album.clone(), ..Plan::default() };
+    let mut plan = Plan { record: album.clone(), ..Plan::default() };
     plan.change_images_and_recipients(changes);
     plan.inherit_expiries(current, changes);
     plan.track_direct_shares(album, current);
@@ -205,9 +205,13 @@ impl Plan {
         self.differences.entry((difference, holder.clone())).or_default().insert(*image);
     }
 
+    fn count_retained_direct_share(&mut self, recipient: String) {
+        *self.retained_direct_shares.entry(recipient).or_default() += 1;
+    }
+
     /// Adds the edit's images and recipients to the album, and marks those that it removes or replaces.
     fn change_images_and_recipients(&mut self, changes: &Changes) {
-        let AlbumRecord { album, state } = &mut self.album;
+        let AlbumRecord { album, state } = &mut self.record;
         for image in &changes.add_images {
             let was_removed = state.removed_images.remove(image);
             let is_new = album.pictures.insert(*image);
@@ -225,7 +229,7 @@ impl Plan {
     /// Gives each replacement the earliest expiry of the images that it replaces, if that shortens its life.
     fn inherit_expiries(&mut self, current: &CurrentRights, changes: &Changes) {
         for new in changes.replace_images.values() {
-            let old_expiries = changes.replaced_by(*new).filter_map(|old| current.expiries.get(&old));
+            let old_expiries = changes.old_versions_of(*new).filter_map(|old| current.expiries.get(&old));
             let Some(inherited) = old_expiries.min() else { continue };
             if current.expiries.get(new).is_none_or(|own| inherited < own) {
                 self.expiries.insert(*new, *inherited);
@@ -238,12 +242,12 @@ impl Plan {
     fn track_direct_shares(&mut self, before: &AlbumRecord, current: &CurrentRights) {
         // Keep the direct shares that concern only other albums.
         for access in &current.direct_shares {
-            if !self.album.covers(access) && current.is_covered_by_other_album(access) {
+            if !self.record.covers(access) && current.is_covered_by_other_album(access) {
                 self.direct_shares.insert(access.clone());
             }
         }
 
-        for access in all_access(&self.album) {
+        for access in recipient_image_pairs(&self.record) {
             let permission = current.permission(&user_key(&access));
             let intended_views = permission.intended().map_or(0, Allowance::views);
             if permission.left() == 0 || intended_views == 0 {
@@ -260,14 +264,14 @@ impl Plan {
     /// Plans the removals, and repeats earlier ones that a restore has undone.
     fn plan_revocations(&mut self, current: &CurrentRights) {
         let mut restrictions = self.undone_restrictions(current);
-        for access in all_access(&self.album) {
-            if self.album.shares(&access) || current.is_shared_by_other_album(&access) {
+        for access in recipient_image_pairs(&self.record) {
+            if self.record.shares(&access) || current.is_shared_by_other_album(&access) {
                 continue;
             }
             // The album is removing this access. Only a direct share can keep it from being revoked.
             if self.direct_shares.contains(&access) {
                 let (name, _) = access;
-                *self.kept.entry(name).or_default() += 1;
+                self.count_retained_direct_share(name);
             } else {
                 restrictions.insert(access, Allowance::Revoked);
             }
@@ -293,7 +297,7 @@ impl Plan {
             let Holder::User(name) = holder else { continue };
             let Some(intended) = permission.intended() else { continue };
             let access = (name.clone(), *image);
-            if !self.album.shares(&access) && ledger_exceeds(permission, intended) {
+            if !self.record.shares(&access) && ledger_exceeds(permission, intended) {
                 restrictions.insert(access, intended);
             }
         }
@@ -301,9 +305,9 @@ impl Plan {
     }
 
     fn plan_deliveries(&mut self, before: &AlbumRecord, current: &CurrentRights, changes: &Changes) {
-        self.album.state.pending_offers.clear();
-        for access in all_access(&self.album) {
-            if self.album.shares(&access) {
+        self.record.state.pending_offers.clear();
+        for access in recipient_image_pairs(&self.record) {
+            if self.record.shares(&access) {
                 self.plan_delivery(access, before, current, changes);
             }
         }
@@ -326,8 +330,9 @@ impl Plan {
         } else {
             self.plan_existing_access(&access, current, changes)
         };
-        // A later plan gives an unknown permission the quota by default, so that case needs no note.
-        let is_default = permission.intended().is_none() && target == quota_of(&self.album, name);
+        // If neither the ledger nor a note has the permission, a later plan assumes the quota. In that case, a note of
+        // the quota would add nothing.
+        let is_default = permission.intended().is_none() && target == quota_of(&self.record, name);
         if !is_default {
             self.plan_note(&key, &permission, target);
         }
@@ -366,10 +371,10 @@ impl Plan {
             let difference = if is_lost { Difference::Lost } else { Difference::Missing };
             self.add_difference(difference, &key);
             self.offer.entry(*image).or_default().push(name.clone());
-            self.album.state.pending_offers.insert(access);
+            self.record.state.pending_offers.insert(access);
         } else if is_new || was_pending {
             // An offer without views waits until the owner grants some.
-            self.album.state.pending_offers.insert(access);
+            self.record.state.pending_offers.insert(access);
         }
     }
 
@@ -383,16 +388,16 @@ impl Plan {
     ) -> Allowance {
         let (name, image) = access;
         let replaced: Vec<Access> =
-            changes.replaced_by(*image).map(|old| (name.clone(), old)).filter(|old| before.shares(old)).collect();
+            changes.old_versions_of(*image).map(|old| (name.clone(), old)).filter(|old| before.shares(old)).collect();
         let is_replacement = !replaced.is_empty();
-        let inherited = replaced.iter().filter_map(|old| current.inheritance(old)).min();
+        let inherited = replaced.iter().filter_map(|old| current.inherited_allowance(old)).min();
 
         // A quota that the edit sets overrides inherited views, but not an inherited revocation.
         let sets_quota = changes.set_recipients.contains_key(name);
         let from_album = match inherited {
             Some(Allowance::Revoked) => Allowance::Revoked,
             Some(views) if !sets_quota => views,
-            Some(_) | None => quota_of(&self.album, name),
+            Some(_) | None => quota_of(&self.record, name),
         };
         // The recipient keeps any higher allowance from elsewhere (rule 6). Adding an image undoes a revocation, but
         // merely replacing one does not (rule 5).
@@ -404,25 +409,28 @@ impl Plan {
     }
 
     /// Returns the allowance that a recipient should have for an image that the album already shares with them. If a
-    /// direct share keeps the views above a new quota, counts the image in [`Plan::kept`].
+    /// direct share keeps the views above a new quota, counts that share for the report to the owner.
     fn plan_existing_access(&mut self, access: &Access, current: &CurrentRights, changes: &Changes) -> Allowance {
         let (name, _) = access;
-        let quota = quota_of(&self.album, name);
+        let quota = quota_of(&self.record, name);
         let intended = current.intended(access).unwrap_or(quota);
         let sets_quota = changes.set_recipients.contains_key(name);
         if !sets_quota || intended == Allowance::Revoked {
             return intended;
         }
         if intended > quota && self.direct_shares.contains(access) {
-            *self.kept.entry(name.clone()).or_default() += 1;
+            self.count_retained_direct_share(name.clone());
             return intended;
         }
 
-        // The new quota must not take away remaining views that another album grants.
+        // The new quota must not take away remaining views that another album grants. Of the remaining views, each
+        // other album accounts for at most its own quota.
         let mut target = quota;
         for other in current.other_albums.iter().filter(|other| other.shares(access)) {
             let left_from_other = quota_of(other, name).min(intended);
-            target = target.max(left_from_other);
+            if left_from_other > target {
+                target = left_from_other;
+            }
         }
         target
     }
@@ -475,14 +483,14 @@ fn ledger_exceeds(permission: &Permission, allowance: Allowance) -> bool {
 }
 
 /// Returns every combination of the album's recipients and images.
-fn all_access(record: &AlbumRecord) -> Vec<Access> {
-    let mut combinations = Vec::new();
+fn recipient_image_pairs(record: &AlbumRecord) -> Vec<Access> {
+    let mut pairs = Vec::new();
     for recipient in record.album.readers.keys() {
         for image in &record.album.pictures {
-            combinations.push((recipient.clone(), *image));
+            pairs.push((recipient.clone(), *image));
         }
     }
-    combinations
+    pairs
 }
 
 #[cfg(test)]

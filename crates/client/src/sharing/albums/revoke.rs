@@ -21,8 +21,8 @@ use crate::sharing::{ShareError, ShareWarning};
 impl AlbumContext<'_> {
     /// Saves the plan, and revokes and lowers what it lists.
     pub async fn restrict(&mut self, plan: &Plan) -> Result<(), ShareError> {
-        if self.has_unknown_shares {
-            self.warn_about_unknown_shares(plan);
+        if self.has_unreadable_shares {
+            self.warn_about_unreadable_shares(plan);
         }
 
         // Every step runs before the first error is returned. For example, access is revoked even if the disk is too
@@ -45,7 +45,7 @@ impl AlbumContext<'_> {
         if had_removals {
             self.sharer.session.identity.save_album_record(&self.record)?;
         }
-        for (user, image_count) in &plan.kept {
+        for (user, image_count) in &plan.retained_direct_shares {
             self.sharer.warn(ShareWarning::DirectShareKept { user: user.clone(), images: *image_count });
         }
         Ok(())
@@ -55,27 +55,28 @@ impl AlbumContext<'_> {
     /// the saved album does not record which image replaces which.
     pub async fn inherit_expiries(&self, plan: &Plan, just_sealed: &BTreeSet<ImageId>) -> Result<(), ShareError> {
         let sharer = self.sharer;
+        // New link copies never inherit an expiry. The plan lists those cases, and the loop adds the others.
         let mut not_inherited = plan.dropped_expiries.clone();
-        for (image, at) in &plan.expiries {
+        for (image, expiry) in &plan.expiries {
             // An image that existed before may also be shared outside this album, so its expiry must not change.
             if !just_sealed.contains(image) {
-                not_inherited.insert(*image, *at);
+                not_inherited.insert(*image, *expiry);
                 continue;
             }
-            let action = ImageRightsAction::Expire { at: Some(*at) };
+            let action = ImageRightsAction::Expire { at: Some(*expiry) };
             sharer.session.act_by_id(*image, action, new_request_id(), &sharer.request.limits).await?;
-            if *at <= self.current.now {
+            if *expiry <= self.current.now {
                 sharer.warn(ShareWarning::Expired { image: self.image_name(*image) });
             }
         }
-        for (image, at) in not_inherited {
-            sharer.warn(ShareWarning::ExpiryNotInherited { image: self.image_names(&[image].into()), at });
+        for (image, expiry) in not_inherited {
+            sharer.warn(ShareWarning::ExpiryNotInherited { image: self.image_names(&[image].into()), at: expiry });
         }
         Ok(())
     }
 
     /// Warns that the plan may also revoke views from other albums or direct shares, whose records are unreadable.
-    fn warn_about_unknown_shares(&self, plan: &Plan) {
+    fn warn_about_unreadable_shares(&self, plan: &Plan) {
         for ((difference, holder), images) in &plan.differences {
             if *difference == Difference::Excess
                 && let Holder::User(user) = holder
@@ -88,10 +89,10 @@ impl AlbumContext<'_> {
 
     fn save_plan(&mut self, plan: &Plan) -> Result<(), ShareError> {
         let identity = &self.sharer.session.identity;
-        self.record = plan.album.clone();
+        self.record = plan.record.clone();
         // If a local record is unreadable, the plan's notes and direct shares are based on incomplete data. They must
         // not overwrite the stored ones.
-        if self.damage.is_none() {
+        if self.local_read_error.is_none() {
             for ((holder, image), balance) in &plan.notes {
                 if let Some(id) = self.holder_id(holder) {
                     identity.note_permission(*image, id, *balance)?;
@@ -128,7 +129,7 @@ impl AlbumContext<'_> {
 
         // Hide the catalog entry of a copy that has left its link, so that no command can grant views of that copy.
         if self.has_left_link(holder, *image) && self.catalog.contains_key(image) {
-            session.identity.retire_record(*image)?;
+            session.identity.retire_catalog_entry(*image)?;
         }
         Ok(())
     }
@@ -152,10 +153,11 @@ impl AlbumContext<'_> {
             let is_active = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
             is_offer && is_active && plan.withdraw_offers.contains(&(recipient.name.clone(), item.image))
         });
-        let results = self.sharer.for_each(&offers, async |offer| {
+        let close_offers = self.sharer.for_each(&offers, async |offer| {
             session.send_inbox_request(&InboxRequest::Close { number: offer.number }).await?;
             Ok(())
         });
-        results.await?.into_iter().collect()
+        let results = close_offers.await?;
+        results.into_iter().collect()
     }
 }

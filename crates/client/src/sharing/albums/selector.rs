@@ -25,13 +25,13 @@ const RULES: [fn(&Query<'_>, &CatalogEntry) -> bool; 7] = [
     |query, entry| query.matches_id_prefix(entry),
 ];
 
-/// Returns the image that `selector` identifies. `contents` is the hash of the file at that path, if there is one.
+/// Returns the image that `selector` identifies. `content_hash` is the hash of the file at that path, if there is one.
 ///
 /// # Errors
 /// Returns [`ShareError::AmbiguousImage`] if the most specific rule that matches anything matches several images.
 pub fn select_image(
     selector: &str,
-    contents: Option<&OriginalImageHash>,
+    content_hash: Option<&OriginalImageHash>,
     images: &[&CatalogEntry],
 ) -> Result<Option<ImageId>, ShareError> {
     let path = Path::new(selector);
@@ -41,7 +41,7 @@ pub fn select_image(
         file_name: path.file_name().map(|name| normalize_name(&name.to_string_lossy())),
         file: canonical(path),
         directory: path.parent().and_then(canonical),
-        contents,
+        content_hash,
     };
     for rule in RULES {
         let matches: Vec<&CatalogEntry> = images.iter().copied().filter(|entry| rule(&query, entry)).collect();
@@ -66,7 +66,7 @@ struct Query<'a> {
     file: Option<PathBuf>,
     /// The canonical path of the parent directory, if the selector names one that exists.
     directory: Option<PathBuf>,
-    contents: Option<&'a OriginalImageHash>,
+    content_hash: Option<&'a OriginalImageHash>,
 }
 
 impl Query<'_> {
@@ -91,7 +91,7 @@ impl Query<'_> {
     }
 
     fn matches_contents(&self, entry: &CatalogEntry) -> bool {
-        self.contents.is_some() && entry.original.as_ref() == self.contents
+        self.content_hash.is_some() && entry.original.as_ref() == self.content_hash
     }
 
     fn matches_id_prefix(&self, entry: &CatalogEntry) -> bool {

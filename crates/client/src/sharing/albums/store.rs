@@ -96,7 +96,7 @@ impl UserIdentity {
         self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &tombstone_file_name(name))
     }
 
-    /// Durably saves an album.
+    /// Durably saves an album, and preserves the bookkeeping that its file already has.
     pub fn save_album(&self, album: &Album) -> Result<(), SecretsError> {
         let state = self.read_album_record(&album_file_name(&album.name))?.unwrap_or_default().state;
         self.save_album_record(&AlbumRecord { album: album.clone(), state })
@@ -108,7 +108,8 @@ impl UserIdentity {
 
     pub(super) fn direct_shares(&self) -> Result<BTreeSet<Access>, SecretsError> {
         let path = self.directory.path(ALBUMS_DIRECTORY).join(DIRECT_SHARES_FILE);
-        Ok(read_record(&path, "list of direct shares", |json| serde_json::from_str(json).ok())?.unwrap_or_default())
+        let shares = read_record(&path, "list of direct shares", |json| serde_json::from_str(json).ok())?;
+        Ok(shares.unwrap_or_default())
     }
 
     pub(super) fn save_direct_shares(&self, shares: &BTreeSet<Access>) -> Result<(), SecretsError> {

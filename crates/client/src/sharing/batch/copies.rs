@@ -66,11 +66,11 @@ impl Scan {
         grantee: &str,
         change: PermissionChange,
     ) -> Result<UserId, BatchError> {
-        let user = match change {
+        let user_lookup = match change {
             PermissionChange::SetsViews => owner.resolve_recipient(grantee).await,
             PermissionChange::Revokes => owner.resolve_user(grantee).await,
         };
-        let user_error = match user {
+        let user_error = match user_lookup {
             Ok(user) => {
                 self.narrow_to_user(owner, user, change).await?;
                 return Ok(user);
@@ -108,20 +108,20 @@ impl Scan {
 
         // A copy that is an input itself is selected in any case.
         let mut selected: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
-        // So is the only copy of an original that must select one. All other copies are doubtful: they are selected
-        // only if their permissions in the cluster concern the grantee.
-        let mut doubtful = BTreeSet::new();
+        // If the user expects an original to match and it has only one copy, that copy is selected too. Any other copy
+        // is selected only if its permissions in the cluster concern the grantee.
+        let mut undecided = BTreeSet::new();
         for entry in &self.entries {
             match copies_of(entry) {
-                [only] if must_select_copy(entry, change) => {
+                [only] if is_match_expected(entry, change) => {
                     selected.insert(*only);
                 }
-                candidates => doubtful.extend(candidates),
+                candidates => undecided.extend(candidates),
             }
         }
-        let doubtful: Vec<ImageId> = doubtful.difference(&selected).copied().collect();
-        let mut states = self.query_copies(owner, &doubtful).await;
-        for image in doubtful {
+        let copies_to_query: Vec<ImageId> = undecided.difference(&selected).copied().collect();
+        let mut states = self.query_copies(owner, &copies_to_query).await;
+        for image in copies_to_query {
             let state = states.remove(&image);
             if change_applies(user, change, state)? {
                 selected.insert(image);
@@ -133,12 +133,12 @@ impl Scan {
         Ok(())
     }
 
-    /// Fails each original that must select a copy, if it has several and none of them is selected.
+    /// Fails each original that the user expects to match, if it has several copies and none is selected.
     fn fail_ambiguous_originals(&mut self, selected: &BTreeSet<ImageId>, change: PermissionChange) {
         for entry in &mut self.entries {
             let candidates = copies_of(entry);
             let has_selection = candidates.iter().any(|image| selected.contains(image));
-            if must_select_copy(entry, change) && candidates.len() > 1 && !has_selection {
+            if is_match_expected(entry, change) && candidates.len() > 1 && !has_selection {
                 let copies = candidates.iter().map(|image| describe_copy(*image, &self.catalog)).collect();
                 entry.kind = EntryKind::Failed(BatchError::AmbiguousOriginal { path: entry.path.clone(), copies });
             }
@@ -165,7 +165,7 @@ impl Scan {
         let Some(file) = SealedImageFile::from_catalog_entry(record, self.options.limits.clone()) else {
             return CopyState::InvalidRecord;
         };
-        // Asking for the audit entries after the highest number omits the audit chain.
+        // The response includes the audit log from a given entry on. Starting past its end leaves the log out.
         let query = file.rights_query(u64::MAX);
         match owner.cluster.query_rights(owner.signer(), new_request_id(), &query).await {
             Ok(info) => CopyState::Open(info.owned.map(|owned| owned.rights).unwrap_or_default()),
@@ -194,14 +194,14 @@ impl Scan {
         let link = links.pop().ok_or_else(|| BatchError::NotInLink { name: name.to_owned() })?;
 
         // A sealed input that is not in the link is reported as skipped. If its original is an input too, the original
-        // selects the link's copy, so the sealed input counts as represented instead.
-        let with_original: BTreeSet<ImageId> = self.entries.iter().flat_map(copies_of).copied().collect();
+        // selects the link's copy, so nothing was left out. `Represented` ignores the sealed input without a report.
+        let copies_of_input_originals: BTreeSet<ImageId> = self.entries.iter().flat_map(copies_of).copied().collect();
         for entry in &mut self.entries {
             let Some(image) = sealed_input(entry) else { continue };
             if link.rights.contains_key(&image) {
                 continue;
             }
-            entry.kind = if with_original.contains(&image) {
+            entry.kind = if copies_of_input_originals.contains(&image) {
                 EntryKind::Represented
             } else {
                 EntryKind::Skipped(SkipReason::NotInLink)
@@ -244,7 +244,7 @@ impl Scan {
 
 /// Whether the user expects the command to apply to some copy of this original. That is always so, except for a
 /// revocation on a folder, which may also hold photos that were sealed only for other users.
-fn must_select_copy(entry: &Entry, change: PermissionChange) -> bool {
+fn is_match_expected(entry: &Entry, change: PermissionChange) -> bool {
     entry.folder.is_none() || change == PermissionChange::SetsViews
 }
 

@@ -25,7 +25,7 @@ pub struct BatchInputs {
     arguments: Vec<PathBuf>,
     has_folder: bool,
     /// The arguments that stay the same when the command is repeated. See [`may_be_earlier_output`].
-    stable_arguments: Vec<PathBuf>,
+    fingerprint_arguments: Vec<PathBuf>,
     /// Supplies the options, headers and catalog. Its `entries` are empty, because planning has consumed them.
     scan: Scan,
 }
@@ -44,13 +44,13 @@ impl BatchInputs {
     pub fn plan(mut scan: Scan) -> (BatchInputs, Vec<FailedInput>) {
         let entries = std::mem::take(&mut scan.entries);
         let mut arguments = Vec::new();
-        let mut stable_arguments = Vec::new();
+        let mut fingerprint_arguments = Vec::new();
         let mut has_folder = false;
         // An entry that was not found in a folder is an argument.
         for argument in entries.iter().filter(|entry| entry.folder.is_none()) {
             arguments.push(argument.path.clone());
             if !may_be_earlier_output(&argument.kind, scan.options.wanted) {
-                stable_arguments.push(argument.path.clone());
+                fingerprint_arguments.push(argument.path.clone());
             }
             if matches!(argument.kind, EntryKind::Folder) {
                 has_folder = true;
@@ -62,7 +62,7 @@ impl BatchInputs {
             explain_not_sealed(input, &scan.options.limits);
         }
         let failed_paths = failed.iter().map(|input| input.path.clone()).collect();
-        (BatchInputs { images, skipped, failed_paths, arguments, has_folder, stable_arguments, scan }, failed)
+        (BatchInputs { images, skipped, failed_paths, arguments, has_folder, fingerprint_arguments, scan }, failed)
     }
 
     /// Whether the user named one image, rather than a folder or a list.
@@ -108,8 +108,9 @@ impl BatchInputs {
             };
             match result {
                 Ok(value) => {
+                    let damaged_files = &files[..index];
                     let warning = |bad: &PathBuf| format!("{} is damaged; used {}", bad.display(), path.display());
-                    let warnings = files[..index].iter().map(warning).collect();
+                    let warnings = damaged_files.iter().map(warning).collect();
                     // The image's label names its first file, so a fallback file is named by its own path.
                     let input = if index == 0 { image.label() } else { path.display().to_string() };
                     return Ok(FromFile { value, input, warnings });
@@ -161,7 +162,7 @@ impl BatchInputs {
     /// Returns a text that identifies the inputs. A repeated command gets the same text, and uses it to find the
     /// results of its earlier run.
     pub(super) fn fingerprint(&self) -> String {
-        let arguments: BTreeSet<PathBuf> = self.stable_arguments.iter().map(|path| canonical(path)).collect();
+        let arguments: BTreeSet<PathBuf> = self.fingerprint_arguments.iter().map(|path| canonical(path)).collect();
         format!("{arguments:?}, recursive: {}", self.scan.options.is_recursive)
     }
 
@@ -175,7 +176,7 @@ impl BatchInputs {
     }
 
     fn read(&self, image: &PlannedImage, path: &Path) -> Result<SealedImageFile, BatchError> {
-        if let Some(file) = self.scan.piped.get(path) {
+        if let Some(file) = self.scan.piped_files.get(path) {
             return Ok(file.clone());
         }
         let moved = || BatchError::Moved { location: path.display().to_string() };

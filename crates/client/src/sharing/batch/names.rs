@@ -20,23 +20,23 @@ pub enum Occupant<F> {
 
 pub struct NameAllocator<F> {
     overwrite: OverwritePolicy,
-    own_files: BTreeSet<F>,
+    protected_files: BTreeSet<F>,
     /// The last number given to each name, so that the next search for that name need not start at 1 again.
     last_numbers: BTreeMap<PathBuf, u32>,
 }
 
 impl<F: Ord> NameAllocator<F> {
     pub fn new(overwrite: OverwritePolicy) -> NameAllocator<F> {
-        NameAllocator { overwrite, own_files: BTreeSet::new(), last_numbers: BTreeMap::new() }
+        NameAllocator { overwrite, protected_files: BTreeSet::new(), last_numbers: BTreeMap::new() }
     }
 
     /// Adds an input or a result. Call this for each result before allocating the next name.
     pub fn protect(&mut self, file: F) {
-        self.own_files.insert(file);
+        self.protected_files.insert(file);
     }
 
     pub fn is_protected(&self, file: &F) -> bool {
-        self.own_files.contains(file)
+        self.protected_files.contains(file)
     }
 
     /// Returns `wanted` or its next numbered variant that may be written. `occupant` reports what is at a path.

@@ -15,9 +15,9 @@ pub struct BatchOutputs {
     /// Empty for the current directory.
     directory: PathBuf,
     /// The file or pipe that the user named for the only result.
-    named: Option<OutputDestination>,
+    explicit_destination: Option<OutputDestination>,
     overwrite: OverwritePolicy,
-    names: Mutex<NameAllocator<FileId>>,
+    allocator: Mutex<NameAllocator<FileId>>,
 }
 
 impl BatchOutputs {
@@ -27,18 +27,25 @@ impl BatchOutputs {
         overwrite: OverwritePolicy,
         inputs: impl IntoIterator<Item = &'a Path>,
     ) -> BatchOutputs {
-        let names = Mutex::new(NameAllocator::new(overwrite));
-        let outputs = BatchOutputs { directory: directory.to_owned(), named: None, overwrite, names };
+        let allocator = Mutex::new(NameAllocator::new(overwrite));
+        let outputs =
+            BatchOutputs { directory: directory.to_owned(), explicit_destination: None, overwrite, allocator };
         for input in inputs {
             outputs.protect(input);
         }
         outputs
     }
 
+    /// For the result of a single input, which the caller saves by its whole path. It does not replace `input`.
+    pub(crate) fn protecting_input(input: &Path, overwrite: OverwritePolicy) -> BatchOutputs {
+        let current_directory = Path::new("");
+        BatchOutputs::new(current_directory, overwrite, [input])
+    }
+
     /// Sends the only result to `path` instead.
     pub fn into_file(self, path: &Path) -> Result<BatchOutputs, OutputWriteError> {
-        let named = Some(self.check_named(path)?);
-        Ok(BatchOutputs { named, ..self })
+        let explicit_destination = Some(self.check_named(path)?);
+        Ok(BatchOutputs { explicit_destination, ..self })
     }
 
     pub fn directory(&self) -> &Path {
@@ -46,7 +53,7 @@ impl BatchOutputs {
     }
 
     pub fn named(&self) -> Option<&OutputDestination> {
-        self.named.as_ref()
+        self.explicit_destination.as_ref()
     }
 
     /// Saves a result as `name`, or under a numbered name.
@@ -60,25 +67,24 @@ impl BatchOutputs {
         name: &Path,
         write: impl FnOnce(&OutputDestination) -> Result<OutputDestination, E>,
     ) -> Result<OutputDestination, E> {
-        if let Some(named) = &self.named {
-            return write(named);
+        if let Some(explicit_destination) = &self.explicit_destination {
+            return write(explicit_destination);
         }
         // Hold the lock until the file is written and protected, so that no other result can get the same name.
-        let mut names = self.names.lock();
-        let path = names.allocate(&self.directory.join(name), occupant);
+        let mut allocator = self.allocator.lock();
+        let path = allocator.allocate(&self.directory.join(name), occupant);
         let written = write(&OutputDestination::for_default_name(path, self.overwrite))?;
         if let Some(written_path) = written.file()
             && let Occupant::File(file) = occupant(written_path)
         {
-            names.protect(file);
+            allocator.protect(file);
         }
         Ok(written)
     }
 
     /// Validates a path that the user named. Such a path never gets a numeric suffix, so a conflict is an error.
     pub(crate) fn check_named(&self, path: &Path) -> Result<OutputDestination, OutputWriteError> {
-        // This first check only tells a file from a pipe, so it passes `Replace` to accept an existing file.
-        let is_file = OutputDestination::check(path, OverwritePolicy::Replace)?.file().is_some();
+        let is_file = OutputDestination::is_file_path(path)?;
         if is_file && self.is_protected(path) {
             let source = io::Error::other("it is the input");
             return Err(OutputWriteError::Io { what: "overwrite", path: path.to_owned(), source, instead: "file" });
@@ -88,12 +94,12 @@ impl BatchOutputs {
 
     fn is_protected(&self, path: &Path) -> bool {
         let Occupant::File(file) = occupant(path) else { return false };
-        self.names.lock().is_protected(&file)
+        self.allocator.lock().is_protected(&file)
     }
 
     pub(crate) fn protect(&self, path: &Path) {
         if let Occupant::File(file) = occupant(path) {
-            self.names.lock().protect(file);
+            self.allocator.lock().protect(file);
         }
     }
 

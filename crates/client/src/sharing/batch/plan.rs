@@ -133,7 +133,7 @@ pub fn plan(entries: Vec<Entry>, wanted: Wanted) -> Plan {
     // A folder counts as empty until one of its entries is selected or fails.
     let mut empty_folders = BTreeMap::new();
     for (index, Entry { path, folder, kind }) in entries.into_iter().enumerate() {
-        let place = Place {
+        let context = EntryContext {
             is_argument: folder.is_none(),
             is_paired: paired.contains(&index),
             is_among_originals: folder.is_some_and(|folder| folders_with_originals.contains(&folder)),
@@ -141,13 +141,14 @@ pub fn plan(entries: Vec<Entry>, wanted: Wanted) -> Plan {
         if matches!(kind, EntryKind::Folder) {
             empty_folders.insert(index, path.clone());
         }
-        let decision = decide(kind, wanted, place);
+        let decision = decide(kind, wanted, context);
+        let is_selected_or_failed = !matches!(decision, Decision::Skip(_) | Decision::Ignore);
         if let Some(folder) = folder
-            && !matches!(decision, Decision::Skip(_) | Decision::Ignore)
+            && is_selected_or_failed
         {
             empty_folders.remove(&folder);
         }
-        builder.add(path, decision, place);
+        builder.add(path, decision, context);
     }
 
     let noun = match wanted {
@@ -172,7 +173,7 @@ impl PlannedImage {
 
 /// What matters about an entry besides its kind.
 #[derive(Clone, Copy)]
-struct Place {
+struct EntryContext {
     /// Whether the entry is an argument, rather than something found in a folder.
     is_argument: bool,
     /// Whether the entry is half of a pair. See [`find_pairs`].
@@ -183,13 +184,13 @@ struct Place {
 
 /// Identifies an image, whichever path leads to it: an original by its file number, and a sealed image by its ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Identity {
+enum ImageKey {
     Original(usize),
     Sealed(ImageId),
 }
 
 enum Decision {
-    SelectFile(Identity),
+    SelectFile(ImageKey),
     SelectId(ImageId),
     SelectCopies(Vec<ImageId>),
     Ignore,
@@ -197,21 +198,21 @@ enum Decision {
     Fail(BatchError),
 }
 
-fn decide(kind: EntryKind, wanted: Wanted, place: Place) -> Decision {
+fn decide(kind: EntryKind, wanted: Wanted, context: EntryContext) -> Decision {
     let wants_originals = wanted == Wanted::Originals;
-    let skips_sealed_files = wants_originals && place.is_among_originals;
+    let skips_sealed_files = wants_originals && context.is_among_originals;
     match kind {
         EntryKind::Original { file_number, copies, .. } => match wanted {
-            Wanted::Originals => Decision::SelectFile(Identity::Original(file_number)),
-            Wanted::Sealed => decide_unwanted_original(copies, place),
+            Wanted::Originals => Decision::SelectFile(ImageKey::Original(file_number)),
+            Wanted::Sealed => decide_original_when_sealed_wanted(copies, context),
         },
         EntryKind::Sealed { image, .. } => {
-            if wants_originals && place.is_paired {
+            if wants_originals && context.is_paired {
                 Decision::Ignore
             } else if skips_sealed_files {
                 Decision::Skip(SkipReason::Sealed)
             } else {
-                Decision::SelectFile(Identity::Sealed(image))
+                Decision::SelectFile(ImageKey::Sealed(image))
             }
         }
         EntryKind::Damaged(_) if skips_sealed_files => Decision::Skip(SkipReason::Sealed),
@@ -222,13 +223,13 @@ fn decide(kind: EntryKind, wanted: Wanted, place: Place) -> Decision {
     }
 }
 
-/// Decides what a command that wants sealed images does with an original. `copies` were sealed from that original.
-fn decide_unwanted_original(copies: Vec<ImageId>, place: Place) -> Decision {
+/// `copies` are the images that were sealed from the original.
+fn decide_original_when_sealed_wanted(copies: Vec<ImageId>, context: EntryContext) -> Decision {
     if !copies.is_empty() {
         Decision::SelectCopies(copies)
-    } else if place.is_paired {
+    } else if context.is_paired {
         Decision::Ignore
-    } else if place.is_argument {
+    } else if context.is_argument {
         Decision::Fail(ImageError::NotSealed.into())
     } else {
         Decision::Skip(SkipReason::NotSealed)
@@ -277,8 +278,11 @@ fn hashes_allow_pair(
         return true;
     }
     // The catalog does not know the sealed file, which may be another user's. A command that wants originals, such as
-    // `share`, treats that file as a separate image.
-    wanted == Wanted::Sealed
+    // `share`, treats that file as a separate image. For any other command, the names decide.
+    match wanted {
+        Wanted::Originals => false,
+        Wanted::Sealed => true,
+    }
 }
 
 /// Turns `a-2.png` into `a.png`.
@@ -308,9 +312,9 @@ enum Route {
 #[derive(Default)]
 struct PlanBuilder {
     /// The selected images, in the order in which they were first selected.
-    order: Vec<Identity>,
+    order: Vec<ImageKey>,
     /// All paths that lead to each selected image.
-    routes: BTreeMap<Identity, Vec<(Route, PathBuf)>>,
+    routes: BTreeMap<ImageKey, Vec<(Route, PathBuf)>>,
     skipped: Vec<SkippedFile>,
     failed: Vec<FailedInput>,
     failed_paths: BTreeSet<PathBuf>,
@@ -320,17 +324,17 @@ struct PlanBuilder {
 }
 
 impl PlanBuilder {
-    fn add(&mut self, path: PathBuf, decision: Decision, place: Place) {
+    fn add(&mut self, path: PathBuf, decision: Decision, context: EntryContext) {
         if !matches!(decision, Decision::Skip(_)) {
             self.handled_paths.insert(path.clone());
         }
         match decision {
-            Decision::SelectFile(identity) if place.is_paired => self.select(identity, Route::PairedFile, path),
-            Decision::SelectFile(identity) => self.select(identity, Route::File, path),
-            Decision::SelectId(image) => self.select(Identity::Sealed(image), Route::Id, path),
+            Decision::SelectFile(key) if context.is_paired => self.select(key, Route::PairedFile, path),
+            Decision::SelectFile(key) => self.select(key, Route::File, path),
+            Decision::SelectId(image) => self.select(ImageKey::Sealed(image), Route::Id, path),
             Decision::SelectCopies(copies) => {
                 for image in copies {
-                    self.select(Identity::Sealed(image), Route::Original, path.clone());
+                    self.select(ImageKey::Sealed(image), Route::Original, path.clone());
                 }
             }
             Decision::Ignore => {}
@@ -339,11 +343,11 @@ impl PlanBuilder {
         }
     }
 
-    fn select(&mut self, identity: Identity, route: Route, path: PathBuf) {
-        if !self.routes.contains_key(&identity) {
-            self.order.push(identity);
+    fn select(&mut self, key: ImageKey, route: Route, path: PathBuf) {
+        if !self.routes.contains_key(&key) {
+            self.order.push(key);
         }
-        self.routes.entry(identity).or_default().push((route, path));
+        self.routes.entry(key).or_default().push((route, path));
     }
 
     fn fail(&mut self, path: PathBuf, error: BatchError) {
@@ -362,10 +366,10 @@ impl PlanBuilder {
                 plan.skipped.push(skipped);
             }
         }
-        for identity in self.order {
-            let mut routes = self.routes.remove(&identity).unwrap_or_default();
+        for key in self.order {
+            let mut routes = self.routes.remove(&key).unwrap_or_default();
             routes.sort_by_key(|(route, _)| *route);
-            let image = planned_image(identity, &routes);
+            let image = planned_image(key, &routes);
             // The paths after the best one are duplicates. An original is not a duplicate of its sealed image.
             for (route, path) in routes.into_iter().skip(1) {
                 if route != Route::Original {
@@ -379,10 +383,10 @@ impl PlanBuilder {
 }
 
 /// Describes a selected image. `routes` must be sorted best first, and must not be empty.
-fn planned_image(identity: Identity, routes: &[(Route, PathBuf)]) -> PlannedImage {
-    let id = match identity {
-        Identity::Original(_) => None,
-        Identity::Sealed(image) => Some(image),
+fn planned_image(key: ImageKey, routes: &[(Route, PathBuf)]) -> PlannedImage {
+    let id = match key {
+        ImageKey::Original(_) => None,
+        ImageKey::Sealed(image) => Some(image),
     };
     let file_routes = routes.iter().filter(|(route, _)| matches!(route, Route::PairedFile | Route::File));
     let files = file_routes.map(|(_, path)| path.clone()).collect();

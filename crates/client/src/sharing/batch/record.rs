@@ -1,7 +1,7 @@
 //! Remembers the results of a batch, so that repeating an interrupted command does not redo work or spend views twice.
 //!
 //! A record is a file of JSON lines in the key store, named by a hash of the command, its inputs and its options. A
-//! result is noted before its file is saved, so no crash leaves a file that the record does not know. The record is
+//! result is added before its file is saved, so no crash leaves a file that the record does not know. The record is
 //! removed once no image is pending, and ignored after a day. An image is *pending* until it succeeds, or fails in a
 //! way that a repeat cannot fix.
 
@@ -28,13 +28,13 @@ const RECORD_DIRECTORY: &str = "batches";
 /// Long enough to continue the next morning. docs/sharing.md promises this time.
 const MAX_AGE_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The record of one batch. `T` is what the command notes about a result.
+/// The record of one batch. `T` is what the command records about a result.
 pub struct BatchRecord<T> {
     /// `None` if the batch is not recorded.
     file: Option<RecordFile>,
     /// The results of earlier runs by key, or `None` in the first run.
-    earlier: Option<BTreeMap<String, T>>,
-    pending_images: AtomicUsize,
+    earlier_results: Option<BTreeMap<String, T>>,
+    pending_image_count: AtomicUsize,
 }
 
 /// A record's open, locked file. The lock makes a second run of the same batch wait for the first.
@@ -64,40 +64,40 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         key_store: &SecretDirectory,
         fingerprint: &str,
         image_count: usize,
-        now: u64,
+        now_ms: u64,
     ) -> Result<Self, SecretsError> {
         let directory = key_store.child(RECORD_DIRECTORY)?;
-        remove_expired(&directory, now)?;
+        remove_expired(&directory, now_ms)?;
         let name = blake3::hash(fingerprint.as_bytes()).to_string();
         let locked_file = directory.open_locked(&name)?;
         let file = RecordFile { handle: locked_file, directory, name };
-        let earlier = read_or_start(&file.handle, now).map_err(|source| file.error(source))?;
-        Ok(BatchRecord { file: Some(file), earlier, pending_images: AtomicUsize::new(image_count) })
+        let earlier_results = read_or_start(&file.handle, now_ms).map_err(|source| file.error(source))?;
+        Ok(BatchRecord { file: Some(file), earlier_results, pending_image_count: AtomicUsize::new(image_count) })
     }
 
     /// Returns a record that remembers nothing.
     pub fn none() -> BatchRecord<T> {
-        BatchRecord { file: None, earlier: None, pending_images: AtomicUsize::new(0) }
+        BatchRecord { file: None, earlier_results: None, pending_image_count: AtomicUsize::new(0) }
     }
 
     pub fn is_resumed(&self) -> bool {
-        self.earlier.is_some()
+        self.earlier_results.is_some()
     }
 
     pub fn has_pending_images(&self) -> bool {
-        self.pending_images.load(Ordering::Relaxed) > 0
+        self.pending_image_count.load(Ordering::Relaxed) > 0
     }
 
     pub fn earlier_result(&self, key: &str) -> Option<&T> {
-        self.earlier.as_ref()?.get(key)
+        self.earlier_results.as_ref()?.get(key)
     }
 
     pub fn earlier_results(&self) -> impl Iterator<Item = &T> {
-        self.earlier.iter().flat_map(BTreeMap::values)
+        self.earlier_results.iter().flat_map(BTreeMap::values)
     }
 
-    /// Notes a result, which replaces any earlier one with this key.
-    pub fn note(&self, key: &str, result: &T) -> Result<(), SecretsError> {
+    /// Appends a result, which replaces any earlier one with this key.
+    pub fn append(&self, key: &str, result: &T) -> Result<(), SecretsError> {
         let Some(file) = &self.file else { return Ok(()) };
         // The line break comes first, so that this line is not appended to one that a crash left incomplete.
         let mut line = vec![b'\n'];
@@ -105,21 +105,21 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         (&file.handle).write_all(&line).map_err(|source| file.error(source))
     }
 
-    /// Like [`note`](Self::note), but survives a power loss.
-    pub fn note_durably(&self, key: &str, result: &T) -> Result<(), SecretsError> {
-        self.note(key, result)?;
+    /// Like [`append`](Self::append), but survives a power loss.
+    pub fn append_durably(&self, key: &str, result: &T) -> Result<(), SecretsError> {
+        self.append(key, result)?;
         let Some(file) = &self.file else { return Ok(()) };
         sync_file(&file.handle).map_err(|source| file.error(source))
     }
 
     /// Counts an image as finished, unless `result` leaves it pending, and returns `result` unchanged. Removes the
     /// record when the last image is finished.
-    pub fn settle<R>(&self, result: Result<R, BatchError>) -> Result<R, BatchError> {
+    pub fn count_if_finished<R>(&self, result: Result<R, BatchError>) -> Result<R, BatchError> {
         let Some(file) = &self.file else { return result };
         if result.as_ref().is_err_and(BatchError::leaves_image_pending) {
             return result;
         }
-        let pending_before = self.pending_images.fetch_sub(1, Ordering::Relaxed);
+        let pending_before = self.pending_image_count.fetch_sub(1, Ordering::Relaxed);
         let was_last = pending_before == 1;
         if was_last && let Err(error) = file.remove() {
             log::warn!("cannot remove the record of a finished batch: {error}");
@@ -142,12 +142,12 @@ impl RecordFile {
 }
 
 /// Returns the results in a record. If the record is new, writes the start time as its first line and returns `None`.
-fn read_or_start<T: DeserializeOwned>(mut file: &File, now: u64) -> io::Result<Option<BTreeMap<String, T>>> {
+fn read_or_start<T: DeserializeOwned>(mut file: &File, now_ms: u64) -> io::Result<Option<BTreeMap<String, T>>> {
     let mut reader = BufReader::new(file);
     if read_start_time(&mut reader).is_none() {
         file.set_len(0)?;
         file.rewind()?;
-        write!(file, "{now}")?;
+        write!(file, "{now_ms}")?;
         return Ok(None);
     }
     let mut results = BTreeMap::new();
@@ -166,12 +166,12 @@ fn read_start_time(reader: &mut impl BufRead) -> Option<u64> {
     line.trim_end().parse().ok()
 }
 
-fn remove_expired(directory: &SecretDirectory, now: u64) -> Result<(), SecretsError> {
+fn remove_expired(directory: &SecretDirectory, now_ms: u64) -> Result<(), SecretsError> {
     for name in directory.names()? {
         let Ok(file) = File::open(directory.path(&name)) else { continue };
-        let Some(started) = read_start_time(&mut BufReader::new(file)) else { continue };
+        let Some(started_ms) = read_start_time(&mut BufReader::new(file)) else { continue };
         // The start time is in the future if the clock has been set back.
-        if started.abs_diff(now) > MAX_AGE_MS {
+        if started_ms.abs_diff(now_ms) > MAX_AGE_MS {
             directory.remove(&name)?;
         }
     }
@@ -182,6 +182,7 @@ fn remove_expired(directory: &SecretDirectory, now: u64) -> Result<(), SecretsEr
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SavedFile {
     name: String,
+    /// The size of the file.
     bytes: usize,
     hash: String,
 }
@@ -208,7 +209,7 @@ impl SavedFile {
     }
 
     /// Keeps `--force` from replacing the file, if it is intact.
-    pub fn protect(&self, outputs: &BatchOutputs) {
+    pub fn protect_from_overwrite(&self, outputs: &BatchOutputs) {
         if self.read_if_intact(outputs).is_some() {
             outputs.protect(&outputs.directory().join(&self.name));
         }
@@ -224,25 +225,25 @@ mod tests {
 
     const START: u64 = 1_800_000_000_000;
 
-    fn open(root: &Path, identity: &str, now: u64) -> BatchRecord<u32> {
+    fn open(root: &Path, identity: &str, now_ms: u64) -> BatchRecord<u32> {
         let keys = SecretDirectory::create(&root.join("keys")).unwrap();
-        BatchRecord::open_at(&keys, identity, 2, now).unwrap()
+        BatchRecord::open_at(&keys, identity, 2, now_ms).unwrap()
     }
 
     #[test]
     fn record_lasts_until_no_image_is_pending() {
         let root = tempfile::tempdir().unwrap();
         let record = open(root.path(), "view", START);
-        record.note("a", &1).unwrap();
-        record.settle(Ok(())).unwrap();
-        record.settle::<()>(Err(ClientError::NoCoordinator.into())).unwrap_err();
+        record.append("a", &1).unwrap();
+        record.count_if_finished(Ok(())).unwrap();
+        record.count_if_finished::<()>(Err(ClientError::NoCoordinator.into())).unwrap_err();
         drop(record);
         assert!(!open(root.path(), "lease", START).is_resumed());
 
         let record = open(root.path(), "view", START);
         assert_eq!(record.earlier_result("a"), Some(&1));
-        record.settle(Ok(())).unwrap();
-        record.settle::<()>(Err(ImageError::ChangedCopy.into())).unwrap_err();
+        record.count_if_finished(Ok(())).unwrap();
+        record.count_if_finished::<()>(Err(ImageError::ChangedCopy.into())).unwrap_err();
         drop(record);
         assert!(!open(root.path(), "view", START).is_resumed());
     }
@@ -251,7 +252,7 @@ mod tests {
     fn record_lasts_at_most_a_day_however_often_it_is_resumed() {
         for later in [START + MAX_AGE_MS + 1, START - MAX_AGE_MS - 1] {
             let root = tempfile::tempdir().unwrap();
-            open(root.path(), "view", START).note("a", &1).unwrap();
+            open(root.path(), "view", START).append("a", &1).unwrap();
             assert!(open(root.path(), "view", START + MAX_AGE_MS).is_resumed());
             assert!(!open(root.path(), "view", later).is_resumed());
         }
@@ -263,10 +264,10 @@ mod tests {
         for length in 0..=whole.len() {
             let root = tempfile::tempdir().unwrap();
             let record = open(root.path(), "view", START);
-            record.note("a", &11).unwrap();
-            record.note("b", &22).unwrap();
+            record.append("a", &11).unwrap();
+            record.append("b", &22).unwrap();
             record.file.unwrap().handle.set_len(length as u64).unwrap();
-            open(root.path(), "view", START).note("c", &33).unwrap();
+            open(root.path(), "view", START).append("c", &33).unwrap();
 
             let mut expected = [11, 22][..whole[..length].matches(']').count()].to_vec();
             expected.push(33);

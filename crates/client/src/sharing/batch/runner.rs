@@ -33,17 +33,18 @@ pub async fn run_in_order<F: Future, B>(
     // Publishes the number of reported items, for which each `Turn` waits.
     let reported_sender = watch::Sender::new(0);
     let mut running = FuturesOrdered::new();
-    let mut reported = 0;
-    while reported < count {
-        let next_index = reported + running.len();
+    let mut reported_count = 0;
+    while reported_count < count {
+        let next_index = reported_count + running.len();
         let is_at_limit = running.len() >= MAX_UNREPORTED;
         let have_all_started = next_index >= count;
+        // `None` means that the oldest item has not finished yet.
         let oldest_result = if have_all_started || is_at_limit {
             // No item can start, so wait for the oldest one.
             running.next().await
         } else if running.is_empty() || link_has_capacity(cluster) {
             // Start an item. One item may always run, even if the link is busy.
-            let turn = Turn { index: next_index, reported: reported_sender.subscribe() };
+            let turn = Turn { index: next_index, reported_count: reported_sender.subscribe() };
             running.push_back(work(next_index, turn));
             // Poll once without waiting, so that the new item claims its share of the link before the next check.
             running.next().now_or_never().flatten()
@@ -53,12 +54,12 @@ pub async fn run_in_order<F: Future, B>(
         };
 
         if let Some(result) = oldest_result {
-            report(reported, result)?;
-            reported += 1;
-            reported_sender.send_replace(reported);
+            report(reported_count, result)?;
+            reported_count += 1;
+            reported_sender.send_replace(reported_count);
             // Work without network requests never yields, so yield here to let the caller notice Ctrl-C. After the last
             // item, there is nothing left to interrupt.
-            if reported < count {
+            if reported_count < count {
                 yield_now().await;
             }
         }
@@ -74,15 +75,15 @@ fn link_has_capacity(cluster: Option<&Cluster>) -> bool {
 /// names in every run, and Ctrl-C leaves no saved result unreported.
 pub struct Turn {
     index: usize,
-    reported: watch::Receiver<usize>,
+    reported_count: watch::Receiver<usize>,
 }
 
 impl Turn {
     /// Waits until all earlier items have been reported.
     pub async fn wait(&self) {
-        let mut reported = self.reported.clone();
+        let mut receiver = self.reported_count.clone();
         // The runner outlives its items, so the channel stays open.
-        let _ = reported.wait_for(|reported| *reported >= self.index).await;
+        let _ = receiver.wait_for(|count| *count >= self.index).await;
     }
 }
 

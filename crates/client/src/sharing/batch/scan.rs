@@ -39,7 +39,7 @@ pub struct Scan {
     /// The sealed files without their contents, so that memory use does not depend on their size.
     pub(super) headers: BTreeMap<ImageId, SealedImageFile>,
     /// The sealed files from pipes, which cannot be read again.
-    pub(super) piped: BTreeMap<PathBuf, SealedImageFile>,
+    pub(super) piped_files: BTreeMap<PathBuf, SealedImageFile>,
     pub(super) catalog: BTreeMap<ImageId, CatalogEntry>,
     catalog_error: Option<SecretsError>,
     /// The file names, without extension, under which each original was found. Only originals with copies are listed.
@@ -54,7 +54,7 @@ impl Scan {
             options,
             entries: Vec::new(),
             headers: BTreeMap::new(),
-            piped: BTreeMap::new(),
+            piped_files: BTreeMap::new(),
             catalog: BTreeMap::new(),
             catalog_error: None,
             original_stems: BTreeMap::new(),
@@ -66,7 +66,7 @@ impl Scan {
             let is_folder = matches!(kind, EntryKind::Folder);
             scan.entries.push(Entry { path: path.clone(), folder: None, kind });
             if is_folder {
-                scan.add_contents(path, index);
+                scan.scan_folder(path, index);
             }
         }
         scan
@@ -137,8 +137,9 @@ impl Scan {
             let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
             let Some(unclaimed) = by_original.get_mut(&*hash) else { continue };
             self.original_stems.entry(hash.clone()).or_default().insert(stem(&entry.path));
-            if unclaimed.is_empty() {
-                // An earlier original with the same contents has taken the list.
+            // Every list starts with at least one copy, so an empty one has been taken.
+            let is_claimed_by_earlier_original = unclaimed.is_empty();
+            if is_claimed_by_earlier_original {
                 entry.kind = EntryKind::Represented;
             } else {
                 *copies = std::mem::take(unclaimed);
@@ -205,13 +206,13 @@ impl Scan {
             return Ok(self.register_original(path));
         }
         let file = read_sealed(path, &self.options.limits)?;
-        self.piped.insert(path.to_owned(), file.clone());
+        self.piped_files.insert(path.to_owned(), file.clone());
         Ok(self.register_sealed(file))
     }
 
     /// Adds an entry for everything in `directory`. `argument_index` locates the entry of the folder argument,
     /// which is `directory` itself or one of its ancestors.
-    fn add_contents(&mut self, directory: &Path, argument_index: usize) {
+    fn scan_folder(&mut self, directory: &Path, argument_index: usize) {
         let paths = match list_folder(directory) {
             Ok(paths) => paths,
             Err(source) => {
@@ -222,21 +223,21 @@ impl Scan {
         };
         for path in paths {
             let kind = if !path.is_dir() {
-                self.scan_found_file(&path)
+                self.scan_file_in_folder(&path)
             } else if !self.options.is_recursive {
                 EntryKind::Skipped(SkipReason::Subfolder)
             } else if path.is_symlink() {
                 // Symbolic links to folders can form a cycle.
                 EntryKind::Skipped(SkipReason::LinkedFolder)
             } else {
-                self.add_contents(&path, argument_index);
+                self.scan_folder(&path, argument_index);
                 continue;
             };
             self.entries.push(Entry { path, folder: Some(argument_index), kind });
         }
     }
 
-    fn scan_found_file(&mut self, path: &Path) -> EntryKind {
+    fn scan_file_in_folder(&mut self, path: &Path) -> EntryKind {
         // Opening a pipe would block.
         if is_pipe(path) {
             return EntryKind::Skipped(SkipReason::Unsupported);
@@ -269,7 +270,7 @@ impl Scan {
     }
 
     fn register_original(&mut self, path: &Path) -> EntryKind {
-        // A file's number is the index of its first entry.
+        // A file's number is the index of its first entry. The caller adds the entry for `path` next.
         let next_index = self.entries.len();
         let file_number = if path.is_file()
             && let Ok(id) = file_id(path)
@@ -315,7 +316,8 @@ async fn owned_images(owner: &UserSession) -> Result<BTreeSet<ImageId>, ClientEr
     let signer = owner.signer();
     let recorded = owner.cluster.images(signer, new_request_id()).await?;
     let mut images: BTreeSet<ImageId> = recorded.iter().map(|owned| owned.image).collect();
-    for item in owner.cluster.list_inbox(signer).await? {
+    let inbox = owner.cluster.list_inbox(signer).await?;
+    for item in inbox {
         if item.from.id == signer.user && matches!(item.matter, InboxItemKind::Offer { .. }) {
             images.insert(item.image);
         }

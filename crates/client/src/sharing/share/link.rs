@@ -102,7 +102,7 @@ impl<'a> Sharer<'a> {
         for draft in drafts {
             self.upload(draft, &copy).await?;
         }
-        Ok(self.warn_about(&copy))
+        Ok(self.report_image_warnings(&copy))
     }
 
     /// Reads an original, and returns the version of it that links serve.
@@ -125,7 +125,7 @@ impl<'a> Sharer<'a> {
     }
 
     /// Reports and returns the warnings about an image in a link.
-    pub fn warn_about(&self, copy: &ShareLinkImageCopy) -> Vec<ShareWarning> {
+    pub fn report_image_warnings(&self, copy: &ShareLinkImageCopy) -> Vec<ShareWarning> {
         let warnings: Vec<ShareWarning> = copy.warnings().iter().cloned().map(ShareWarning::LinkImage).collect();
         for warning in &warnings {
             self.warn(warning.clone());

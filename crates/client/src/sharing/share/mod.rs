@@ -73,11 +73,11 @@ pub(super) struct Sharer<'a> {
     on_event: &'a ShareEventFn<'a>,
     outcome: Mutex<ShareOutcome>,
     outputs: BatchOutputs,
-    /// One lock per output path. Namesakes, the images with the same output path, take turns holding it.
-    namesake_queues: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Images with the same output path take turns holding its lock.
+    output_path_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// The existing sealed (encrypted) files that have been matched to an input for reuse. Each is matched only once,
     /// so that two identical inputs do not end up with the same sealed file.
-    claimed: Mutex<BTreeSet<ImageId>>,
+    claimed_for_reuse: Mutex<BTreeSet<ImageId>>,
 }
 
 impl<'a> Sharer<'a> {
@@ -91,15 +91,15 @@ impl<'a> Sharer<'a> {
             on_event,
             outcome: Mutex::default(),
             outputs: BatchOutputs::new(current_directory, OverwritePolicy::Refuse, protected_inputs),
-            namesake_queues: Mutex::default(),
-            claimed: Mutex::default(),
+            output_path_locks: Mutex::default(),
+            claimed_for_reuse: Mutex::default(),
         }
     }
 
     /// Looks up the requested recipients, and returns them with their view quotas.
     pub async fn validate_recipients(&self) -> Result<Vec<(User, u64)>, ShareError> {
-        // This rejects unknown, banned and duplicate recipients, but yields only IDs. The loop fetches the full
-        // records.
+        // `resolve_recipients` rejects unknown, banned and duplicate recipients. It returns only their IDs, so the loop
+        // below fetches the full user records.
         let quotas = self.session.resolve_recipients(&self.request.to).await?;
         if quotas.contains_key(&self.session.identity.user()) {
             return Err(ShareError::OwnerAsRecipient);
@@ -140,7 +140,8 @@ impl<'a> Sharer<'a> {
         }
     }
 
-    /// Like [`report_each`](Self::report_each), but returns the results.
+    /// Like [`report_each`](Self::report_each), but returns one result per item. The outer error is one that
+    /// affects all items.
     pub async fn for_each<'i, T, R>(
         &self,
         items: &'i [T],
@@ -153,9 +154,9 @@ impl<'a> Sharer<'a> {
 
     /// Waits for the earlier images with the same output path, so that their files get numeric suffixes in input order.
     /// Hold the guard until the sealed file is saved.
-    pub async fn wait_for_namesakes(&self, source: &ImageSource) -> OwnedMutexGuard<()> {
-        let queue = self.namesake_queues.lock().entry(source.destination.name()).or_default().clone();
-        queue.lock_owned().await
+    pub async fn lock_output_path(&self, source: &ImageSource) -> OwnedMutexGuard<()> {
+        let path_lock = self.output_path_locks.lock().entry(source.destination.name()).or_default().clone();
+        path_lock.lock_owned().await
     }
 
     /// Reports a warning, unless it was reported before.

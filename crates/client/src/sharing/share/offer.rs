@@ -47,8 +47,8 @@ impl SealedImageIndex {
 /// One of the user's sealed files. It is in the catalog.
 pub struct SealedImage {
     pub file: SealedImageFile,
-    /// The result so far, without offers.
-    pub shared: SharedImage,
+    /// What the share reports about the image. Offers are added as they are sent.
+    pub report: SharedImage,
     /// The name and, if requested and possible, the preview.
     pub metadata: PreviewMetadata,
 }
@@ -82,11 +82,11 @@ impl Sharer<'_> {
         let reused: Mutex<Vec<ImageId>> = Mutex::default();
         let share =
             async |source: &ImageSource| self.seal_and_offer_one(source, recipients, &quotas, &index, &reused).await;
-        let report = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
-            Ok(shared) => self.report_image(shared),
+        let on_result = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
+            Ok(report) => self.report_image(report),
             Err(error) => self.fail(Some(source.label()), error),
         };
-        let share_result = self.report_each(images, share, report).await;
+        let share_result = self.report_each(images, share, on_result).await;
 
         // A reused image may be in an album. Record that it was also shared directly, even if the batch stopped early,
         // so that a removal from the album does not revoke these views.
@@ -105,20 +105,20 @@ impl Sharer<'_> {
         index: &SealedImageIndex,
         reused: &Mutex<Vec<ImageId>>,
     ) -> Result<SharedImage, ShareError> {
-        // Images with the same output path ("namesakes") are saved one at a time, so they are numbered in order.
-        let output_path_guard = self.wait_for_namesakes(source).await;
+        // Images with the same output path are saved one at a time, so they are numbered in order.
+        let output_path_guard = self.lock_output_path(source).await;
         let contents = source.read(&self.request.limits).await?;
         let mut sealed = self.seal_or_reuse(source, contents, quotas, index).await?;
         drop(output_path_guard);
 
-        let is_reused = sealed.shared.encryption.is_none();
+        let is_reused = sealed.report.encryption.is_none();
         if is_reused {
             reused.lock().push(sealed.file.image);
             self.session.set_quotas(&sealed.file, quotas).await?;
         }
         match self.offer(&mut sealed, recipients).await {
-            Ok(()) => Ok(sealed.shared),
-            Err(error) => Err(self.not_offered_error(sealed.shared, recipients, error)),
+            Ok(()) => Ok(sealed.report),
+            Err(error) => Err(self.not_offered_error(sealed.report, recipients, error)),
         }
     }
 
@@ -166,10 +166,10 @@ impl Sharer<'_> {
         let path = self.save(source, &file)?;
         let mut sealed = self.add_to_catalog(source, file, path, Some(hash))?;
 
-        sealed.shared.encryption = Some((original.len(), now().since(start)));
-        sealed.shared.expires = expires;
+        sealed.report.encryption = Some((original.len(), now().since(start)));
+        sealed.report.expires = expires;
         if let Some(damage) = detect_corruption(original) {
-            sealed.shared.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
+            sealed.report.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
         }
         Ok(sealed)
     }
@@ -206,17 +206,17 @@ impl Sharer<'_> {
         };
         let unknown_original = None;
         let mut sealed = self.add_to_catalog(source, file, path, unknown_original)?;
-        sealed.shared.warnings.extend(warning);
+        sealed.report.warnings.extend(warning);
         Ok(sealed)
     }
 
-    /// Returns a warning if recipients cannot open the image named `image`. Fails if the user does not own it.
+    /// Returns a warning if the image's permissions have expired. Fails if the user does not own the image.
     pub async fn expiry_warning(
         &self,
         file: &SealedImageFile,
-        image: String,
+        image_label: String,
     ) -> Result<Option<ShareWarning>, ShareError> {
-        if self.is_expired(file).await? { Ok(Some(ShareWarning::Expired { image })) } else { Ok(None) }
+        if self.is_expired(file).await? { Ok(Some(ShareWarning::Expired { image: image_label })) } else { Ok(None) }
     }
 
     /// Claims a usable file among `candidates`, the images sealed from the same original. Looks only where a new file
@@ -239,7 +239,7 @@ impl Sharer<'_> {
                 continue;
             }
             // Two inputs with identical contents must not reuse the same sealed file.
-            let is_first_claim = self.claimed.lock().insert(file.image);
+            let is_first_claim = self.claimed_for_reuse.lock().insert(file.image);
             if !is_first_claim {
                 continue;
             }
@@ -267,7 +267,7 @@ impl Sharer<'_> {
     /// Whether the permissions of the user's image have expired. Fails if the user does not own the image.
     async fn is_expired(&self, file: &SealedImageFile) -> Result<bool, SharingError> {
         let session = self.session;
-        // `u64::MAX` skips all audit entries.
+        // The response includes the audit log from a given entry on. Starting past its end leaves the log out.
         let query = file.rights_query(u64::MAX);
         let info = session.cluster.query_rights(session.signer(), new_request_id(), &query).await?;
         if info.owned.is_none() {
@@ -291,34 +291,34 @@ impl Sharer<'_> {
         };
         let entry = file.to_catalog_entry(name.clone(), absolute(&path).ok());
         identity.save_catalog_entry(&CatalogEntry { original, ..entry })?;
-        let shared = SharedImage::new(&file, source.label(), path);
-        Ok(SealedImage { file, shared, metadata: PreviewMetadata { name: Some(name), ..PreviewMetadata::default() } })
+        let report = SharedImage::new(&file, source.label(), path);
+        Ok(SealedImage { file, report, metadata: PreviewMetadata { name: Some(name), ..PreviewMetadata::default() } })
     }
 
-    /// Uploads the image and offers it to the recipients in order. Each offer is added to `sealed.shared`, even if
+    /// Uploads the image and offers it to the recipients in order. Each offer is added to `sealed.report`, even if
     /// another one fails.
     pub async fn offer(&self, sealed: &mut SealedImage, recipients: &[(User, u64)]) -> Result<(), SharingError> {
-        let SealedImage { file, shared, metadata } = sealed;
+        let SealedImage { file, report, metadata } = sealed;
         let storage = self.request.storage;
         let mut blob = None;
         if storage != ClusterStorage::Off && !recipients.is_empty() {
             match self.session.upload_blob(file, metadata).await {
                 Ok(uploaded) => blob = uploaded,
                 Err(error) if storage == ClusterStorage::Preferred => {
-                    let warning = ShareWarning::NotStored { image: shared.input.clone(), reason: error.to_string() };
-                    shared.warnings.push(warning);
+                    let warning = ShareWarning::NotStored { image: report.input.clone(), reason: error.to_string() };
+                    report.warnings.push(warning);
                 }
                 Err(error) => return Err(error),
             }
         }
-        shared.is_stored = blob.is_some();
+        report.is_stored = blob.is_some();
 
         let mut first_error = None;
         for (user, views) in recipients {
-            shared.warnings.extend(ShareWarning::for_recipient(user));
+            report.warnings.extend(ShareWarning::for_recipient(user));
             match self.session.offer_with_blob(file, user, blob.as_ref()).await {
                 Ok(InboxResponse { number, .. }) => {
-                    shared.offers.push(SentOffer { user: user.name.clone(), views: *views, number });
+                    report.offers.push(SentOffer { user: user.name.clone(), views: *views, number });
                 }
                 Err(error) => {
                     first_error.get_or_insert(error);
@@ -332,19 +332,19 @@ impl Sharer<'_> {
     }
 
     /// Wraps `error` with the command that offers the image to the remaining recipients.
-    fn not_offered_error(&self, shared: SharedImage, recipients: &[(User, u64)], error: SharingError) -> ShareError {
+    fn not_offered_error(&self, report: SharedImage, recipients: &[(User, u64)], error: SharingError) -> ShareError {
         let mut remaining = Vec::new();
         for (user, views) in recipients {
-            let has_offer = shared.offers.iter().any(|offer| offer.user == user.name);
+            let has_offer = report.offers.iter().any(|offer| offer.user == user.name);
             if !has_offer {
                 remaining.push(format!("{}={views}", user.name));
             }
         }
-        let file = quote(&shared.file.to_string_lossy());
+        let file = quote(&report.file.to_string_lossy());
         let to = quote(&remaining.join(","));
         let user = quote(self.session.identity.name());
         let retry = format!("client share {file} --to {to} --user {user}");
-        ShareError::NotOffered { file: shared.file, retry, source: Box::new(error) }
+        ShareError::NotOffered { file: report.file, retry, source: Box::new(error) }
     }
 }
 

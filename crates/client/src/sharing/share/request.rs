@@ -55,16 +55,16 @@ impl ShareRequest {
 
     /// Returns the expiry of a link that is created now.
     pub(in crate::sharing) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
-        let ttl = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
-        let requested = unix_millis().saturating_add(ttl);
-        if ttl > MAX_LINK_TTL_MS {
+        let ttl_ms = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
+        let requested_expiry = unix_millis().saturating_add(ttl_ms);
+        if ttl_ms > MAX_LINK_TTL_MS {
             // Leave an excessive lifetime as it is, so that creating the link fails instead of silently shortening it.
-            return UnixMillis(requested);
+            return UnixMillis(requested_expiry);
         }
         // The cluster checks the lifetime against its own clock. Keep a margin, so that clock skew cannot push a valid
         // lifetime over the maximum.
-        let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
-        UnixMillis(requested.min(latest))
+        let latest_safe_expiry = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
+        UnixMillis(requested_expiry.min(latest_safe_expiry))
     }
 }
 

@@ -31,7 +31,7 @@ impl AddedLoadDisplay {
                 added.insert(status.node, describe(added_load));
             }
         }
-        // The countdown text starts with the coordinator's ID.
+        // The countdown text starts with the coordinator's ID, so "Node" in front of it completes the sentence.
         let transfer = overview.transfer_countdown().map(|countdown| format!("Node {countdown}."));
         AddedLoadDisplay { added, transfer }
     }

@@ -16,7 +16,7 @@ pub struct TimelineEvent {
     pub text: String,
 }
 
-/// Returns the entry for `event` in the list, or `None` if the event is minor.
+/// Returns the timeline's entry for `event`, or `None` if the event is minor.
 pub(super) fn timeline_event(event: &NodeEvent) -> Option<TimelineEvent> {
     let node = event.node;
     let text = match &event.what {
@@ -34,19 +34,20 @@ pub(super) fn timeline_event(event: &NodeEvent) -> Option<TimelineEvent> {
 
 /// Lists each candidate's load at the time of the election. If something other than load lowered a candidate's rank,
 /// the text names that reason. Returns `None` if the election was uncontested.
-pub(super) fn describe_candidates(result: &ElectionResult) -> Option<String> {
-    if result.standings.len() < 2 {
+pub(super) fn describe_candidates(election: &ElectionResult) -> Option<String> {
+    if election.standings.len() < 2 {
         return None;
     }
-    let candidates: Vec<String> = result.standings.iter().map(|each| describe_candidate(result, each)).collect();
+    let candidates: Vec<String> = election.standings.iter().map(|each| describe_candidate(election, each)).collect();
     Some(format!("Loads then: {}.", candidates.join(", ")))
 }
 
-fn describe_candidate(result: &ElectionResult, candidate: &CandidateStatus) -> String {
+fn describe_candidate(election: &ElectionResult, candidate: &CandidateStatus) -> String {
     let node = candidate.member.node;
     let text = format!("{} on node {node}", candidate.load);
-    match explain_rank(result, candidate) {
-        Some(reason) if node != result.coordinator.node => format!("{text} (ranks lower: {reason})"),
+    let is_winner = node == election.coordinator.node;
+    match explain_rank(election, candidate) {
+        Some(reason) if !is_winner => format!("{text} (ranks lower: {reason})"),
         _ => text,
     }
 }

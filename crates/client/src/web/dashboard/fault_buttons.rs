@@ -1,4 +1,6 @@
 //! Fault injection actions for the live page's buttons.
+//!
+//! A *link fault* cuts or delays the messages between two nodes. *Added load* makes a node look busier than it is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,14 +112,14 @@ impl DashboardButtonSet {
                 "this page is read-only; hint: run `client dashboard --control` to enable the buttons".to_owned(),
             );
         };
-        if press.what == ButtonAction::Heal {
+        let FaultButtonPress { what: action, node, anyway: is_confirmed } = press;
+        if action == ButtonAction::Heal {
             return heal(cluster).await;
         }
-        let Some(node) = press.node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
+        let Some(node) = node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
 
-        let disables_node = matches!(press.what, ButtonAction::Kill | ButtonAction::Fail | ButtonAction::CutOff);
+        let disables_node = matches!(action, ButtonAction::Kill | ButtonAction::Fail | ButtonAction::CutOff);
         let loses_quorum = disables_node && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
-        let is_confirmed = press.anyway;
         if loses_quorum && !is_confirmed {
             return FaultButtonOutcome::Ask(format!(
                 "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back \
@@ -125,7 +127,7 @@ impl DashboardButtonSet {
             ));
         }
 
-        match press.what {
+        match action {
             ButtonAction::Kill => {
                 let Some(kill) = kill else {
                     return FaultButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned());
@@ -159,15 +161,15 @@ async fn simulate_failure(cluster: &Cluster, node: NodeId) -> FaultButtonOutcome
     FaultButtonOutcome::Done(format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()))
 }
 
-type UnreachedNodeNames = Vec<String>;
+type UnreachableNodeNames = Vec<String>;
 
 /// Converts the result of [`apply_link_faults`] to an outcome. Appends the nodes that did not respond to `message`.
-fn link_outcome(result: Result<UnreachedNodeNames, String>, message: String) -> FaultButtonOutcome {
+fn link_outcome(result: Result<UnreachableNodeNames, String>, message: String) -> FaultButtonOutcome {
     match result {
-        Ok(unreached) if unreached.is_empty() => FaultButtonOutcome::Done(message),
-        Ok(unreached) => FaultButtonOutcome::Done(format!(
+        Ok(unreachable_nodes) if unreachable_nodes.is_empty() => FaultButtonOutcome::Done(message),
+        Ok(unreachable_nodes) => FaultButtonOutcome::Done(format!(
             "{message}; its links to {}, which did not respond, are unchanged",
-            format_list(&unreached)
+            format_list(&unreachable_nodes)
         )),
         Err(error) => FaultButtonOutcome::Failed(error),
     }
@@ -178,19 +180,19 @@ fn link_outcome(result: Result<UnreachedNodeNames, String>, message: String) -> 
 async fn heal(cluster: &Cluster) -> FaultButtonOutcome {
     let (links_result, loads_result) =
         futures::join!(apply_link_faults(cluster, NetworkChange::Heal), clear_added_load(cluster));
-    let unreached = match links_result {
-        Ok(unreached) => unreached,
+    let unreachable_nodes = match links_result {
+        Ok(unreachable_nodes) => unreachable_nodes,
         Err(reason) => return FaultButtonOutcome::Failed(reason),
     };
     if let Err(reason) = loads_result {
         return FaultButtonOutcome::Failed(reason);
     }
-    if unreached.is_empty() {
+    if unreachable_nodes.is_empty() {
         return FaultButtonOutcome::Done("cleared all link faults and added load".to_owned());
     }
     FaultButtonOutcome::Failed(format!(
         "{} did not respond, so only the other nodes were healed. Press Heal again when all nodes are back",
-        format_list(&unreached)
+        format_list(&unreachable_nodes)
     ))
 }
 
@@ -238,7 +240,7 @@ enum NetworkChange {
 }
 
 /// Applies `change` on every reachable node, and returns the names of the unreachable nodes.
-async fn apply_link_faults(cluster: &Cluster, change: NetworkChange) -> Result<UnreachedNodeNames, String> {
+async fn apply_link_faults(cluster: &Cluster, change: NetworkChange) -> Result<UnreachableNodeNames, String> {
     let reports = cluster.status().await;
     let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
     // Standby nodes have no network links.

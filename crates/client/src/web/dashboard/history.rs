@@ -69,12 +69,12 @@ impl DashboardHistory {
     /// Returns the frames after `number`, and all events.
     pub fn after(&self, number: u64) -> DashboardUpdate {
         // A page left open from a previous process may be ahead of this history, so restart it from the beginning.
-        let number = if number > self.last_number { 0 } else { number };
+        let last_received = if number > self.last_number { 0 } else { number };
         // Take one extra frame to find out whether there are more.
         let mut frames: Vec<DashboardFrame> = self
             .frames
             .iter()
-            .filter(|frame| frame.number > number)
+            .filter(|frame| frame.number > last_received)
             .take(MAX_FRAMES_PER_RESPONSE + 1)
             .cloned()
             .collect();

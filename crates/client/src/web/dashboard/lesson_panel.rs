@@ -1,4 +1,5 @@
-//! The lesson panel of the live page, with the button that advances the lesson.
+//! The lesson panel of the live page, with the button that advances the lesson. A lesson is a guided
+//! demonstration.
 
 use std::sync::Arc;
 
@@ -45,7 +46,8 @@ impl LessonPanel {
     /// Presses the button if one is shown. Repeated clicks are ignored.
     pub fn press(&self) {
         let mut state = self.0.state.lock();
-        if state.go_on.is_some() {
+        let is_button_shown = state.go_on.is_some();
+        if is_button_shown {
             state.go_on = None;
             self.0.pressed.notify_one();
         }

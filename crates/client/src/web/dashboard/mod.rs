@@ -86,7 +86,7 @@ pub struct DashboardServer {
     pub board: LessonPanel,
     _page: WebPageServer,
     poll_task: Option<JoinHandle<()>>,
-    shared: web::Data<DashboardAppState>,
+    app_state: web::Data<DashboardAppState>,
 }
 
 impl DashboardServer {
@@ -102,7 +102,7 @@ impl DashboardServer {
         if let Some(previous_task) = previous_task {
             previous_task.abort();
         }
-        *self.shared.source.write() = Arc::new(DashboardSource::Running(live));
+        *self.app_state.source.write() = Arc::new(DashboardSource::Live(live));
         Ok(())
     }
 }
@@ -117,7 +117,7 @@ impl Drop for DashboardServer {
 
 /// The source of the page's frames.
 enum DashboardSource {
-    Running(LiveClusterSource),
+    Live(LiveClusterSource),
     Recorded(Replay),
 }
 
@@ -194,12 +194,12 @@ pub fn open(
 ) -> Result<DashboardServer, DashboardError> {
     let live = LiveClusterSource::new(settings, stats.clone(), buttons)?;
     let poll_loop = live.monitor.clone().run(live.cluster.clone(), stats);
-    let mut page = serve(port, DashboardSource::Running(live))?;
-    page.poll_task = Some(spawn(poll_loop));
-    Ok(page)
+    let mut server = serve(port, DashboardSource::Live(live))?;
+    server.poll_task = Some(spawn(poll_loop));
+    Ok(server)
 }
 
-/// Like [`open`], for a load test that already observes the cluster.
+/// Like [`open`], for a load test that already polls the cluster. The page shows those `polls`.
 ///
 /// # Errors
 /// Fails if no port is free or the client settings are invalid.
@@ -212,9 +212,9 @@ pub fn open_for_run(
 ) -> Result<DashboardServer, DashboardError> {
     let live = LiveClusterSource::new(settings, Some(stats.clone()), buttons)?;
     let poll_loop = live.monitor.clone().follow(polls, PollSchedule::Always, live.cluster.clone(), Some(stats));
-    let mut page = serve(port, DashboardSource::Running(live))?;
-    page.poll_task = Some(spawn(poll_loop));
-    Ok(page)
+    let mut server = serve(port, DashboardSource::Live(live))?;
+    server.poll_task = Some(spawn(poll_loop));
+    Ok(server)
 }
 
 /// Serves the page for a recorded run.
@@ -235,25 +235,25 @@ pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<S
 
 fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
     let lesson_panel = LessonPanel::default();
-    let shared =
+    let app_state =
         web::Data::new(DashboardAppState { source: RwLock::new(Arc::new(source)), lesson_panel: lesson_panel.clone() });
-    let app_state = shared.clone();
+    let handler_state = app_state.clone();
     let routes = move |api: &mut web::ServiceConfig| {
-        api.app_data(app_state.clone())
+        api.app_data(handler_state.clone())
             .route("/state", web::get().to(get_state))
             .route("/log", web::get().to(get_log))
             .route("/press", web::post().to(press_button))
             .route("/go-on", web::post().to(continue_lesson));
     };
     let page = WebPageServer::open_with_modules(port, ASSETS, MODULES, Box::new(routes))?;
-    Ok(DashboardServer { address: page.address.clone(), board: lesson_panel, _page: page, poll_task: None, shared })
+    Ok(DashboardServer { address: page.address.clone(), board: lesson_panel, _page: page, poll_task: None, app_state })
 }
 
-async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<DashboardStateUrlQuery>) -> HttpResponse {
+async fn get_state(app_state: web::Data<DashboardAppState>, query: web::Query<DashboardStateUrlQuery>) -> HttpResponse {
     let now = unix_millis();
-    let lesson = shared.lesson_panel.snapshot();
-    let response = match &*shared.source() {
-        DashboardSource::Running(LiveClusterSource { monitor, stats, buttons, .. }) => DashboardStateResponse {
+    let lesson = app_state.lesson_panel.snapshot();
+    let response = match &*app_state.source() {
+        DashboardSource::Live(LiveClusterSource { monitor, stats, buttons, .. }) => DashboardStateResponse {
             now,
             run: None,
             buttons: buttons.actions(),
@@ -263,24 +263,24 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             lesson,
             update: monitor.frames_after(query.after),
         },
-        DashboardSource::Recorded(run) => DashboardStateResponse {
+        DashboardSource::Recorded(Replay { id, story: summary, recent: history, totals }) => DashboardStateResponse {
             now,
-            run: Some(run.id.clone()),
+            run: Some(id.clone()),
             buttons: Vec::new(),
-            summary: run.story.clone(),
+            summary: summary.clone(),
             finished: true,
-            totals: run.totals.clone(),
+            totals: totals.clone(),
             lesson,
-            update: run.recent.after(query.after),
+            update: history.after(query.after),
         },
     };
     HttpResponse::Ok().json(response)
 }
 
 /// Returns the nodes' log tails. The page requests them only while the log section is expanded.
-async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
-    let source = shared.source();
-    let DashboardSource::Running(LiveClusterSource { runtime, cluster, .. }) = &*source else {
+async fn get_log(app_state: web::Data<DashboardAppState>) -> HttpResponse {
+    let source = app_state.source();
+    let DashboardSource::Live(LiveClusterSource { runtime, cluster, .. }) = &*source else {
         return HttpResponse::NotFound().body("logs are not available for recorded runs");
     };
     let cluster = cluster.clone();
@@ -296,9 +296,9 @@ async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
     }
 }
 
-async fn press_button(shared: web::Data<DashboardAppState>, press: web::Json<FaultButtonPress>) -> HttpResponse {
-    let source = shared.source();
-    let DashboardSource::Running(live) = &*source else {
+async fn press_button(app_state: web::Data<DashboardAppState>, press: web::Json<FaultButtonPress>) -> HttpResponse {
+    let source = app_state.source();
+    let DashboardSource::Live(live) = &*source else {
         return HttpResponse::Ok().json(FaultButtonOutcome::Failed("a recorded run is read-only".to_owned()));
     };
     let monitor = live.monitor.clone();
@@ -319,7 +319,7 @@ async fn press_button(shared: web::Data<DashboardAppState>, press: web::Json<Fau
     }
 }
 
-async fn continue_lesson(shared: web::Data<DashboardAppState>) -> HttpResponse {
-    shared.lesson_panel.press();
+async fn continue_lesson(app_state: web::Data<DashboardAppState>) -> HttpResponse {
+    app_state.lesson_panel.press();
     HttpResponse::Ok().json(())
 }

@@ -41,7 +41,7 @@ const RATE_SAMPLES: usize = 5;
 #[derive(Debug, Default)]
 pub struct ClusterMonitor {
     history: Mutex<DashboardHistory>,
-    last_request: Mutex<MonotonicTime>,
+    last_page_request_at: Mutex<MonotonicTime>,
     frames_requested: Notify,
 }
 
@@ -60,7 +60,7 @@ impl ClusterMonitor {
 
     /// Returns the frames after `after`. Each call keeps [`run`](Self::run) polling.
     pub fn frames_after(&self, after: u64) -> DashboardUpdate {
-        *self.last_request.lock() = now();
+        *self.last_page_request_at.lock() = now();
         self.frames_requested.notify_one();
         self.history().after(after)
     }
@@ -77,7 +77,8 @@ impl ClusterMonitor {
     /// Polls the cluster while a page is open. Never returns; drop the future to stop it.
     pub async fn run(self: Arc<Self>, cluster: Cluster, stats: Option<SharedRequestStats>) {
         let polls = stream::unfold(ClusterObserver::new(cluster.clone()), |mut observer| async {
-            Some((observer.poll().await, observer))
+            let poll = observer.poll().await;
+            Some((poll, observer))
         });
         self.follow(polls.boxed(), PollSchedule::WhilePageIsOpen, cluster, stats).await;
     }
@@ -116,7 +117,7 @@ impl ClusterMonitor {
     }
 
     fn is_page_open(&self) -> bool {
-        now().since(*self.last_request.lock()) < PAGE_IDLE_TIMEOUT
+        now().since(*self.last_page_request_at.lock()) < PAGE_IDLE_TIMEOUT
     }
 }
 
@@ -149,18 +150,18 @@ impl FrameBuilder {
     /// Updates the state with a poll. Returns the new frame, and the events to add to the page's timeline.
     async fn process_poll(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
         let ClusterPollResult { overview, events, .. } = poll;
-        let timestamp = unix_millis();
+        let unix_ms = unix_millis();
         let poll_time = now();
 
         let mut timeline: Vec<TimelineEvent> = events.iter().filter_map(timeline_event).collect();
         let newly_unreachable = self.state.update_reachable(&overview);
         for node in newly_unreachable {
-            timeline.push(TimelineEvent { at: timestamp, text: format!("Node {node} is unreachable.") });
+            timeline.push(TimelineEvent { at: unix_ms, text: format!("Node {node} is unreachable.") });
         }
 
         self.update_election(&overview, events).await;
         if overview.nodes.iter().any(|row| row.answers) {
-            self.state.last_contact = Some(timestamp);
+            self.state.last_contact = Some(unix_ms);
         }
 
         let nodes: Vec<NodeObservation> =
@@ -170,7 +171,7 @@ impl FrameBuilder {
             None => estimate_metrics(&overview, &nodes),
         };
         let observation = ClusterObservation {
-            at: timestamp,
+            at: unix_ms,
             heard: self.state.last_contact,
             nodes,
             coordinator: overview.coordinator,
@@ -191,22 +192,23 @@ impl FrameBuilder {
             self.state.last_coordinator = overview.coordinator;
         }
         for event in events {
-            if let NodeEventKind::Elected(result) = event.what
-                && Some(result.coordinator) == self.state.last_coordinator
+            if let NodeEventKind::Elected(election) = event.what
+                && Some(election.coordinator) == self.state.last_coordinator
             {
-                self.state.election = Some(result);
+                self.state.election = Some(election);
             }
         }
 
         let Some(coordinator) = overview.coordinator else { return };
-        let has_election = self.state.election.as_ref().is_some_and(|result| result.coordinator == coordinator);
-        if has_election {
+        let is_election_known =
+            self.state.election.as_ref().is_some_and(|election| election.coordinator == coordinator);
+        if is_election_known {
             return;
         }
         // No event described this election, e.g. because a restart cleared the winner's events. Ask the cluster for its
         // stored elections instead.
         let elections = self.cluster.elections().await.unwrap_or_default();
-        if let Some(election) = elections.into_iter().find(|result| result.coordinator == coordinator) {
+        if let Some(election) = elections.into_iter().find(|election| election.coordinator == coordinator) {
             self.state.election = Some(election);
         }
     }
@@ -230,11 +232,17 @@ impl DashboardPollState {
     ) -> NodeObservation {
         let Some(status) = &row.status else {
             // The node did not respond to this process, but its peers may still have heard from it.
-            let is_heard = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
-            return NodeObservation { node: row.node, is_heard, load: None, ..NodeObservation::default() };
+            let has_peer_contact = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
+            return NodeObservation {
+                node: row.node,
+                is_heard: has_peer_contact,
+                load: None,
+                ..NodeObservation::default()
+            };
         };
-        let cut = status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer);
-        let slow = status.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0).map(|fault| fault.peer);
+        let injected_cuts = status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer);
+        let slow_peers =
+            status.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0).map(|fault| fault.peer);
         NodeObservation {
             node: row.node,
             state: Some(status.state),
@@ -248,8 +256,8 @@ impl DashboardPollState {
             jobs_per_s: self.update_job_rate(status, poll_time),
             term: Some(status.term),
             lag: row.lag,
-            cut: cut.chain(timed_out_peers(status, overview)).collect(),
-            slow: slow.collect(),
+            cut: injected_cuts.chain(timed_out_peers(status, overview)).collect(),
+            slow: slow_peers.collect(),
         }
     }
 
@@ -297,13 +305,14 @@ fn warning_sentences(overview: &ClusterOverview) -> Vec<String> {
 fn estimate_metrics(overview: &ClusterOverview, nodes: &[NodeObservation]) -> LiveMetrics {
     let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
     let in_flight: f64 = statuses.map(jobs_in_flight).sum();
-    let per_s: f64 = nodes.iter().filter_map(|node| node.jobs_per_s).sum();
-    let mean_latency_ms = if per_s > 0.0 { Some(in_flight / per_s * 1000.0) } else { None };
-    LiveMetrics { per_s, typical_ms: mean_latency_ms, ..LiveMetrics::default() }
+    let jobs_per_s: f64 = nodes.iter().filter_map(|node| node.jobs_per_s).sum();
+    let mean_latency_ms = if jobs_per_s > 0.0 { Some(in_flight / jobs_per_s * 1000.0) } else { None };
+    LiveMetrics { per_s: jobs_per_s, typical_ms: mean_latency_ms, ..LiveMetrics::default() }
 }
 
 fn jobs_in_flight(status: &NodeStatus) -> f64 {
-    // Load is measured in jobs per worker, but also has other parts. Releases before 0.3.0 report only the total.
+    // A node's load is its jobs per worker, plus other parts such as CPU starvation. Releases before 0.3.0 report only
+    // the total, which then serves as an approximation.
     let jobs_per_worker = match status.load_parts {
         Some(parts) => parts.jobs,
         None => status.load,

@@ -40,11 +40,21 @@ pub struct RecordedRunReport {
 #[serde(default)]
 struct RecordedFailure {
     node: NodeId,
-    /// The kind of failure, e.g. `silent` for an unreachable node or `cut_off` for a partitioned one.
+    /// The kind of failure.
     loss: String,
     /// Seconds since the start of the load test.
     from_s: f64,
     until_s: Option<f64>,
+}
+
+impl RecordedFailure {
+    fn is_unreachable(&self) -> bool {
+        self.loss == "silent"
+    }
+
+    fn is_partition(&self) -> bool {
+        self.loss == "cut_off"
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -89,20 +99,20 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let outages = report.outages();
 
     let shown_events = events.iter().filter(|event| event.at_unix_ms >= start);
-    let node_timeline: Vec<TimelineEvent> = shown_events.filter_map(timeline_event).collect();
-    let outage_timeline = unreachable_events(&outages, start, end);
+    let node_entries: Vec<TimelineEvent> = shown_events.filter_map(timeline_event).collect();
+    let outage_entries = unreachable_entries(&outages, start, end);
 
     let interval_ms = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
     let mut frame_times: BTreeSet<u64> = (start..=end).step_by(interval_ms as usize).collect();
     frame_times.insert(end);
     // Give each event its own frame, so that the user can step to it.
-    for event in node_timeline.iter().chain(&outage_timeline).take(MAX_EVENTS) {
+    for event in node_entries.iter().chain(&outage_entries).take(MAX_EVENTS) {
         frame_times.insert(event.at);
     }
 
     let mut history = DashboardHistory::default();
-    history.add_events(node_timeline, MAX_EVENTS);
-    history.add_events(outage_timeline, MAX_EVENTS);
+    history.add_events(node_entries, MAX_EVENTS);
+    history.add_events(outage_entries, MAX_EVENTS);
 
     let keep_all_frames = usize::MAX;
     let mut cluster = ReplayedCluster::new(report);
@@ -143,15 +153,21 @@ fn replay_period(report: &RecordedRunReport, events: &[NodeEvent]) -> (u64, u64)
 struct Outage {
     node: NodeId,
     period: Range<u64>,
-    /// Whether the node is shown as unreachable rather than as failed.
-    is_unreachable: bool,
+    kind: OutageKind,
+}
+
+/// How the page shows a node during an outage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OutageKind {
+    Unreachable,
+    Failed,
 }
 
 /// Returns a timeline entry for each time that a node became unreachable.
-fn unreachable_events(outages: &[Outage], start: u64, end: u64) -> Vec<TimelineEvent> {
+fn unreachable_entries(outages: &[Outage], start: u64, end: u64) -> Vec<TimelineEvent> {
     outages
         .iter()
-        .filter(|outage| outage.is_unreachable)
+        .filter(|outage| outage.kind == OutageKind::Unreachable)
         .map(|outage| TimelineEvent {
             at: outage.period.start.clamp(start, end),
             text: format!("Node {} is unreachable.", outage.node),
@@ -162,7 +178,7 @@ fn unreachable_events(outages: &[Outage], start: u64, end: u64) -> Vec<TimelineE
 impl RecordedRunReport {
     fn outages(&self) -> Vec<Outage> {
         // A partition is not an outage: the node keeps running, and its events show the cut links.
-        let failures = self.failures.iter().filter(|failure| failure.loss != "cut_off");
+        let failures = self.failures.iter().filter(|failure| !failure.is_partition());
         let mut outages = Vec::new();
         for failure in failures.take(MAX_EVENTS) {
             let from = self.timestamp_at(failure.from_s);
@@ -171,7 +187,8 @@ impl RecordedRunReport {
                 // The node never came back.
                 None => u64::MAX,
             };
-            outages.push(Outage { node: failure.node, period: from..until, is_unreachable: failure.loss == "silent" });
+            let kind = if failure.is_unreachable() { OutageKind::Unreachable } else { OutageKind::Failed };
+            outages.push(Outage { node: failure.node, period: from..until, kind });
         }
         outages
     }
@@ -220,10 +237,10 @@ impl ReplayedCluster {
         let mut nodes = Vec::new();
         for (&node, replayed) in &self.nodes {
             let outage = outages.iter().find(|outage| outage.node == node && outage.period.contains(&timestamp));
-            let state = match outage {
+            let state = match outage.map(|outage| outage.kind) {
                 // An observation without a state stands for an unreachable node.
-                Some(outage) if outage.is_unreachable => None,
-                Some(_) => Some(NodeState::Failed),
+                Some(OutageKind::Unreachable) => None,
+                Some(OutageKind::Failed) => Some(NodeState::Failed),
                 None => replayed.state,
             };
             nodes.push(NodeObservation { state, ..replayed.observe(node, self.coordinator, sample) });
@@ -247,8 +264,7 @@ impl ReplayedCluster {
 struct ReplayedNodeState {
     state: Option<NodeState>,
     term: Option<Term>,
-    /// Whether the node considers itself the coordinator.
-    leads: bool,
+    claims_leadership: bool,
     faults: Vec<NetworkLinkFault>,
 }
 
@@ -259,9 +275,9 @@ impl ReplayedNodeState {
         match &event.what {
             NodeEventKind::StateChanged { to, .. } => self.state = Some(*to),
             NodeEventKind::LinkFaults { faults } => self.faults.clone_from(faults),
-            NodeEventKind::Elected(_) => self.leads = true,
-            NodeEventKind::CoordinatorKnown { coordinator } => self.leads = coordinator.node == event.node,
-            NodeEventKind::HandedOver { .. } => self.leads = false,
+            NodeEventKind::Elected(_) => self.claims_leadership = true,
+            NodeEventKind::CoordinatorKnown { coordinator } => self.claims_leadership = coordinator.node == event.node,
+            NodeEventKind::HandedOver { .. } => self.claims_leadership = false,
             _ => {}
         }
     }
@@ -276,7 +292,7 @@ impl ReplayedNodeState {
         let slow_links = self.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0);
         NodeObservation {
             node: Some(node),
-            leads: self.leads && coordinator.is_some(),
+            leads: self.claims_leadership && coordinator.is_some(),
             jobs_per_s: sample.map(|sample| sample.by_node.get(&node).copied().unwrap_or_default() as f64),
             cut: cut_links.map(|fault| fault.peer).collect(),
             slow: slow_links.map(|fault| fault.peer).collect(),

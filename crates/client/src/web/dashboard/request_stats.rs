@@ -36,8 +36,8 @@ struct RequestStatsInner {
     first_result: Option<FirstResult>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
-    /// When the last response arrived.
-    last_response: Option<MonotonicTime>,
+    last_response_at: Option<MonotonicTime>,
+    /// The longest time between two successful responses.
     longest_gap: Duration,
     /// The final summary, set when the run ends.
     final_summary: Vec<String>,
@@ -56,16 +56,17 @@ struct CompletedRequest {
 #[derive(Clone, Copy, Debug)]
 struct FirstResult {
     at: MonotonicTime,
-    /// How long the run had lasted by then: the request's latency, or the time since the end of the warm-up.
-    elapsed: Duration,
+    /// How long the run had lasted by then. Normally the run starts with this request, so that is its latency. For a
+    /// request from the warm-up, it is the time since the warm-up ended.
+    run_time: Duration,
 }
 
 impl RequestStatsInner {
     fn record_gap(&mut self, response_at: MonotonicTime) {
-        if let Some(previous) = self.last_response {
+        if let Some(previous) = self.last_response_at {
             self.longest_gap = self.longest_gap.max(response_at.since(previous));
         }
-        self.last_response = Some(response_at);
+        self.last_response_at = Some(response_at);
     }
 }
 
@@ -75,14 +76,13 @@ impl RequestStatsInner {
 /// counts toward the run's throughput, as it does in the final report.
 pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, after_warm_up: Option<Duration>) {
     let timestamp = now();
-    let mut counters = stats.lock_and_prune(timestamp);
-    counters.recent.push_back(CompletedRequest { at: timestamp, latency });
-    if latency.is_some()
-        && let Some(elapsed) = after_warm_up
-    {
-        counters.first_result.get_or_insert(FirstResult { at: timestamp, elapsed });
-        counters.late_warm_up_responses += 1;
-        counters.record_gap(timestamp);
+    let mut inner = stats.lock_and_prune(timestamp);
+    inner.recent.push_back(CompletedRequest { at: timestamp, latency });
+    let has_succeeded = latency.is_some();
+    if has_succeeded && let Some(run_time) = after_warm_up {
+        inner.first_result.get_or_insert(FirstResult { at: timestamp, run_time });
+        inner.late_warm_up_responses += 1;
+        inner.record_gap(timestamp);
     }
 }
 
@@ -90,17 +90,17 @@ impl SharedRequestStats {
     /// Records the responding node and latency of a request, or `None` if it failed.
     pub fn record(&self, response: Option<(NodeId, Duration)>) {
         let timestamp = now();
-        let mut counters = self.lock_and_prune(timestamp);
+        let mut inner = self.lock_and_prune(timestamp);
         let latency = response.map(|(_, latency)| latency);
-        counters.recent.push_back(CompletedRequest { at: timestamp, latency });
-        counters.first_result.get_or_insert(FirstResult { at: timestamp, elapsed: latency.unwrap_or_default() });
+        inner.recent.push_back(CompletedRequest { at: timestamp, latency });
+        inner.first_result.get_or_insert(FirstResult { at: timestamp, run_time: latency.unwrap_or_default() });
         let Some((node, latency)) = response else {
-            counters.failed += 1;
+            inner.failed += 1;
             return;
         };
-        counters.latencies.record(latency);
-        *counters.by_node.entry(node).or_default() += 1;
-        counters.record_gap(timestamp);
+        inner.latencies.record(latency);
+        *inner.by_node.entry(node).or_default() += 1;
+        inner.record_gap(timestamp);
     }
 
     /// Returns the metrics for the last second.
@@ -115,36 +115,36 @@ impl SharedRequestStats {
             }
         }
         let succeeded = recent.len() - failed;
-        let summary = latencies.summary();
+        let percentiles = latencies.summary();
         LiveMetrics {
             per_s: succeeded as f64 / SAMPLE_WINDOW.as_secs_f64(),
             failed_per_s: failed as f64 / SAMPLE_WINDOW.as_secs_f64(),
-            typical_ms: summary.as_ref().map(|ms| ms.p50),
-            p95_ms: summary.as_ref().map(|ms| ms.p95),
-            slow_ms: summary.as_ref().map(|ms| ms.p99),
+            typical_ms: percentiles.as_ref().map(|ms| ms.p50),
+            p95_ms: percentiles.as_ref().map(|ms| ms.p95),
+            slow_ms: percentiles.as_ref().map(|ms| ms.p99),
         }
     }
 
     /// Returns the numbers for the whole run so far, or `None` before the first result.
     pub fn totals(&self) -> Option<RunTotals> {
         let timestamp = now();
-        let counters = self.lock_and_prune(timestamp);
-        if let Some(totals) = &counters.final_totals {
+        let inner = self.lock_and_prune(timestamp);
+        if let Some(totals) = &inner.final_totals {
             return Some(totals.clone());
         }
 
-        let first = counters.first_result?;
-        let elapsed = timestamp.since(first.at) + first.elapsed;
-        let succeeded = counters.latencies.count();
-        let requests = succeeded + counters.failed;
+        let first = inner.first_result?;
+        let elapsed = timestamp.since(first.at) + first.run_time;
+        let succeeded = inner.latencies.count();
+        let requests = succeeded + inner.failed;
         if requests == 0 {
             return None;
         }
-        let responses = succeeded + counters.late_warm_up_responses;
+        let succeeded_with_warm_up = succeeded + inner.late_warm_up_responses;
         Some(RunTotals {
-            requests_per_sec: responses as f64 / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
+            requests_per_sec: succeeded_with_warm_up as f64 / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
             success_rate: succeeded as f64 / requests as f64,
-            latency_ms: counters.latencies.summary().map(Into::into),
+            latency_ms: inner.latencies.summary().map(Into::into),
         })
     }
 
@@ -164,21 +164,21 @@ impl SharedRequestStats {
 
     /// Returns the final summary, or a progress summary while the run is active.
     pub fn summary(&self) -> Vec<String> {
-        let counters = self.lock_and_prune(now());
-        if !counters.final_summary.is_empty() {
-            return counters.final_summary.clone();
+        let inner = self.lock_and_prune(now());
+        let has_finished = !inner.final_summary.is_empty();
+        if has_finished {
+            return inner.final_summary.clone();
         }
-        if counters.first_result.is_none() {
+        if inner.first_result.is_none() {
             return Vec::new();
         }
-        let succeeded: u64 = counters.by_node.values().sum();
-        let failures = match counters.failed {
+        let succeeded: u64 = inner.by_node.values().sum();
+        let failures = match inner.failed {
             0 => "none failed".to_owned(),
             failed => format!("{failed} failed"),
         };
-        let gap_ms = counters.longest_gap.as_millis();
-        let by_node: Vec<_> =
-            counters.by_node.iter().map(|(node, count)| format!("{count} from node {node}")).collect();
+        let gap_ms = inner.longest_gap.as_millis();
+        let by_node: Vec<_> = inner.by_node.iter().map(|(node, count)| format!("{count} from node {node}")).collect();
         let mut lines = vec![
             format!("Requests so far: {succeeded} succeeded, {failures}."),
             format!("Longest gap between responses: {gap_ms} ms."),
@@ -191,11 +191,11 @@ impl SharedRequestStats {
 
     /// Locks the statistics, and drops the requests that have left the sliding window.
     fn lock_and_prune(&self, timestamp: MonotonicTime) -> MutexGuard<'_, RequestStatsInner> {
-        let mut counters = self.0.lock();
-        while counters.recent.front().is_some_and(|oldest| timestamp.since(oldest.at) > SAMPLE_WINDOW) {
-            counters.recent.pop_front();
+        let mut inner = self.0.lock();
+        while inner.recent.front().is_some_and(|oldest| timestamp.since(oldest.at) > SAMPLE_WINDOW) {
+            inner.recent.pop_front();
         }
-        counters
+        inner
     }
 }
 

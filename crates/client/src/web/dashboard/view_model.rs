@@ -169,7 +169,8 @@ pub struct FaultyLinkDisplay {
 impl NodeObservation {
     /// Whether the node is running and able to participate, regardless of partitions.
     fn is_live(&self) -> bool {
-        if self.is_heard {
+        let has_peer_contact = self.is_heard;
+        if has_peer_contact {
             return true;
         }
         let is_running = self.state.is_some_and(|state| state != NodeState::Failed);
@@ -197,7 +198,7 @@ impl DashboardFrame {
             nodes: observation.nodes.iter().map(|observed| analysis.display_node(observed)).collect(),
             links: faulty_links(&observation.nodes),
             load: AddedLoadDisplay::default(),
-            agreeing: analysis.voters_with_leader(),
+            agreeing: analysis.voters_reached_by_leader(),
             needed: analysis.quorum,
             figures: observation.figures,
         }
@@ -205,9 +206,9 @@ impl DashboardFrame {
 
     /// Whether losing `node` would make writes unavailable.
     pub fn depends_on(&self, node: NodeId) -> bool {
-        let is_in_quorum = self.agreeing.contains(&node);
-        let has_spare_voter = self.agreeing.len() > self.needed;
-        self.writes.works && is_in_quorum && !has_spare_voter
+        let DashboardFrame { agreeing: reachable_voters, needed: quorum, .. } = self;
+        let has_spare_voter = reachable_voters.len() > *quorum;
+        self.writes.works && reachable_voters.contains(&node) && !has_spare_voter
     }
 }
 
@@ -298,7 +299,7 @@ impl<'a> QuorumAnalysis<'a> {
 
     fn write_availability(&self) -> ServiceAvailability {
         if self.leader.is_some() {
-            let in_quorum = self.voters_with_leader().len();
+            let in_quorum = self.voters_reached_by_leader().len();
             available("Writes", format!("{in_quorum} of {} in the quorum", format_node_count(self.voter_count)))
         } else if self.majority_partition.is_some() {
             unavailable("Writes", "waiting for a coordinator".to_owned())
@@ -321,7 +322,7 @@ impl<'a> QuorumAnalysis<'a> {
     }
 
     /// Returns the voters that the leader can reach, including itself.
-    fn voters_with_leader(&self) -> BTreeSet<NodeId> {
+    fn voters_reached_by_leader(&self) -> BTreeSet<NodeId> {
         if self.leader.is_some()
             && let Some(partition) = &self.majority_partition
         {
@@ -374,8 +375,8 @@ impl<'a> QuorumAnalysis<'a> {
 /// Returns the reported coordinator, if it has a quorum and is in the majority partition.
 fn find_leader(observation: &ClusterObservation, majority_partition: &BTreeSet<NodeId>) -> Option<ElectedCoordinator> {
     let coordinator = observation.coordinator?;
-    let mut own_reports = observation.nodes.iter().filter(|observed| observed.node == Some(coordinator.node));
-    let has_quorum = own_reports.any(|observed| !observed.is_without_quorum);
+    let mut coordinator_reports = observation.nodes.iter().filter(|observed| observed.node == Some(coordinator.node));
+    let has_quorum = coordinator_reports.any(|observed| !observed.is_without_quorum);
     if has_quorum && majority_partition.contains(&coordinator.node) { Some(coordinator) } else { None }
 }
 
@@ -475,12 +476,11 @@ fn faulty_links(nodes: &[NodeObservation]) -> Vec<FaultyLinkDisplay> {
     let mut slow = BTreeSet::new();
     for observed in nodes {
         let Some(node) = observed.node else { continue };
-        // Put the lower ID first, so that both ends of a link produce the same pair.
         for &peer in &observed.cut {
-            cut.insert((node.min(peer), node.max(peer)));
+            cut.insert(undirected_link(node, peer));
         }
         for &peer in &observed.slow {
-            slow.insert((node.min(peer), node.max(peer)));
+            slow.insert(undirected_link(node, peer));
         }
     }
 
@@ -492,6 +492,11 @@ fn faulty_links(nodes: &[NodeObservation]) -> Vec<FaultyLinkDisplay> {
         links.push(FaultyLinkDisplay { one, other, is_cut: false });
     }
     links
+}
+
+/// Puts the lower ID first, so that both ends of a link produce the same pair.
+fn undirected_link(node: NodeId, peer: NodeId) -> (NodeId, NodeId) {
+    if node <= peer { (node, peer) } else { (peer, node) }
 }
 
 #[cfg(test)]

@@ -25,11 +25,12 @@ pub struct SealedFileScanner {
     cache: Mutex<BTreeMap<PathBuf, CachedFileScan>>,
 }
 
-/// The scan result for one file. Only the header of a sealed image is cached.
+/// The scan result for one file.
 struct CachedFileScan {
     size: u64,
     modified: SystemTime,
-    sealed: Option<SealedImageFile>,
+    /// `None` if the file is not a sealed image.
+    header: Option<SealedImageFile>,
 }
 
 /// A file in the directory. Files are ordered by modification time, then size, then path.
@@ -49,20 +50,20 @@ impl SealedFileScanner {
         &self.directory
     }
 
-    /// Returns each sealed image once, with its header, newest first. Files that other software has re-encoded are not
-    /// detected, since that would require decoding them.
+    /// Returns each sealed image once, with its header, newest first. The scan reads only headers, so it misses a
+    /// sealed image that other software has re-encoded: recognizing one would require decoding it.
     pub fn sealed_images(&self) -> io::Result<Vec<(PlannedImage, SealedImageFile)>> {
         let files = self.newest_files()?;
         let mut cache = self.cache.lock();
         // Rebuild the cache, so that it drops the files that are gone.
-        let mut previous = std::mem::take(&mut *cache);
+        let mut old_cache = std::mem::take(&mut *cache);
         let mut entries = Vec::new();
         for ListedFile { modified, size, path } in files {
-            let scan = match previous.remove(&path) {
+            let scan = match old_cache.remove(&path) {
                 Some(cached) if cached.size == size && cached.modified == modified => cached,
-                _ => CachedFileScan { size, modified, sealed: read_native_header(&path, &self.limits) },
+                _ => CachedFileScan { size, modified, header: read_native_header(&path, &self.limits) },
             };
-            if let Some(header) = &scan.sealed {
+            if let Some(header) = &scan.header {
                 let kind = EntryKind::Sealed { image: header.image, original: None };
                 entries.push(Entry { path: path.clone(), folder: None, kind });
             }
@@ -76,7 +77,7 @@ impl SealedFileScanner {
                 break;
             }
             if let Some(scan) = cache.get(&image.path)
-                && let Some(header) = &scan.sealed
+                && let Some(header) = &scan.header
             {
                 images.push((image, header.clone()));
             }

@@ -89,7 +89,8 @@ impl ActiveShareLink {
 /// The card of a single sealed version, before [`merge_cards`] combines the versions.
 struct UnmergedCard {
     card: OwnedImageCard,
-    original: Option<OriginalImageHash>,
+    original_hash: Option<OriginalImageHash>,
+    /// Whether this version was sealed for a share link.
     is_for_link: bool,
 }
 
@@ -116,28 +117,30 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
         paths.insert(header.image, scanned.path);
     }
 
-    // Albums only label the cards, so a damaged one must not hide the buttons that revoke access.
+    // Skip damaged albums, which would only label the cards. Failing instead would leave the page without cards, and
+    // thus without the buttons that revoke access.
     let albums = session.identity.readable_albums().readable;
     let links_by_id: BTreeMap<UserId, ActiveShareLink> =
         links.iter().map(|link| (link.id, ActiveShareLink::new(link, &albums))).collect();
 
     let mut cards = Vec::new();
-    for image in images {
-        let file_path = paths.get(&image.image);
-        let entry = catalog.get(&image.image);
+    for owned in images {
+        let image = owned.image;
+        let file_path = paths.get(&image);
+        let entry = catalog.get(&image);
         let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
         let card = OwnedImageCard {
-            image: image.image,
+            image,
             name: entry.map(|entry| entry.name.clone()),
             file: file_path.map(|path| display_name(path)),
-            albums: album_names(&albums, image.image),
+            albums: album_names(&albums, image),
             modified_at: file_path.and_then(|path| modified_at(path)),
-            expires: image.expires,
-            sealed_versions: vec![SealedImageVersion { image: image.image, audit_entries: image.entries }],
-            recipients: list_recipients(&image, is_for_link, &names, &links_by_id),
+            expires: owned.expires,
+            sealed_versions: vec![SealedImageVersion { image, audit_entries: owned.entries }],
+            recipients: list_recipients(&owned, is_for_link, &names, &links_by_id),
         };
-        let original = entry.and_then(|entry| entry.original.clone());
-        cards.push(UnmergedCard { card, original, is_for_link });
+        let original_hash = entry.and_then(|entry| entry.original.clone());
+        cards.push(UnmergedCard { card, original_hash, is_for_link });
     }
     Ok(Json(merge_cards(cards)))
 }
@@ -149,18 +152,18 @@ fn album_names(albums: &[Album], image: ImageId) -> Vec<String> {
 
 /// Lists the users and share links in an image's permissions. A share link appears there under its own user ID.
 fn list_recipients(
-    image: &OwnedImage,
+    owned: &OwnedImage,
     is_for_link: bool,
     names: &UserNames,
     links_by_id: &BTreeMap<UserId, ActiveShareLink>,
 ) -> Vec<ImageRecipient> {
     let mut recipients = Vec::new();
-    for (&id, &balance) in &image.rights {
+    for (&id, &balance) in &owned.rights {
         let link = links_by_id.get(&id).cloned();
         recipients.push(ImageRecipient {
             id,
             name: names.display_name(id),
-            image: image.image,
+            image: owned.image,
             balance,
             // A closed link is not in `links_by_id`, but the catalog still says that the image was sealed for a link.
             is_link: link.is_some() || is_for_link,
@@ -176,17 +179,17 @@ fn merge_cards(mut cards: Vec<UnmergedCard>) -> Vec<OwnedImageCard> {
     cards.sort_by_key(|card| card.is_for_link);
     let mut index_by_original: BTreeMap<OriginalImageHash, usize> = BTreeMap::new();
     let mut merged: Vec<OwnedImageCard> = Vec::new();
-    for UnmergedCard { card, original, is_for_link } in cards {
+    for UnmergedCard { card, original_hash, is_for_link } in cards {
         if is_for_link
-            && let Some(original) = &original
-            && let Some(&index) = index_by_original.get(original)
+            && let Some(hash) = &original_hash
+            && let Some(&index) = index_by_original.get(hash)
         {
             merged[index].sealed_versions.extend(card.sealed_versions);
             merged[index].recipients.extend(card.recipients);
             continue;
         }
-        if let Some(original) = original {
-            index_by_original.entry(original).or_insert(merged.len());
+        if let Some(hash) = original_hash {
+            index_by_original.entry(hash).or_insert(merged.len());
         }
         merged.push(card);
     }
@@ -214,7 +217,7 @@ pub struct ViewHistoryEntry {
     #[serde(rename = "who")]
     viewer: String,
     at: UnixMillis,
-    /// The number of views leased, or `None` for a single online view.
+    /// The number of views reserved for offline use, or `None` for a single online view.
     leased: Option<u64>,
 }
 
@@ -257,7 +260,8 @@ pub async fn revoke_views(
 ) -> JsonResult<()> {
     let session = &gallery.session;
     let links = share_links(&gallery).await?;
-    if let Some(link) = links.iter().find(|link| link.id == recipient && link.rights.len() == 1) {
+    let single_image_link = links.iter().find(|link| link.id == recipient && link.rights.len() == 1);
+    if let Some(link) = single_image_link {
         session.withdraw_share_link(link).await.map_err(api_error)?;
         return Ok(Json(()));
     }

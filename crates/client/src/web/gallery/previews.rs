@@ -33,20 +33,20 @@ pub struct OfferPreviewUrlQuery {
 /// Returns the preview of an offered image.
 pub async fn offer_preview(
     gallery: Data<GalleryAppState>,
-    Query(OfferPreviewUrlQuery { offer: number }): Query<OfferPreviewUrlQuery>,
+    Query(OfferPreviewUrlQuery { offer: offer_number }): Query<OfferPreviewUrlQuery>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     // The protocol calls an inbox item a `letter`, and its kind the `matter`.
-    let item = session.inbox_item(number).await.map_err(api_error)?.letter;
+    let item = session.inbox_item(offer_number).await.map_err(api_error)?.letter;
     let InboxItemKind::Offer { bytes: file_size, .. } = &item.matter else {
         return Ok(Json(PreviewMetadata::default()));
     };
-    // The preview comes from the copy that the cluster stores (`kept`), which not every offer has.
-    let Some(blob) = &item.kept else {
+    // The preview comes from the copy that the cluster stores, which not every offer has.
+    let Some(stored_copy) = &item.kept else {
         return Ok(Json(PreviewMetadata::default()));
     };
     let metadata =
-        session.fetch_preview_metadata(item.number, item.image, *file_size, blob).await.map_err(api_error)?;
+        session.fetch_preview_metadata(item.number, item.image, *file_size, stored_copy).await.map_err(api_error)?;
     Ok(Json(metadata.unwrap_or_default()))
 }
 
@@ -62,11 +62,11 @@ pub async fn owned_preview(
     // Decode one image at a time, since each takes a CPU core and memory for the full bitmap.
     let _guard = gallery.preview_lock.lock().await;
     let original = gallery.open_as_owner(image).await?;
-    let shared: Arc<GalleryAppState> = gallery.clone().into_inner();
+    let task_gallery: Arc<GalleryAppState> = gallery.clone().into_inner();
     let task = web::block(move || {
-        let metadata = PreviewMetadata::default().with_preview(&original, PreviewKind::Sharp, &shared.limits);
+        let metadata = PreviewMetadata::default().with_preview(&original, PreviewKind::Sharp, &task_gallery.limits);
         // Best effort: if caching fails, the preview is regenerated on the next page load.
-        let _ = shared.session.identity.save_owner_preview(image, &metadata);
+        let _ = task_gallery.session.identity.save_owner_preview(image, &metadata);
         metadata
     });
     Ok(Json(task.await?))

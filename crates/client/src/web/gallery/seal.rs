@@ -1,4 +1,5 @@
-//! The gallery handler that shares an uploaded image with users.
+//! The gallery handler that shares an uploaded image with users. It seals (encrypts) the image, and sends each
+//! recipient an *offer* to download it.
 
 use actix_web::web::{Data, Json, Query};
 use bytes::Bytes;
@@ -38,8 +39,8 @@ pub async fn seal_and_offer(
     upload: Bytes,
 ) -> JsonResult<GallerySealResponse> {
     let directory = gallery.scanner.directory();
-    let to = if query.to.is_empty() { Vec::new() } else { parse_rights(&query.to).map_err(api_error)? };
-    if to.is_empty() && has_sealed_prefix(&upload) {
+    let recipients = if query.to.is_empty() { Vec::new() } else { parse_rights(&query.to).map_err(api_error)? };
+    if recipients.is_empty() && has_sealed_prefix(&upload) {
         return Err(api_error(format!(
             "this image is already encrypted; hint: move it to {} to open it, or enter recipients to share it",
             directory.display()
@@ -47,14 +48,19 @@ pub async fn seal_and_offer(
     }
     // Storage in the cluster is optional here, because recipients can download the image from the running gallery.
     let storage = ClusterStorage::Preferred;
-    let request =
-        ShareRequest { to, preview: query.preview, storage, limits: gallery.limits.clone(), ..ShareRequest::default() };
+    let request = ShareRequest {
+        to: recipients,
+        preview: query.preview,
+        storage,
+        limits: gallery.limits.clone(),
+        ..ShareRequest::default()
+    };
     let images = [ImageSource::bytes(&query.name, upload, directory)];
     let mut outcome = gallery.session.share(&images, &request).await.map_err(api_error)?;
 
     let warnings = outcome.warnings.iter().map(ToString::to_string).collect();
     let mut response = GallerySealResponse { warnings, ..GallerySealResponse::default() };
-    // Only one image was shared, so the outcome has at most one.
+    // The request had one image, so `pop` yields that image's result, or its failure below.
     if let Some(shared) = outcome.images.pop() {
         response.file = display_name(&shared.file);
         response.image = Some(shared.image);

@@ -1,6 +1,6 @@
 //! Gallery handlers that create share links.
 //!
-//! The page first *stages* each image: the gallery prepares the *copy* (or rendition) that the link serves, keeps it
+//! The page first *stages* each image: the gallery prepares the *copy* that the link serves, keeps it
 //! in memory and returns a number for it. The page then creates the link from these numbers.
 
 use std::collections::BTreeMap;
@@ -29,6 +29,7 @@ pub struct StagedImages(Mutex<StagedImageTable>);
 
 #[derive(Default)]
 struct StagedImageTable {
+    /// The copies by number. Numbers only increase, so the first copy is the oldest.
     copies: BTreeMap<u64, ShareLinkImageCopy>,
     last_number: u64,
 }
@@ -79,17 +80,17 @@ pub struct StageLinkImageUrlQuery {
 }
 
 /// Stages a copy for the next share link and returns its number.
-pub async fn stage_rendition(
+pub async fn stage_copy(
     gallery: Data<GalleryAppState>,
-    Query(source): Query<StageLinkImageUrlQuery>,
+    Query(query): Query<StageLinkImageUrlQuery>,
     body: Bytes,
 ) -> JsonResult<u64> {
-    let (original, name) = match source.image {
-        None => (body, source.name),
+    let (original, name) = match query.image {
+        None => (body, query.name),
         Some(image) => {
             let entry = gallery.session.identity.catalog_entry(image).map_err(api_error)?;
             let original = gallery.open_as_owner(image).await?;
-            (original.into(), entry.map_or(source.name, |entry| entry.name))
+            (original.into(), entry.map_or(query.name, |entry| entry.name))
         }
     };
     if has_sealed_prefix(&original) {
@@ -105,7 +106,7 @@ pub async fn stage_rendition(
 
 #[derive(Deserialize)]
 pub struct GalleryShareLinkRequest {
-    /// The numbers returned by [`stage_rendition`].
+    /// The numbers returned by [`stage_copy`].
     copies: Vec<u64>,
     name: String,
     views: Option<u64>,

@@ -108,7 +108,7 @@ impl Call {
 
     fn judge(&mut self, url: &'static str, health: Health) -> &mut Call {
         self.verdicts.insert(url, health);
-        self.core.nodes.has_changed = true;
+        self.core.nodes.has_verdict_changed = true;
         self.step(ClientInput::Time)
     }
 
@@ -213,7 +213,7 @@ fn jitter_doubles_up_to_its_cap_and_requested_delays_are_capped() {
         call.core.settings = ClientSettings::new(Vec::new(), 0).into();
         call.core.rng = rand::SeedableRng::seed_from_u64(seed);
         for (round, retry_after_ms) in [1, 1, 1, 1, 1, 1, 3_600_000].into_iter().enumerate() {
-            let retry_at = call.fail(["a", "b", "c"][round % 3], busy(retry_after_ms)).core.calls[&ID].not_before;
+            let retry_at = call.fail(["a", "b", "c"][round % 3], busy(retry_after_ms)).core.calls[&ID].backoff_until;
             longest[round] = longest[round].max(retry_at.since(call.now).as_millis());
             call.at(retry_at.0 / 1000 + 1);
         }

@@ -53,7 +53,7 @@ fn client_stays_with_its_node_only_while_other_clients_are_active() {
         let idle = report(40);
         let mut nodes = table([idle, NodeReport { others: WorkReport { jobs, ..idle.others }, ..idle }]);
         nodes.record_report(NOW, 1, idle);
-        (nodes[0].last_job_at, nodes.freed, nodes.jobs_since_trial) = (NOW, Some(0), 1000);
+        (nodes[0].last_job_at, nodes.node_with_freed_worker, nodes.jobs_since_trial) = (NOW, Some(0), 1000);
         assert_eq!(choice(&nodes, JOB), expected);
         assert_eq!(nodes.due_trial(NOW, JOB, true), None, "a copy would only delay the other client");
     }
@@ -90,9 +90,9 @@ fn unmeasured_link_does_not_seem_faster_than_a_measured_one() {
 
 #[test]
 fn one_slow_transfer_decides_only_beside_other_clients() {
-    for (shared_at, expected) in [(None, 0), (Some(NOW), 1)] {
+    for (other_clients_seen_at, expected) in [(None, 0), (Some(NOW), 1)] {
         let mut nodes = table([report(1); 2]);
-        nodes.shared_at = shared_at;
+        nodes.other_clients_seen_at = other_clients_seen_at;
         for (index, milliseconds) in [(0, 80), (1, 40)] {
             let sent_at = NOW - Duration::from_millis(milliseconds);
             nodes.measure_link(NOW, index, |link| link.record_job(NOW, sent_at, Duration::ZERO, PHOTO.bytes, 1.0));

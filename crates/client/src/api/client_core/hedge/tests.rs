@@ -114,7 +114,7 @@ impl Photo {
 
     fn respond_to_probe(&mut self, time: u64, received: Option<u64>) -> &mut Photo {
         self.core.nodes[A].contact.start_probe(at(time));
-        self.core.transfers.query(A);
+        self.core.transfers.start_query(A);
         self.core.on_probed(at(time), "1", Ok(Some(UploadReport { received: vec![received], limits: None })));
         self
     }
@@ -158,7 +158,7 @@ fn queued_job_moves_only_on_fresh_reports_from_both_laptops() {
 #[test]
 fn queued_job_stays_while_others_wait_for_the_link() {
     let mut photo = Photo::in_queue(10);
-    photo.core.transfers.request(at(50), 99, 99, Demand::default(), Duration::ZERO);
+    photo.core.transfers.queue_upload(at(50), 99, 99, Demand::default(), Duration::ZERO);
     assert_eq!(photo.verdict(100), (Status::Waiting, Hedge::No));
 }
 
@@ -194,9 +194,9 @@ fn short_wait_is_not_worth_repeating_a_long_upload() {
 #[test]
 fn short_job_leaves_a_closed_laptop_before_it_is_silent() {
     let mut photo = Photo::in_queue(0);
-    photo.core.nodes[A].contact.asked_at = Some(at(100));
+    photo.core.nodes[A].contact.announcement_sent_at = Some(at(100));
     assert_eq!(photo.verdict(350), (Status::Stalled, Hedge::No));
-    assert_eq!(photo.attempt().assessment.look_again_at, Some(at(375)));
+    assert_eq!(photo.attempt().assessment.recheck_at, Some(at(375)));
     assert_eq!(photo.verdict(425), (Status::Stalled, Hedge::Free));
 }
 
@@ -211,7 +211,7 @@ fn unreported_upload_counts_as_moving_unless_the_link_is_known_to_be_fast() {
 #[test]
 fn upload_that_delays_the_responses_is_no_failed_node() {
     let mut photo = Photo::on_fast_link();
-    photo.core.nodes[A].contact.asked_at = Some(at(10));
+    photo.core.nodes[A].contact.announcement_sent_at = Some(at(10));
     assert_eq!(photo.probe(400, HALF).verdict(900), (Status::Moving, Hedge::No));
     assert_eq!(photo.verdict(1300), (Status::Stalled, Hedge::Free));
 }
@@ -281,7 +281,7 @@ fn next_photo_avoids_the_laptop_whose_link_is_backed_up() {
     let size = JobSize { work: JobWork(ALL), bytes: 10_000 };
     let ClientCore { nodes, transfers, .. } = &mut photo.core;
     assert_eq!(nodes.best(at(1000), size, &[A, B]).unwrap().0, A);
-    transfers.update_link_queues(at(1000), nodes);
+    transfers.update_competing_bytes(at(1000), nodes);
     assert_eq!(nodes.best(at(1000), size, &[A, B]).unwrap().0, B);
 }
 

@@ -25,7 +25,7 @@ impl Transfers {
             deadline: Some(now + Duration::from_secs(30)),
         };
         self.advance(now);
-        self.request(now, id, id, demand, Duration::ZERO);
+        self.queue_upload(now, id, id, demand, Duration::ZERO);
         self.admit(now).map(|id| self.start(now, id, 0, nodes)).is_some()
     }
 
@@ -63,7 +63,7 @@ fn only_an_upload_that_has_arrived_or_whose_node_has_failed_leaves_the_window() 
     {
         let (mut transfers, mut nodes) = one_node();
         assert_eq!([1, 2].map(|id| transfers.try_start(at(0), id, 1_000_000, &nodes)), [true, false]);
-        transfers.query(0);
+        transfers.start_query(0);
         transfers.advance(at(50));
         transfers.on_report(
             at(50),
@@ -90,7 +90,7 @@ fn each_probe_asks_about_the_uploads_and_the_jobs_at_the_node_take_turns() {
         let (limit, mut unasked) = (MAX_QUERIED_UPLOADS as u64, Vec::from_iter(0..at_node + uploading));
         let probes = if uploading < limit { at_node.div_ceil(limit - uploading) } else { uploading.div_ceil(limit) };
         for probe in 0..probes {
-            let ids = transfers.query(0);
+            let ids = transfers.start_query(0);
             assert_eq!(ids.len(), MAX_QUERIED_UPLOADS);
             assert_eq!(ids.iter().filter(|id| **id >= at_node).count() as u64, uploading.min(limit), "{at_node}");
             unasked.retain(|id| !ids.contains(id));
@@ -109,8 +109,8 @@ fn wait_for_a_turn_in_the_probes_is_no_stall() {
     // The first job has left the node when it is listed again, by the fifth probe.
     for (second, received) in [Some(0), Some(0), Some(0), Some(0), None].into_iter().enumerate() {
         let now = at(1000 * second as u64);
-        let report = UploadReport { received: vec![received; transfers.query(0).len()], limits: None };
-        nodes[0].contact.heard_at = Some(now);
+        let report = UploadReport { received: vec![received; transfers.start_query(0).len()], limits: None };
+        nodes[0].contact.last_contact_at = Some(now);
         transfers.on_report(now, 0, Some(report), &mut nodes);
     }
     assert_eq!(transfers.open[&0].stall(&nodes[0].contact), Duration::from_secs(1));

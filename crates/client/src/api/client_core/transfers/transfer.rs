@@ -3,7 +3,7 @@
 //! The [`Window`] limits how many transfers share the link. A transfer that counts toward that limit has *room* in it.
 //!
 //! The client cannot see an upload arrive. It sends *probes* (small requests), to which the node responds with a
-//! *report* of the bytes that it has received.
+//! *report* of the bytes that it has received. An *outage* is an unusually long gap between two reports.
 
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ const MAX_RECORD_TIME: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::api::client_core) enum Phase {
+    /// The upload is waiting for room in the window.
     #[default]
     Waiting,
     /// The upload has room in the window, but no node yet.
@@ -47,16 +48,17 @@ pub(in crate::api::client_core) struct Transfer {
     pub started_at: MonotonicTime,
     pub phase_started_at: MonotonicTime,
     /// When bytes last arrived.
-    pub moved_at: MonotonicTime,
+    pub progressed_at: MonotonicTime,
     /// A lower bound on the upload's duration: its age when it last made progress without finishing.
     pub upload_time: Duration,
     /// The time in the node's queue and on its worker, as reported in the response.
     pub time_at_node: Option<Duration>,
     /// The size of the current phase's body, and how much of it has arrived.
-    pub total: u64,
-    pub arrived: u64,
+    pub total_bytes: u64,
+    pub arrived_bytes: u64,
     pub(super) call: CallId,
     pub(super) node: NodeIndex,
+    /// The size of the upload, and whether a download follows it.
     pub(super) demand: Demand,
     /// How long the node may take after the upload before that counts as a stall.
     pub(super) processing_time: Duration,
@@ -66,12 +68,11 @@ pub(in crate::api::client_core) struct Transfer {
     pub(super) is_known_to_node: bool,
     /// Whether the node no longer has the request, so that its response must be on the way.
     pub(super) has_left_node: bool,
-    /// The length of the gap in the node's reports that preceded the last progress, or zero. That progress may have
-    /// happened at any time during the gap.
+    /// The length of the outage that ended with the last progress, or zero if there was none.
     pub(super) outage: Duration,
-    /// When the node's last answered probe was sent.
+    /// The send time of the last probe that the node responded to.
     pub(super) probed_at: MonotonicTime,
-    /// When the last answered probe that asked about this transfer was sent.
+    /// Like `probed_at`, but counts only probes that asked about this transfer. A probe may omit some transfers.
     pub(super) queried_at: MonotonicTime,
     /// When the connection first accepted bytes of the upload.
     pub(super) first_buffered_at: Option<MonotonicTime>,
@@ -92,6 +93,11 @@ impl Transfer {
         self.phase != Phase::Waiting && self.continuity != Continuity::Interrupted && !self.has_yielded_room
     }
 
+    /// The bytes of the current phase's body that have not arrived yet.
+    fn bytes_left(&self) -> u64 {
+        self.total_bytes - self.arrived_bytes
+    }
+
     pub(super) fn add_to(&self, window: &mut Window) {
         self.adjust_totals(window, 1);
     }
@@ -105,7 +111,7 @@ impl Transfer {
         if !self.is_in_window() {
             return;
         }
-        let bytes = sign * (self.total - self.arrived) as i64;
+        let bytes = sign * self.bytes_left() as i64;
         match self.phase {
             Phase::Admitted => {
                 window.reserved_uploads += sign;
@@ -115,7 +121,8 @@ impl Transfer {
             Phase::Downloading => window.down.add(sign, bytes),
             Phase::Waiting | Phase::AtNode => {}
         }
-        if self.demand.has_download && self.phase != Phase::Downloading {
+        let awaits_download = self.demand.has_download && self.phase != Phase::Downloading;
+        if awaits_download {
             window.awaited_jobs += sign;
             window.awaited_bytes += sign * self.demand.bytes as i64;
         }
@@ -126,13 +133,13 @@ impl Transfer {
         if !self.is_in_window() {
             return None;
         }
-        let bytes_left = self.total - self.arrived;
+        let bytes_left = self.bytes_left();
         let is_downloading = self.phase == Phase::Downloading;
         Some(Running {
             demand: self.demand,
             started_at: self.started_at,
-            upload: if is_downloading { 0 } else { bytes_left },
-            download: if is_downloading { Some(bytes_left) } else { None },
+            upload_bytes_left: if is_downloading { 0 } else { bytes_left },
+            download_bytes_left: if is_downloading { Some(bytes_left) } else { None },
         })
     }
 
@@ -145,8 +152,8 @@ impl Transfer {
 
     /// The bytes that the link must still carry, if the response is as large as the upload.
     pub fn bytes_to_come(&self) -> u64 {
-        let response = if self.phase == Phase::Uploading { self.total } else { 0 };
-        self.total - self.arrived + response
+        let response_bytes = if self.phase == Phase::Uploading { self.total_bytes } else { 0 };
+        self.bytes_left() + response_bytes
     }
 
     /// All bytes that the node's link has carried in this transfer's current direction, including other transfers.
@@ -161,14 +168,18 @@ impl Transfer {
             // Only a probe can show that an upload has moved.
             contact.last_probe.map(|probe| probe.sent_at)
         } else {
-            contact.heard_at
+            contact.last_contact_at
         };
-        let stalled_since = self.moved_at.max(self.phase_started_at);
+        let stalled_since = self.progressed_at.max(self.phase_started_at);
         let Some(checked_at) = checked_at else { return Duration::ZERO };
         let stall = checked_at.since(stalled_since);
-        // The first report after an outage may show bytes that arrived before the outage. If no more bytes follow,
-        // the transfer was probably stalled throughout, so the outage counts too.
-        if stall >= JITTER { stall + self.outage } else { stall }
+        let is_normal_delay = stall < JITTER;
+        if is_normal_delay {
+            return stall;
+        }
+        // If the last progress was reported after an outage, those bytes may have arrived when the outage began. None
+        // have followed, so the transfer was probably stalled during the outage too.
+        stall + self.outage
     }
 
     /// Records that `bytes` more have arrived, which gives a stalled transfer its room back.
@@ -177,8 +188,8 @@ impl Transfer {
             self.continuity = Continuity::Resumed;
         }
         self.has_yielded_room = false;
-        self.arrived += bytes;
-        self.moved_at = now;
+        self.arrived_bytes += bytes;
+        self.progressed_at = now;
     }
 
     /// Records that the node's latest report does not include the request. After a complete upload, that means that

@@ -5,7 +5,9 @@
 //! one connection. If one transfer gets 1 MB/s and four get 3 MB/s together, the parallelism is 3.
 //!
 //! The *width* is the number of transfers that may run. It is normally twice the parallelism, to test whether more
-//! connections would help.
+//! connections would help. The *plateau* is the parallelism beyond which they no longer do.
+//!
+//! To compare rates, each delivery is recorded under a *level*: level n stands for about 2^n concurrent transfers.
 
 use super::forecast::Capacity;
 use crate::api::client_core::health::TICK_INTERVAL;
@@ -20,7 +22,7 @@ const FADING_TIME: f64 = 20.0;
 /// Doubling the connections must raise the rate by this factor to count as a gain.
 pub const MIN_GAIN: f64 = 1.25;
 
-/// Rates are measured per *level*: for about 1, 2, 4, … concurrent transfers, up to the default limit of 256 jobs.
+/// The number of levels. The last one stands for 256 transfers, the default limit on jobs.
 const LEVELS: usize = 9;
 
 /// A measurement is *reliable* while it covers this many seconds of transfer after fading. A shorter one may only show
@@ -34,9 +36,9 @@ const MIN_RATE_SECONDS: f64 = 1e-6;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Mark {
     /// Real time.
-    time: f64,
+    real_seconds: f64,
     /// One transfer's share of the link's time. With n transfers, this clock runs at 1/n of the real speed.
-    share: f64,
+    link_seconds: f64,
 }
 
 /// A moving average of a rate, kept as sums in which older deliveries fade.
@@ -45,7 +47,7 @@ struct RateMeter {
     bytes: f64,
     /// The time for which the link was busy.
     link_seconds: f64,
-    /// The sum of the times of all transfers.
+    /// The sum of the times of all transfers. Two transfers that run together for one link second add two seconds.
     transfer_seconds: f64,
     /// The rate per connection when the meter was last reliable.
     connection_rate: f64,
@@ -56,7 +58,8 @@ impl RateMeter {
         self.bytes += bytes;
         self.link_seconds += link_seconds;
         self.transfer_seconds += transfer_seconds;
-        // This weight makes `self.link_seconds` converge to the averaging time.
+        // Fade the sums to make room for the new delivery. If they covered `AVERAGING_TIME` before it, this weight
+        // shrinks them back to exactly that time: 2 s plus a delivery of 0.5 s, times 1 / (1 + 0.5 / 2), is 2 s.
         let weight = 1.0 / (1.0 + link_seconds / AVERAGING_TIME);
         self.fade(weight);
         if self.is_reliable() {
@@ -87,7 +90,7 @@ pub struct Direction {
     pub backlog: i64,
     /// The current time.
     pub mark: Mark,
-    total: RateMeter,
+    all_levels: RateMeter,
     by_level: [RateMeter; LEVELS],
     parallelism: f64,
     width: f64,
@@ -106,29 +109,29 @@ impl Direction {
     }
 
     pub fn advance(&mut self, seconds: f64) {
-        self.mark.time += seconds;
-        self.mark.share += seconds / self.transfers.max(1) as f64;
+        self.mark.real_seconds += seconds;
+        self.mark.link_seconds += seconds / self.transfers.max(1) as f64;
         self.seconds_since_fade += seconds;
         if self.seconds_since_fade >= TICK_INTERVAL.as_secs_f64() {
-            self.fade();
+            self.fade_meters();
             self.update_width();
         }
     }
 
     /// Records the bytes that one transfer has delivered since a mark.
     pub fn record_delivery(&mut self, bytes: u64, since: Mark) {
-        let link_seconds = self.mark.share - since.share;
-        let transfer_seconds = self.mark.time - since.time;
+        let link_seconds = self.mark.link_seconds - since.link_seconds;
+        let transfer_seconds = self.mark.real_seconds - since.real_seconds;
         // The ratio of the two clocks is the mean number of concurrent transfers since the mark.
         let transfers = if link_seconds > 0.0 { transfer_seconds / link_seconds } else { self.transfers as f64 };
-        self.total.record(bytes as f64, link_seconds, transfer_seconds);
+        self.all_levels.record(bytes as f64, link_seconds, transfer_seconds);
         self.by_level[level_of(transfers)].record(bytes as f64, link_seconds, transfer_seconds);
     }
 
-    fn fade(&mut self) {
+    fn fade_meters(&mut self) {
         let weight = (-self.seconds_since_fade / FADING_TIME).exp();
         self.seconds_since_fade = 0.0;
-        self.total.fade(weight);
+        self.all_levels.fade(weight);
         for meter in &mut self.by_level {
             meter.fade(weight);
         }
@@ -138,15 +141,18 @@ impl Direction {
     fn update_width(&mut self) {
         let measured = self.parallelism_by_level();
         let current_level = level_of(self.transfers as f64);
-        let parallelism = parallelism_near(&measured, current_level);
-        self.parallelism = if self.beats_single_transfer(parallelism) { parallelism } else { 1.0 };
+        let estimate = parallelism_near(&measured, current_level);
+        self.parallelism = if self.beats_single_transfer(estimate) { estimate } else { 1.0 };
         self.peak_parallelism = measured.into_iter().flatten().fold(1.0, f64::max);
 
-        let doubled = (2.0 * parallelism).round();
+        let doubled = (2.0 * estimate).round();
         self.width = match self.find_plateau(&measured, current_level) {
             None => doubled,
             // More transfers have helped up to the plateau, so stay just above it.
-            Some(plateau) if self.beats_single_transfer(plateau) => doubled.min((MIN_GAIN * plateau).ceil()),
+            Some(plateau) if self.beats_single_transfer(plateau) => {
+                let just_above_plateau = (MIN_GAIN * plateau).ceil();
+                doubled.min(just_above_plateau)
+            }
             // More transfers have not clearly helped.
             Some(_) => 1.0,
         };
@@ -172,8 +178,10 @@ impl Direction {
     fn find_plateau(&self, measured: &[Option<f64>; LEVELS], current_level: usize) -> Option<f64> {
         for level in current_level..LEVELS {
             let Some(parallelism) = measured[level] else { continue };
-            // At best, n transfers reach a parallelism of n. A level must clearly beat the best case for half as many.
-            let required = MIN_GAIN * self.by_level[level].mean_concurrency() / 2.0;
+            // Half as many transfers could at best reach a parallelism of `transfers / 2`. The other half has helped
+            // only if this level exceeds that by `MIN_GAIN`. For example, 8 transfers must reach 1.25 × 4 = 5.
+            let transfers = self.by_level[level].mean_concurrency();
+            let required = MIN_GAIN * transfers / 2.0;
             if parallelism < required {
                 // Too many transfers can lower the rate, but the plateau is at least what has been reached on the way.
                 let reached = parallelism_near(&measured[..=level], current_level);
@@ -183,8 +191,10 @@ impl Direction {
         None
     }
 
-    /// Whether a parallelism is clearly above the fewest concurrent transfers that were measured. If it is not, a
-    /// single transfer might be just as fast.
+    /// Whether a parallelism proves that several transfers are faster than one.
+    ///
+    /// If n transfers always ran together, each got 1/n of the total rate. The parallelism then comes out as n, even if
+    /// one transfer could fill the link. It must therefore clearly exceed the fewest transfers that were measured.
     fn beats_single_transfer(&self, parallelism: f64) -> bool {
         let lowest_measured_level = self.by_level.iter().find(|meter| meter.connection_rate > 0.0);
         let fewest_transfers = lowest_measured_level.map_or(1.0, RateMeter::mean_concurrency);
@@ -202,27 +212,29 @@ impl Direction {
     }
 
     pub fn connection_rate(&self) -> f64 {
-        self.total.connection_rate
+        self.all_levels.connection_rate
     }
 
     /// The bytes that the rate is based on.
     pub fn recent_bytes(&self) -> f64 {
-        self.total.bytes
+        self.all_levels.bytes
     }
 
     /// Bytes per second of transfer, if any have arrived recently.
     pub fn rate(&self) -> Option<f64> {
-        let seconds = self.total.link_seconds.max(MIN_RATE_SECONDS);
-        if self.total.bytes >= 1.0 { Some(self.total.bytes / seconds) } else { None }
+        let seconds = self.all_levels.link_seconds.max(MIN_RATE_SECONDS);
+        if self.all_levels.bytes >= 1.0 { Some(self.all_levels.bytes / seconds) } else { None }
     }
 
     /// Returns the number of useful connections, and their total rate. If the rate has so far grown in proportion to
-    /// the connections, it is assumed to keep growing up to the `expected` number of connections.
-    pub fn capacity(&self, expected: f64) -> Option<Capacity> {
-        let has_scaled = MIN_GAIN * self.parallelism() >= self.total.mean_concurrency();
-        let connections = if has_scaled { self.parallelism().max(expected) } else { self.parallelism() };
+    /// the connections, it is assumed to keep growing up to `expected_connections`.
+    pub fn capacity(&self, expected_connections: f64) -> Option<Capacity> {
+        let measured_transfers = self.all_levels.mean_concurrency();
+        // The rate has scaled if the parallelism is close to the number of transfers, e.g. at least 3.2 for 4 of them.
+        let has_scaled = MIN_GAIN * self.parallelism() >= measured_transfers;
+        let connections = if has_scaled { self.parallelism().max(expected_connections) } else { self.parallelism() };
         // If the rate was measured with fewer transfers than are useful, scale it up.
-        let speedup = (connections / self.total.mean_concurrency()).max(1.0);
+        let speedup = (connections / measured_transfers).max(1.0);
         Some(Capacity { rate: self.rate()? * speedup, connections })
     }
 }
@@ -238,7 +250,10 @@ fn parallelism_near(measured: &[Option<f64>], level: usize) -> f64 {
     }
 }
 
-/// Returns the level for a number of concurrent transfers. The cast saturates, so zero transfers are at level 0.
+/// Returns the level for a number of concurrent transfers.
 fn level_of(transfers: f64) -> usize {
+    if transfers <= 1.0 {
+        return 0;
+    }
     (transfers.log2().round() as usize).min(LEVELS - 1)
 }

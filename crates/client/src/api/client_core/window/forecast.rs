@@ -1,6 +1,7 @@
 //! Predicts when transfers end, if they share the link equally. Sizes are in bytes, and times in seconds from now.
 //!
-//! A job passes through three *stages*: its upload, its work on a node, and the download of its response.
+//! A job passes through three *stages*: its upload, its work on a node, and the download of its response. A stage's
+//! *amount* is in bytes for the two transfers, and in seconds for the work.
 
 /// Transfers do not share a link exactly equally: TCP's rate swings by this factor around a connection's fair share.
 pub const SAFETY_FACTOR: f64 = 1.5;
@@ -15,6 +16,9 @@ const NEGLIGIBLE_AMOUNT: f64 = 1e-3;
 /// A job counts as delayed if its time grows by more than this factor.
 const MIN_DELAY_FACTOR: f64 = 1.01;
 
+/// The limit of an upload or a job that may take any time.
+pub const NO_TIME_LIMIT: f64 = f64::INFINITY;
+
 /// The stages of a job, as indexes.
 pub const UPLOAD: usize = 0;
 pub const WORK: usize = 1;
@@ -28,6 +32,7 @@ pub struct Forecast {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Capacity {
+    /// The amount per second, for all jobs together.
     pub rate: f64,
     /// The number of concurrent jobs that it takes to reach the rate.
     pub connections: f64,
@@ -40,7 +45,8 @@ impl Capacity {
     /// The time for one job's `amount`, if this many jobs share the stage. With fewer jobs than `connections`, each job
     /// still gets only one connection's share of the rate.
     fn time(self, amount: f64, jobs: f64) -> f64 {
-        amount * jobs.max(self.connections) / self.rate
+        let shares = jobs.max(self.connections);
+        amount * shares / self.rate
     }
 }
 
@@ -49,7 +55,7 @@ impl Capacity {
 pub struct RemainingJob {
     /// The bytes of the upload, the time on a worker, and the bytes of the download.
     pub amounts: [f64; STAGES],
-    /// The times by which the upload and the whole job must end.
+    /// The times by which the upload and the whole job must end. Each may be [`NO_TIME_LIMIT`].
     pub limits: EndTimes,
 }
 
@@ -61,9 +67,10 @@ pub struct EndTimes {
 }
 
 impl Forecast {
-    /// Whether the last of these jobs would meet its limits, without making another one miss them.
+    /// Whether a new job would meet its limits, without making a running job miss its own. `jobs` lists the running
+    /// jobs, followed by the new one.
     pub fn is_safe(&self, jobs: &[RemainingJob]) -> bool {
-        let Some((new, running)) = jobs.split_last() else { return true };
+        let Some((new_job, running)) = jobs.split_last() else { return true };
 
         // No simulation is needed if each job could wait for all transfers and still meet its limits.
         let total_link_time: f64 = jobs.iter().map(|job| self.link_time(job)).sum();
@@ -71,13 +78,13 @@ impl Forecast {
             return true;
         }
         if running.len() > MAX_SIMULATED_JOBS {
-            let rough_end = total_link_time.max(self.alone(new).completion);
-            return SAFETY_FACTOR * rough_end < new.limits.completion;
+            let rough_end = total_link_time.max(self.alone(new_job).completion);
+            return SAFETY_FACTOR * rough_end < new_job.limits.completion;
         }
 
         // Compare each job's ends before and after adding the new job. The new job is compared with running alone.
         let mut ends_before = self.simulate(running);
-        ends_before.push(self.alone(new));
+        ends_before.push(self.alone(new_job));
         let ends_after = self.simulate(jobs);
         for (index, job) in jobs.iter().enumerate() {
             let alone = self.alone(job);
@@ -92,7 +99,7 @@ impl Forecast {
         }
         // `is_made_late` ignores a job that would be late anyway, but a new job in that state should not start.
         let new_ends = ends_after[running.len()];
-        new_ends.completion <= new.limits.completion
+        new_ends.completion <= new_job.limits.completion
     }
 
     /// The time for a job's upload and download at the link's full rate.
@@ -103,7 +110,8 @@ impl Forecast {
     /// Whether a job would safely meet both of its limits if it started after `wait`.
     fn can_wait(&self, job: &RemainingJob, wait: f64) -> bool {
         let end = wait + self.alone(job).completion;
-        SAFETY_FACTOR * end < job.limits.upload.min(job.limits.completion)
+        let earliest_limit = job.limits.upload.min(job.limits.completion);
+        SAFETY_FACTOR * end < earliest_limit
     }
 
     /// When the job would end without other jobs.
@@ -118,20 +126,21 @@ impl Forecast {
     fn simulate(&self, jobs: &[RemainingJob]) -> Vec<EndTimes> {
         let mut amounts_left: Vec<_> = jobs.iter().map(|job| job.amounts).collect();
         let mut ends = vec![EndTimes::default(); jobs.len()];
-        let mut time = 0.0;
+        let mut elapsed = 0.0;
         // Each step advances the time until the next job completes a stage.
         for _ in 0..STAGES * jobs.len() {
             let paces = self.paces(&amounts_left);
             let times = amounts_left.iter().filter_map(|amounts| time_to_complete_stage(amounts, &paces));
             let Some(step) = times.reduce(f64::min) else { break };
-            time += step;
+            elapsed += step;
 
             for (amounts, job_ends) in amounts_left.iter_mut().zip(&mut ends) {
                 let Some(stage) = current_stage(amounts) else { continue };
                 amounts[stage] -= step / paces[stage];
-                job_ends.completion = time;
+                // Each step overwrites these ends, so the last step that works on the job or its upload sets them.
+                job_ends.completion = elapsed;
                 if stage == UPLOAD {
-                    job_ends.upload = time;
+                    job_ends.upload = elapsed;
                 }
             }
         }
@@ -166,6 +175,8 @@ fn is_made_late(alone: f64, before: f64, after: f64, limit: f64) -> bool {
     // A job that was already far beyond its limit is not worth protecting.
     let had_a_chance = before < SAFETY_FACTOR * limit;
     // Only the time that sharing adds is uncertain, so the safety factor applies only to that part.
-    let cautious = after + (SAFETY_FACTOR - 1.0) * (after - alone);
-    is_delayed && had_a_chance && cautious > limit
+    let sharing_delay = after - alone;
+    let safety_margin = (SAFETY_FACTOR - 1.0) * sharing_delay;
+    let may_miss_limit = after + safety_margin > limit;
+    is_delayed && had_a_chance && may_miss_limit
 }

@@ -49,16 +49,15 @@ pub struct LinkUpdate {
     /// `None` for a new link.
     pub id: Option<LinkId>,
     pub recipient: LinkRecipient,
-    /// Whether the edit names the link.
-    pub is_named: bool,
+    pub is_named_in_edit: bool,
     pub resets_views: bool,
     /// The new expiry of an existing link.
-    pub until: Option<UnixMillis>,
+    pub new_expiry: Option<UnixMillis>,
     /// Whether to discard the link's stored list of copies without reading it. This is done if every copy is lost,
     /// because the list may be lost too.
     pub replaces_list: bool,
     /// The album images that need a new copy, because they have none or their copy is lost.
-    pub add: Vec<ImageId>,
+    pub images_to_copy: Vec<ImageId>,
     /// The album images that a new link omits, because they have expired or were revoked.
     pub omitted: Vec<ImageId>,
 }
@@ -85,7 +84,7 @@ impl Plan {
                 self.close_link(*id, link);
             } else {
                 // A working link supersedes an ended link with the same name.
-                self.album.state.ended_links.remove(&state.name);
+                self.record.state.ended_links.remove(&state.name);
                 let request = requests.remove(&state.name);
                 self.plan_kept_link(*id, state, request, current, changes);
             }
@@ -94,7 +93,7 @@ impl Plan {
         // The remaining states belong to links that the cluster does not have.
         for (id, state) in unmatched_states {
             self.remember_ended_link(id, state, current);
-            self.album.state.former_links.insert(id);
+            self.record.state.former_links.insert(id);
         }
         self.update_ended_links(changes);
 
@@ -109,7 +108,7 @@ impl Plan {
     /// Takes all links out of the album's record, and returns their states. [`Self::plan_kept_link`] puts back the
     /// links that stay. Those that the cluster no longer has go into `vanished_links`, for the owner's information.
     fn take_recorded_links(&mut self, current: &CurrentRights) -> BTreeMap<LinkId, LinkState> {
-        let AlbumRecord { album, state } = &mut self.album;
+        let AlbumRecord { album, state } = &mut self.record;
         for &number in album.links.keys() {
             let is_in_cluster = current.links.values().any(|link| link.number == number);
             if !is_in_cluster {
@@ -123,9 +122,9 @@ impl Plan {
     /// Plans the withdrawal of a link from the cluster.
     fn close_link(&mut self, id: LinkId, link: &CurrentLink) {
         self.close_links.push(id);
-        self.album.state.former_links.insert(id);
+        self.record.state.former_links.insert(id);
         // The owner may repeat the removal, and can name the link by its name or by its number.
-        self.album.state.former_link_names.extend([fold_name(&link.name), link.number.to_string()]);
+        self.record.state.former_link_names.extend([fold_name(&link.name), link.number.to_string()]);
     }
 
     /// Remembers which images were revoked in a link that no longer works. A new link with the same name omits them.
@@ -137,16 +136,16 @@ impl Plan {
         }
         state.copies.clear();
         state.allowances.retain(|_, allowance| *allowance == Allowance::Revoked);
-        self.album.state.ended_links.insert(state.name.clone(), state);
+        self.record.state.ended_links.insert(state.name.clone(), state);
     }
 
     /// Moves the revocations of ended links from replaced images to their replacements, and forgets removed images.
     fn update_ended_links(&mut self, changes: &Changes) {
-        let images: BTreeSet<ImageId> = self.album.images().collect();
-        for ended in self.album.state.ended_links.values_mut() {
-            ended.allowances = ended
-                .allowances
-                .keys()
+        let images: BTreeSet<ImageId> = self.record.images().collect();
+        for ended in self.record.state.ended_links.values_mut() {
+            // An ended link remembers no allowances other than revocations.
+            let revoked_images = ended.allowances.keys();
+            ended.allowances = revoked_images
                 .map(|image| latest_version(*image, changes))
                 .filter(|image| images.contains(image))
                 .map(|image| (image, Allowance::Revoked))
@@ -155,7 +154,7 @@ impl Plan {
     }
 
     fn plan_new_link(&mut self, mut recipient: LinkRecipient, current: &CurrentRights, changes: &Changes) {
-        let ended = self.album.state.ended_links.get(&fold_name(&recipient.name));
+        let ended = self.record.state.ended_links.get(&fold_name(&recipient.name));
         // An edit that gives an ended link only a new expiry keeps that link's number of views.
         if sets_only_expiry(&recipient, changes)
             && let Some(ended) = ended
@@ -163,24 +162,24 @@ impl Plan {
             recipient.views = ended.views;
         }
 
-        let mut add = Vec::new();
+        let mut images_to_copy = Vec::new();
         let mut omitted = Vec::new();
-        for image in self.album.images() {
+        for image in self.record.images() {
             let was_revoked = ended.is_some_and(|ended| ended.allowances.contains_key(&image));
             if was_revoked || current.has_expired(image) {
                 omitted.push(image);
             } else {
-                add.push(image);
+                images_to_copy.push(image);
             }
         }
         self.update_links.push(LinkUpdate {
             id: None,
             recipient,
-            is_named: true,
+            is_named_in_edit: true,
             resets_views: false,
-            until: None,
+            new_expiry: None,
             replaces_list: false,
-            add,
+            images_to_copy,
             omitted,
         });
     }
@@ -195,9 +194,9 @@ impl Plan {
         changes: &Changes,
     ) {
         let link = &current.links[&id];
-        let reset = request.filter(|request| !sets_only_expiry(request, changes));
-        if let Some(reset) = reset {
-            state.views = reset.views;
+        let reset_request = request.filter(|request| !sets_only_expiry(request, changes));
+        if let Some(reset_request) = reset_request {
+            state.views = reset_request.views;
         }
         let until = match changes.link_expiry {
             Some(requested) if request.is_some() => requested,
@@ -205,7 +204,7 @@ impl Plan {
         };
         state.until = Some(until);
 
-        self.update_allowances(id, &mut state, reset, current, changes);
+        self.update_allowances(id, &mut state, reset_request, current, changes);
         self.forget_unusable_copies(id, &mut state, current);
 
         // A copy is stale if the cluster lists it in the link, but the album does not.
@@ -214,33 +213,33 @@ impl Plan {
         for stale_copy in link.copies.difference(&wanted_copies) {
             self.revoke_stale_copy(copy_key(id, *stale_copy), current);
         }
-        let add = self.plan_copies(id, &state, reset, current);
+        let images_to_copy = self.plan_copies(id, &state, reset_request, current);
 
         // Stale copies are normally pruned from the link's list. If every copy is lost, that list may be lost too, so
         // it is replaced instead.
         let are_all_copies_lost = link.copies.iter().all(|copy| is_lost(id, *copy, current));
-        let needs_new_list = has_stale_copies && are_all_copies_lost;
-        if has_stale_copies && !needs_new_list {
+        let replaces_stale_list = has_stale_copies && are_all_copies_lost;
+        if has_stale_copies && !replaces_stale_list {
             self.prune_links.push(id);
         }
 
         let is_requested = request.is_some() || changes.preview.is_some();
-        let changes_list = needs_new_list || !add.is_empty();
-        let changes_expiry = until != link.until;
-        if is_requested || changes_list || changes_expiry {
+        let needs_list_update = replaces_stale_list || !images_to_copy.is_empty();
+        let has_new_expiry = until != link.until;
+        if is_requested || needs_list_update || has_new_expiry {
             self.update_links.push(LinkUpdate {
                 id: Some(id),
                 recipient: LinkRecipient { name: link.name.clone(), views: state.views },
-                is_named: request.is_some(),
-                resets_views: reset.is_some(),
-                until: changes_expiry.then_some(until),
+                is_named_in_edit: request.is_some(),
+                resets_views: reset_request.is_some(),
+                new_expiry: has_new_expiry.then_some(until),
                 replaces_list: are_all_copies_lost,
-                add,
+                images_to_copy,
                 omitted: Vec::new(),
             });
         }
-        self.album.state.links.insert(id, state);
-        self.album.list_link(link.number, id);
+        self.record.state.links.insert(id, state);
+        self.record.list_link(link.number, id);
     }
 
     /// Updates `state.allowances`. Afterwards, it holds only the album images whose next copy is restricted: revoked
@@ -249,19 +248,19 @@ impl Plan {
         &mut self,
         id: LinkId,
         state: &mut LinkState,
-        reset: Option<&LinkRecipient>,
+        reset_request: Option<&LinkRecipient>,
         current: &CurrentRights,
         changes: &Changes,
     ) {
         self.remember_allowances_of_copies(id, state, current, changes);
         inherit_allowances(state, current, changes);
 
-        let images: BTreeSet<ImageId> = self.album.images().collect();
+        let images: BTreeSet<ImageId> = self.record.images().collect();
         state.allowances.retain(|image, allowance| {
             let restricts_next_copy = match *allowance {
                 Allowance::Revoked => true,
                 // A reset overrides the old copy's remaining views.
-                Allowance::Views(_) if reset.is_some() => false,
+                Allowance::Views(_) if reset_request.is_some() => false,
                 Allowance::Views(views) => !is_unlimited(views),
             };
             images.contains(image) && restricts_next_copy
@@ -286,14 +285,15 @@ impl Plan {
 
             let is_intact = link.copies.contains(copy) && !is_lost(id, *copy, current);
             if is_intact && !changes.replace_images.contains_key(image) {
-                // The copy stays. Once its own permission is known, nothing needs to be carried over.
+                // The copy stays. An entry in `allowances` is obsolete once the copy has a permission of its own.
                 if intended.is_some() {
                     state.allowances.remove(image);
                 }
                 continue;
             }
 
-            // The copy goes away, and the next copy would last as long as the link.
+            // This copy is missing, lost or being replaced. The next copy does not inherit its expiry, and lasts as
+            // long as the link.
             if current.has_expired(*copy) || current.has_expired(*image) {
                 // Treat the image as revoked, so that a new copy does not bring back the expired access.
                 state.allowances.insert(*image, Allowance::Revoked);
@@ -308,7 +308,7 @@ impl Plan {
     fn plan_expiry_warning(&mut self, link: &CurrentLink, old_copy: ImageId, image: ImageId, current: &CurrentRights) {
         if let Some(old_expiry) = current.expiries.get(&old_copy)
             && *old_expiry < link.until
-            && self.album.images().any(|member| member == image)
+            && self.record.images().any(|member| member == image)
         {
             self.dropped_expiries.insert(image, *old_expiry);
         }
@@ -318,7 +318,7 @@ impl Plan {
     /// copies without views, so that they are not uploaded again.
     fn forget_unusable_copies(&self, id: LinkId, state: &mut LinkState, current: &CurrentRights) {
         let link = &current.links[&id];
-        let images: BTreeSet<ImageId> = self.album.images().collect();
+        let images: BTreeSet<ImageId> = self.record.images().collect();
         state.copies.retain(|image, copy| {
             if !images.contains(image) || !link.copies.contains(copy) {
                 return false;
@@ -345,19 +345,19 @@ impl Plan {
         &mut self,
         id: LinkId,
         state: &LinkState,
-        reset: Option<&LinkRecipient>,
+        reset_request: Option<&LinkRecipient>,
         current: &CurrentRights,
     ) -> Vec<ImageId> {
-        let images: Vec<ImageId> = self.album.images().collect();
-        let mut add = Vec::new();
+        let images: Vec<ImageId> = self.record.images().collect();
+        let mut images_to_copy = Vec::new();
         for image in images {
             // These differences are reported under the album image, because it may have no copy.
             let image_key = (Holder::Link(id), image);
             if let Some(copy) = state.copies.get(&image) {
-                self.plan_views_of_copy(copy_key(id, *copy), reset, current);
+                self.plan_views_of_copy(copy_key(id, *copy), reset_request, current);
                 if is_lost(id, *copy, current) {
                     self.add_difference(Difference::Lost, &image_key);
-                    add.push(image);
+                    images_to_copy.push(image);
                 }
                 continue;
             }
@@ -367,22 +367,27 @@ impl Plan {
                 Some(Allowance::Views(0)) => {}
                 _ => {
                     self.add_difference(Difference::Missing, &image_key);
-                    add.push(image);
+                    images_to_copy.push(image);
                 }
             }
         }
-        add
+        images_to_copy
     }
 
     /// Plans the work that gives one existing copy its target allowance.
     ///
     /// The owner keeps a local *note* of each change to a permission, so that the change can be repeated if the ledger
     /// loses it (see `albums/permission.rs`).
-    fn plan_views_of_copy(&mut self, key: PermissionKey, reset: Option<&LinkRecipient>, current: &CurrentRights) {
+    fn plan_views_of_copy(
+        &mut self,
+        key: PermissionKey,
+        reset_request: Option<&LinkRecipient>,
+        current: &CurrentRights,
+    ) {
         let permission = current.permission(&key);
         let Some(in_ledger) = permission.actual else { return };
         let Some(intended) = permission.intended() else { return };
-        let target = target_allowance(intended, in_ledger, reset);
+        let target = target_allowance(intended, in_ledger, reset_request);
 
         // The exact count of an unlimited copy does not matter, so there is no need to top it up.
         let stays_unlimited = is_unlimited(target.views()) && is_unlimited(in_ledger.left);
@@ -393,7 +398,7 @@ impl Plan {
         self.plan_note(&key, &permission, target);
 
         let takes_views_away = target == Allowance::Revoked || target.views() < in_ledger.left;
-        let is_covered_by_reset = reset.is_some() && !in_ledger.is_revoked;
+        let is_covered_by_reset = reset_request.is_some() && !in_ledger.is_revoked;
         if is_covered_by_reset && !takes_views_away {
             // The reset itself raises the views, so the copy needs no separate grant.
             return;
@@ -408,14 +413,15 @@ fn intended_allowance(id: LinkId, copy: ImageId, current: &CurrentRights) -> Opt
 }
 
 /// Returns what a copy should allow after this edit, given what the owner `intended` before the edit.
-fn target_allowance(intended: Allowance, in_ledger: ViewBalance, reset: Option<&LinkRecipient>) -> Allowance {
+fn target_allowance(intended: Allowance, in_ledger: ViewBalance, reset_request: Option<&LinkRecipient>) -> Allowance {
     let Allowance::Views(intended_views) = intended else { return Allowance::Revoked };
-    if let Some(reset) = reset {
-        return Allowance::Views(reset.views.unwrap_or(MAX_VIEWS));
+    if let Some(reset_request) = reset_request {
+        return Allowance::Views(reset_request.views.unwrap_or(MAX_VIEWS));
     }
     // Older cluster versions reject a grant that takes the total of views ever granted past `MAX_VIEWS`.
     let grantable = MAX_VIEWS.saturating_sub(in_ledger.granted);
-    Allowance::Views(intended_views.min(in_ledger.left + grantable))
+    let max_reachable_views = in_ledger.left + grantable;
+    Allowance::Views(intended_views.min(max_reachable_views))
 }
 
 /// Whether the edit gives the requested link a new expiry, but no number of views.
@@ -429,7 +435,7 @@ fn inherit_allowances(state: &mut LinkState, current: &CurrentRights, changes: &
         if state.copies.contains_key(new) {
             continue;
         }
-        let old_allowances = changes.replaced_by(*new).filter_map(|old| {
+        let old_allowances = changes.old_versions_of(*new).filter_map(|old| {
             if current.has_expired(old) { Some(Allowance::Revoked) } else { state.allowances.get(&old).copied() }
         });
         if let Some(lowest) = old_allowances.min() {

@@ -167,7 +167,7 @@ fn repeated_edit_applies_an_interrupted_preview_change() {
     run_edit(&mut world, 0, &changes, usize::MAX);
     let changes = Changes { preview: Some(PreviewKind::Blurred), ..Changes::default() };
     let current = world.current(0, &changes);
-    let interrupted = plan(&world.albums[0], &current, &changes).album;
+    let interrupted = plan(&world.albums[0], &current, &changes).record;
     assert_eq!(plan(&interrupted, &current, &changes).update_links.len(), 1);
 }
 

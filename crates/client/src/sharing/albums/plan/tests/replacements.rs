@@ -32,7 +32,7 @@ fn plan_with_expiry(world: &World, changes: &Changes, images: &[ImageId], expiry
 }
 
 fn adds_copy(plan: &Plan) -> bool {
-    plan.update_links.iter().any(|update| !update.add.is_empty())
+    plan.update_links.iter().any(|update| !update.images_to_copy.is_empty())
 }
 
 #[test]

@@ -26,8 +26,10 @@ impl Intent {
 
     /// Adding an image or a recipient opens the image, unless it replaces a closed one.
     pub fn add(&mut self, before: &AlbumRecord, after: &AlbumRecord, changes: &Changes) {
-        for access in all_access(after).iter().filter(|access| after.shares(access) && !before.shares(access)) {
-            let mut replaced = changes.replaced_by(access.1).map(|old| (access.0.clone(), old));
+        for access in
+            recipient_image_pairs(after).iter().filter(|access| after.shares(access) && !before.shares(access))
+        {
+            let mut replaced = changes.old_versions_of(access.1).map(|old| (access.0.clone(), old));
             if replaced.any(|old| before.shares(&old) && self.closed.contains(&user_key(&old))) {
                 self.closed.insert(user_key(access));
             } else {
@@ -115,7 +117,7 @@ impl World {
                 }
             }
         }
-        for access in all_access(record).iter().filter(|access| is_due(&user_key(access))) {
+        for access in recipient_image_pairs(record).iter().filter(|access| is_due(&user_key(access))) {
             let key = user_key(access);
             let is_offered = (self.ledger.offers.contains(access) && !self.ledger.lost.contains(&key))
                 || self.albums[1 - album].state.pending_offers.contains(access)
@@ -152,7 +154,7 @@ impl World {
                 Holder::User(name) => changes.set_recipients.contains_key(name),
                 Holder::Link(id) => changes.set_links.iter().any(|link| link.name == self.ledger.links[id].name),
             };
-            let old = changes.replaced_by(image).next().unwrap_or(image);
+            let old = changes.old_versions_of(image).next().unwrap_or(image);
             if !is_named && !changes.remove_images.contains(&old) {
                 assert!(before.get(&(holder, old)).is_none_or(|before| *before == left), "changed unnamed views");
             }

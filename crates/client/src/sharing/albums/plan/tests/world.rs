@@ -118,17 +118,17 @@ impl World {
         let before = self.albums[album].clone();
         let plan = plan(&before, &self.current(album, changes), changes);
         self.write()?;
-        self.intent.add(&before, &plan.album, changes);
+        self.intent.add(&before, &plan.record, changes);
         if !self.is_damaged {
             self.notes.extend(plan.notes.iter().cloned());
             self.direct_shares.clone_from(&plan.direct_shares);
         }
         if self.writes_left == 0 {
-            let added = all_access(&plan.album).into_iter().filter(|access| !before.covers(access));
+            let added = recipient_image_pairs(&plan.record).into_iter().filter(|access| !before.covers(access));
             self.intent.unsettled.extend([0, 1]);
             self.intent.abandoned.extend(added.map(|access| user_key(&access)));
         }
-        let mut record = plan.album.clone();
+        let mut record = plan.record.clone();
         self.save(album, &record)?;
         self.intent
             .dropped_offers
@@ -178,7 +178,7 @@ impl World {
         }
         self.save(album, &record)?;
         for update in plan.update_links {
-            missing.extend(update.add.iter().filter(|image| self.unreadable.contains(image)));
+            missing.extend(update.images_to_copy.iter().filter(|image| self.unreadable.contains(image)));
             self.update_link(album, &mut record, &update)?;
         }
         Some(missing)
@@ -193,8 +193,8 @@ impl World {
         let id = update.id.unwrap_or_else(|| UserId(self.next_id()));
         let (key, views) = (|copy: ImageId| (Holder::Link(id), copy), update.recipient.views.unwrap_or(MAX_VIEWS));
         let images: Vec<ImageId> =
-            update.add.iter().filter(|image| !self.unreadable.contains(image)).copied().collect();
-        if (update.id.is_none() || update.replaces_list) && images.is_empty() && !update.add.is_empty() {
+            update.images_to_copy.iter().filter(|image| !self.unreadable.contains(image)).copied().collect();
+        if (update.id.is_none() || update.replaces_list) && images.is_empty() && !update.images_to_copy.is_empty() {
             return Some(());
         }
         for image in &update.omitted {
