@@ -4,10 +4,10 @@
 //! ```text
 //! data/node-1/
 //!   lock            locked by the running process; contains its PID
-//!   node.toml       format (the cluster version, from version 8), node ID, incarnation
+//!   node.toml       the identity: format number, node ID and incarnation
 //!   raft/           Raft log and snapshots
-//!   raft.begun      the node has voted, so an empty log means the log was lost
-//!   old-copy.toml   the data is stale, so the node stays out of the cluster
+//!   raft.begun      marks that the node has voted; if its log is then empty, the log was lost
+//!   old-copy.toml   marks the data as stale (it lacks acknowledged entries), which keeps the node out of the cluster
 //! ```
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -31,10 +31,10 @@ use thiserror::Error;
 
 use crate::raft::log_tail;
 
-/// The format number that release 0.1.0 wrote. It stands for cluster version 7 ([`ClusterVersion::UNVERSIONED`]).
+/// The format number of cluster version 7 ([`ClusterVersion::UNVERSIONED`]), as release 0.1.0 wrote it.
 ///
-/// From version 8, the format number equals the cluster version, so that an older binary
-/// can report the mismatch instead of treating the data as corrupt.
+/// This is the only format number that differs from its cluster version. Because the format rises with the version, an
+/// older binary reports newer data as too new instead of corrupt.
 const LEGACY_FORMAT: u32 = 5;
 
 const LOCK_FILE: &str = "lock";
@@ -46,7 +46,7 @@ const STALE_MARKER_FILE: &str = "old-copy.toml";
 const MAX_PID_BYTES: u64 = 16;
 
 /// Stands for a PID that cannot be read from the lock file.
-const UNKNOWN_PID: &str = "?";
+pub(crate) const UNKNOWN_PID: &str = "?";
 
 /// Every entry that a node creates in its directory.
 const KNOWN_ENTRIES: [&str; 7] =
@@ -61,7 +61,7 @@ pub struct DataDir {
     /// The open lock file, or `None` once [`DataDir::unlock_for_rename`] has closed it.
     ///
     /// Not `parking_lot`'s mutex, which would remove `RefUnwindSafe` from this public type.
-    lock: Mutex<Option<File>>,
+    lock_file: Mutex<Option<File>>,
 }
 
 /// An error accessing a data directory.
@@ -142,7 +142,7 @@ impl DataDir {
             );
         }
 
-        let lock = acquire_lock(path)?;
+        let lock_file = acquire_lock(path)?;
         let identity_path = path.join(IDENTITY_FILE);
         let (member, version) = match fs::read_to_string(&identity_path) {
             Ok(text) => parse_identity_for_node(path, &identity_path, &text, node)?,
@@ -158,7 +158,12 @@ impl DataDir {
             }
             Err(error) => return Err(DataDirError::Io { what: "read", path: identity_path, error }),
         };
-        Ok(DataDir { path: path.to_owned(), member, version: AtomicU16::new(version.0), lock: Mutex::new(Some(lock)) })
+        Ok(DataDir {
+            path: path.to_owned(),
+            member,
+            version: AtomicU16::new(version.0),
+            lock_file: Mutex::new(Some(lock_file)),
+        })
     }
 
     /// Opens the data directory of `node` if it exists. Modifies only the lock file and the directory's permissions. A
@@ -267,7 +272,7 @@ impl DataDir {
     /// there: if a node starts in the meantime, its own open lock file makes the rename fail.
     fn unlock_for_rename(&self) {
         if OPEN_FILES_PREVENT_DIRECTORY_RENAME {
-            *self.lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.lock_file.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
     }
 
@@ -281,12 +286,12 @@ impl DataDir {
     pub fn mark_stale(&self, stale_data: StaleData) -> Result<(), DataDirError> {
         let path = self.path.join(STALE_MARKER_FILE);
         let io_error = |error| DataDirError::Io { what: "write", path: path.clone(), error };
-        let text = toml::to_string(&stale_data).map_err(|error| io_error(io::Error::other(error)))?;
+        let fields = toml::to_string(&stale_data).map_err(|error| io_error(io::Error::other(error)))?;
         let text = format!(
             "# This directory holds stale data: its log ends at `has`, but the node previously acknowledged `had`.\n\
-             {text}"
+             {fields}"
         );
-        replace_file(&self.path.join(STALE_MARKER_FILE), Staging::Exclusive, text.as_bytes()).map_err(io_error)
+        replace_file(&path, Staging::Exclusive, text.as_bytes()).map_err(io_error)
     }
 
     /// Reads the marker written by [`mark_stale`](Self::mark_stale), if any.
@@ -304,8 +309,8 @@ impl DataDir {
 
     /// Fails if the directory is no longer the one that this process locked.
     pub(crate) fn check_in_place(&self) -> Result<(), DataDirError> {
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        if lock.as_ref().is_some_and(|file| is_displaced(file, &self.path.join(LOCK_FILE))) {
+        let lock_file = self.lock_file.lock().unwrap_or_else(PoisonError::into_inner);
+        if lock_file.as_ref().is_some_and(|file| is_displaced(file, &self.path.join(LOCK_FILE))) {
             let error = io::Error::other(
                 "the directory or its lock file was deleted or moved while the node was running; hint: move it back \
                  if you still have it, then start the node again",
@@ -368,11 +373,10 @@ pub(crate) const TRASH_EXTENSION: &str = "deleted";
 pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
     let trash = path.with_added_extension(TRASH_EXTENSION);
     remove_dir_if_exists(&trash)?;
-    let renamed = rename(path, &trash).and_then(|()| sync_parent_directory(path));
-    if let Err(error) = renamed
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(failed_to("delete", path, error));
+    match rename(path, &trash).and_then(|()| sync_parent_directory(path)) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(failed_to("delete", path, error)),
     }
     remove_dir_if_exists(&trash)
 }
@@ -418,10 +422,7 @@ fn acquire_lock(path: &Path) -> Result<File, DataDirError> {
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
-            let mut pid = String::new();
-            // The PID is only used in the error message, so ignore read errors.
-            let _ = Read::by_ref(&mut file).take(MAX_PID_BYTES).read_to_string(&mut pid);
-            let pid = if pid.trim().is_empty() { UNKNOWN_PID.to_owned() } else { pid.trim().to_owned() };
+            let pid = read_pid(&mut file);
             return Err(DataDirError::AlreadyRunning { path: path.to_owned(), pid });
         }
         Err(TryLockError::Error(error)) => return Err(failed_to("lock", &file_path, error)),
@@ -429,6 +430,14 @@ fn acquire_lock(path: &Path) -> Result<File, DataDirError> {
     file.set_len(0).map_err(|error| failed_to("write", &file_path, error))?;
     writeln!(file, "{}", std::process::id()).map_err(|error| failed_to("write", &file_path, error))?;
     Ok(file)
+}
+
+fn read_pid(lock_file: &mut File) -> String {
+    let mut text = String::new();
+    // The PID is only used in an error message, so ignore read errors.
+    let _ = lock_file.take(MAX_PID_BYTES).read_to_string(&mut text);
+    let pid = text.trim();
+    if pid.is_empty() { UNKNOWN_PID.to_owned() } else { pid.to_owned() }
 }
 
 fn format_for_version(version: ClusterVersion) -> u32 {

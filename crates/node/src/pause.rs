@@ -27,34 +27,34 @@ use parking_lot::Mutex;
 /// The length of a listener's accept queue.
 pub const ACCEPT_QUEUE_LENGTH: i32 = 1024;
 
-struct Process {
+struct PauseState {
     detector: PauseDetector,
     /// The node that reports the pauses.
     node: Option<NodeId>,
     listeners: Vec<Weak<TcpListener>>,
 }
 
-static PROCESS: LazyLock<Mutex<Process>> = LazyLock::new(|| {
+static STATE: LazyLock<Mutex<PauseState>> = LazyLock::new(|| {
     let detector = PauseDetector::new(now_with_sleep());
-    Mutex::new(Process { detector, node: None, listeners: Vec::new() })
+    Mutex::new(PauseState { detector, node: None, listeners: Vec::new() })
 });
 
 tokio::task_local! {
     static REQUEST_ARRIVAL: Arrival;
 }
 
-/// Records that the process is running, and returns a copy of its detector.
+/// Records that the process is running, and handles any pause since the last call. Returns a copy of the detector.
 pub fn observe() -> PauseDetector {
-    let mut process = PROCESS.lock();
-    match process.detector.observe(now_with_sleep()) {
-        Some(PauseEvent::Resumed(length)) => process.report("resumed after a pause of", length),
-        Some(PauseEvent::ClockJumped(length)) => process.report("the clock jumped forward by", length),
-        // The servers have had a second to accept the connections that queued up during the pause. Connections count as
-        // fresh from now on, so no old one may remain in a queue.
-        Some(PauseEvent::Drained) => process.close_queued_connections(),
+    let mut state = STATE.lock();
+    match state.detector.observe(now_with_sleep()) {
+        Some(PauseEvent::Resumed(duration)) => state.report("resumed after a pause of", duration),
+        Some(PauseEvent::ClockJumped(duration)) => state.report("the clock jumped forward by", duration),
+        // The servers have had a second to accept the connections that queued up during the pause. Any connection that
+        // is accepted from now on counts as fresh, so those that are still queued must be closed.
+        Some(PauseEvent::Drained) => state.close_queued_connections(),
         _ => {}
     }
-    process.detector
+    state.detector
 }
 
 /// Runs the handler of a request, in which [`request_arrival`] then returns `arrival`.
@@ -69,20 +69,20 @@ pub fn request_arrival() -> Arrival {
 
 /// Logs later pauses in the name of `node`.
 pub fn report_as(node: NodeId) {
-    PROCESS.lock().node = Some(node);
+    STATE.lock().node = Some(node);
 }
 
 /// Registers a non-blocking listener until it is dropped. After each pause, its queued connections are closed.
 pub fn register_listener(listener: &Arc<TcpListener>) {
-    let mut process = PROCESS.lock();
-    process.listeners.retain(|listener| listener.strong_count() > 0);
-    process.listeners.push(Arc::downgrade(listener));
+    let mut state = STATE.lock();
+    state.listeners.retain(|listener| listener.strong_count() > 0);
+    state.listeners.push(Arc::downgrade(listener));
 }
 
-impl Process {
-    fn report(&self, event: &str, length: Duration) {
+impl PauseState {
+    fn report(&self, event: &str, duration: Duration) {
         if let Some(node) = self.node {
-            log::warn!("node {node}: {event} {}", format_length(length));
+            log::warn!("node {node}: {event} {}", format_duration(duration));
         }
     }
 
@@ -103,8 +103,8 @@ impl Process {
     }
 }
 
-fn format_length(length: Duration) -> String {
-    let seconds = length.as_secs();
+fn format_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),
         120..3600 => format!("{} min {} s", seconds / 60, seconds % 60),

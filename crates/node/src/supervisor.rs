@@ -5,7 +5,7 @@
 //! opt in with [`Supervisor::run_thread`]. A task that must never return uses [`essential`].
 //!
 //! The supervisor only reports the failure: `daemon::run` returns it, and the caller decides whether the process exits.
-//! Panics on the other threads of a host process reach the previous panic hook unchanged.
+//! If a node is embedded in another program, panics on that program's threads still reach the program's own panic hook.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::cell::RefCell;
@@ -98,15 +98,15 @@ impl Supervisor {
 pub fn install_panic_hook() {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {
-        let previous = panic::take_hook();
-        panic::set_hook(Box::new(move |panic| match PanicScope::current() {
-            PanicScope::Unsupervised => previous(panic),
+        let previous_hook = panic::take_hook();
+        panic::set_hook(Box::new(move |info| match PanicScope::current() {
+            PanicScope::Unsupervised => previous_hook(info),
             PanicScope::Fatal(supervisor) => {
-                let description = log_panic(panic);
+                let description = log_panic(info);
                 supervisor.fail(description);
             }
             PanicScope::Isolated => {
-                log_panic(panic);
+                log_panic(info);
             }
         }));
     });
@@ -114,8 +114,8 @@ pub fn install_panic_hook() {
 
 /// Logs a panic and returns its description. This replaces the default hook, which would block if stderr is a full
 /// pipe.
-fn log_panic(panic: &PanicHookInfo<'_>) -> String {
-    let description = panic.to_string().replace('\n', " ");
+fn log_panic(info: &PanicHookInfo<'_>) -> String {
+    let description = info.to_string().replace('\n', " ");
     let backtrace = Backtrace::capture();
     match backtrace.status() {
         BacktraceStatus::Captured => log::error!("{description}\n{backtrace}"),

@@ -59,12 +59,12 @@ pub trait NodeHost {
 pub fn execute(host: &impl NodeHost, effect: &NodeCoreEffect) {
     match *effect {
         NodeCoreEffect::Election(ref effect) => execute_election(host, effect),
-        NodeCoreEffect::Liveness(FailureDetectorEffect::Probe { node, after, limit }) => {
-            probe(host, node, after, limit);
+        NodeCoreEffect::Liveness(FailureDetectorEffect::Probe { node, after: delay, limit: timeout }) => {
+            start_probe(host, node, delay, timeout);
         }
-        NodeCoreEffect::Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, limit }) => {
+        NodeCoreEffect::Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, limit: timeout }) => {
             let request = StateSync { node: host.raft().me().node, applied };
-            let pending_response = host.sync_state(peer, request, limit);
+            let pending_response = host.sync_state(peer, request, timeout);
             host.spawn(Box::pin(async move {
                 let response = pending_response.await?;
                 Some(NodeRecoveryInput::Synced(response).into())
@@ -92,7 +92,7 @@ pub fn propose(host: &impl NodeHost, command: RaftCommand) {
 }
 
 /// Probes the node's port after `delay`, and delivers the outcome to the failure detector.
-fn probe<H: NodeHost>(host: &H, node: NodeId, delay: Duration, timeout: Duration) {
+fn start_probe<H: NodeHost>(host: &H, node: NodeId, delay: Duration, timeout: Duration) {
     let pending_probe = host.probe(node, timeout);
     host.spawn(Box::pin(async move {
         H::Runtime::sleep(delay).await;
@@ -107,11 +107,10 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         ElectionEffect::Campaign { campaign, term, vacancy, ref members } => {
             start_campaign(host, campaign, term, vacancy, members);
         }
-        ElectionEffect::HandOver { to, term, with_entries, .. } => {
+        ElectionEffect::HandOver { to, term, with_entries: waits_for_entries_in_flight, .. } => {
             let raft = host.raft().clone();
             host.spawn(Box::pin(async move {
-                // `with_entries` means waiting until the entries in flight have reached the target.
-                let result = if with_entries {
+                let result = if waits_for_entries_in_flight {
                     raft.transfer_leadership(to).await
                 } else {
                     raft.force_transfer_leadership(to).await
@@ -153,9 +152,9 @@ fn start_campaign(
     initial_members: &[MemberId],
 ) {
     let raft = host.raft().clone();
-    let addresses = advertised_addresses(host, initial_members);
+    let address_lookup = advertised_addresses(host, initial_members);
     host.spawn(Box::pin(async move {
-        let addresses = match addresses {
+        let addresses = match address_lookup {
             Ok(addresses) => addresses,
             Err(why) => return Some(ElectionInput::CampaignRefused { term, why }.into()),
         };

@@ -18,7 +18,7 @@ use crate::raft::handle::RaftGroup;
 use crate::raft::types::Tokio;
 
 pub(super) struct ActorHost<'a> {
-    pub node: &'a NodeActor,
+    pub actor: &'a NodeActor,
     pub context: &'a Context<NodeActor>,
 }
 
@@ -26,21 +26,21 @@ impl NodeHost for ActorHost<'_> {
     type Runtime = Tokio;
 
     fn raft(&self) -> &RaftGroup<Tokio> {
-        self.node.raft.group()
+        self.actor.raft.group()
     }
 
     fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>) {
-        let actor = self.context.address();
+        let mailbox = self.context.address();
         spawn(async move {
             if let Some(input) = task.await {
                 // A closed mailbox means that the node is already stopping.
-                let _ = actor.send(input).await;
+                let _ = mailbox.send(input).await;
             }
         });
     }
 
     fn send(&self, to: NodeId, message: ElectionMessage) {
-        let node = self.node.shared.node();
+        let node = self.actor.shared.node();
         verbose!("node {node}: sending to node {to}: {message:?}");
         let metric_label = match message {
             ElectionMessage::LoadQuery { .. } => "load_query",
@@ -51,13 +51,13 @@ impl NodeHost for ActorHost<'_> {
             ElectionMessage::HandingOver { .. } => "handing_over",
         };
         self.raft().votes().count_sent(metric_label);
-        if let Err(error) = self.node.peers.election(to, message) {
+        if let Err(error) = self.actor.peers.election(to, message) {
             verbose!("node {node}: dropped a message to node {to}: {error}");
         }
     }
 
     fn probe(&self, node: NodeId, timeout: Duration) -> BoxFuture<'static, PortProbeOutcome> {
-        let peers = self.node.peers.clone();
+        let peers = self.actor.peers.clone();
         Box::pin(async move { peers.probe(node, timeout).await })
     }
 
@@ -67,7 +67,7 @@ impl NodeHost for ActorHost<'_> {
         request: StateSync,
         timeout: Duration,
     ) -> BoxFuture<'static, Option<StateSyncResponse>> {
-        let peers = self.node.peers.clone();
+        let peers = self.actor.peers.clone();
         Box::pin(async move {
             match peers.state_sync(peer, request, timeout).await {
                 Ok(response) => Some(response),
@@ -80,19 +80,20 @@ impl NodeHost for ActorHost<'_> {
     }
 
     fn addresses(&self, member: MemberId) -> Option<MemberAddresses> {
-        if member == self.node.shared.member {
-            return Some(self.node.shared.place.clone());
+        if member == self.actor.shared.member {
+            let own_addresses = self.actor.shared.place.clone();
+            return Some(own_addresses);
         }
         // The peer with this node ID may be a different member, e.g. a replacement.
-        let (peer, addresses) = self.node.peers.peer_identity(member.node)?;
+        let (peer, addresses) = self.actor.peers.peer_identity(member.node)?;
         if peer == member { Some(addresses) } else { None }
     }
 
     fn set_muted(&self, is_muted: bool) {
-        self.node.peers.set_muted(is_muted);
+        self.actor.peers.set_muted(is_muted);
     }
 
     fn set_failed(&self, is_failed: bool) {
-        if is_failed { self.node.gate.close() } else { self.node.gate.open() }
+        if is_failed { self.actor.gate.close() } else { self.actor.gate.open() }
     }
 }

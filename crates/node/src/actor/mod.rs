@@ -160,12 +160,12 @@ impl NodeActor {
     /// Publishes the core's new state, executes and reports the effects in order, and sets the timer.
     fn apply_effects(&mut self, effects: Vec<NodeCoreEffect>, context: &mut Context<Self>) {
         // The core forgets a coordinator that it suspects of failure. The report of that suspicion must still name the
-        // coordinator, so read it from the old view.
+        // coordinator, so read the previously published one before it is overwritten.
         let previous_coordinator = self.shared.view().coordinator;
         self.publish_view();
 
         for effect in effects {
-            executor::execute(&ActorHost { node: self, context }, &effect);
+            executor::execute(&ActorHost { actor: self, context }, &effect);
             if console::is_concise() {
                 show_narration(self.narrator.on_effect(&self.core, &effect));
             }
@@ -216,17 +216,17 @@ impl NodeActor {
         *self.shared.quorum_round_trip.lock() = self.core.election.quorum_round_trip();
     }
 
-    /// Proposes the next record of the replicated election history, if one is due. The first record marks a new
-    /// cluster, so it also starts raising the cluster version.
+    /// Proposes the next record of the replicated election history, if one is due. An empty history means that the
+    /// cluster is new, in which case this also starts raising the cluster version.
     fn propose_election_record(&mut self, context: &Context<Self>) {
-        let last_recorded = || self.raft.group().machine().last_recorded_election();
-        let Some(result) = self.core.election_to_record(time::now(), last_recorded) else { return };
+        let read_last_recorded_term = || self.raft.group().machine().last_recorded_election();
+        let Some(result) = self.core.election_to_record(time::now(), read_last_recorded_term) else { return };
 
-        let is_new_cluster = last_recorded().is_none();
+        let is_new_cluster = read_last_recorded_term().is_none();
         if is_new_cluster {
             spawn(initialize_cluster_version(self.raft.clone(), self.peers.clone()));
         }
-        executor::propose(&ActorHost { node: self, context }, RaftCommand::RecordElection(result));
+        executor::propose(&ActorHost { actor: self, context }, RaftCommand::RecordElection(result));
     }
 
     /// On the leader, warns about each member whose clock has become skewed. The cluster tolerates a single bad clock,

@@ -50,13 +50,16 @@ impl Narrator {
                     return None;
                 }
                 let role = if core.raft.leader == Some(*node) { "; it was the coordinator" } else { "" };
-                let what = if *cause == ElectionCause::ConnectionRefused { "has exited" } else { "stopped responding" };
-                Some(format!("node {node} {what}{role}"))
+                let symptom =
+                    if *cause == ElectionCause::ConnectionRefused { "has exited" } else { "stopped responding" };
+                Some(format!("node {node} {symptom}{role}"))
             }
-            // For elections, an Active node still counts as Recovering until it has synced its state.
-            NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Active, .. })
-                if core.recovery.state_for_elections() != NodeState::Active =>
-            {
+            NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Active, .. }) => {
+                // An Active node accepts jobs, but elections count it as Active only once it has synced its state.
+                let has_synced = core.recovery.state_for_elections() == NodeState::Active;
+                if has_synced {
+                    return None;
+                }
                 Some(format!("node {} accepts jobs, but has not synced its state yet", core.peers.me()))
             }
             _ => None,
@@ -101,8 +104,8 @@ pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
     }
     let ignore_link_problems = |_| None;
     let peers = core.peers.statuses(now, ignore_link_problems);
-    let missing = peers.iter().filter(|peer| peer.last_seen_ms.is_none() || core.election.suspects(peer.node));
-    let missing: Vec<NodeId> = missing.map(|peer| peer.node).collect();
+    let is_missing = |peer: &&PeerStatus| peer.last_seen_ms.is_none() || core.election.suspects(peer.node);
+    let missing: Vec<NodeId> = peers.iter().filter(is_missing).map(|peer| peer.node).collect();
     let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
 
     // The first election needs all nodes.
@@ -114,12 +117,16 @@ pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
     }
 
     // Later elections need a majority of all nodes: the peers and this node.
-    let nodes = peers.len() + 1;
-    let reachable = nodes - missing.len();
-    if reachable >= majority(nodes) {
+    let cluster_size = peers.len() + 1;
+    let reachable = cluster_size - missing.len();
+    if reachable >= majority(cluster_size) {
         return None;
     }
-    Some(format!("waiting for {}: an election needs {} of {nodes} nodes", names.join(" or "), majority(nodes)))
+    Some(format!(
+        "waiting for {}: an election needs {} of {cluster_size} nodes",
+        names.join(" or "),
+        majority(cluster_size)
+    ))
 }
 
 fn is_on_this_machine(peer: &PeerStatus) -> bool {

@@ -59,10 +59,10 @@ pub struct NodeCore {
     /// The latest parts of each node's load, including this node's.
     load_parts: BTreeMap<NodeId, LoadParts>,
     /// The election results that the replicated election history may still lack.
-    unrecorded: UnrecordedElections,
+    unrecorded_elections: UnrecordedElections,
     /// The peers that the state machines know, and the incarnation that each ID stands for. Empty before bootstrap.
     /// The incarnation is `None` for a coordinator that is not in the local membership.
-    watched: BTreeMap<NodeId, Option<MemberId>>,
+    watched_peers: BTreeMap<NodeId, Option<MemberId>>,
     /// The latest confirmed coordinator, even if it is suspected.
     last_coordinator: Option<ElectedCoordinator>,
     schedule: tick_schedule::TickSchedule,
@@ -134,8 +134,8 @@ impl NodeCore {
             raft: RaftView::default(),
             last_append: None,
             load_parts: BTreeMap::new(),
-            unrecorded: UnrecordedElections::default(),
-            watched: BTreeMap::new(),
+            unrecorded_elections: UnrecordedElections::default(),
+            watched_peers: BTreeMap::new(),
             last_coordinator: None,
         }
     }
@@ -174,7 +174,7 @@ impl NodeCore {
         if self.has_failed() || self.raft.leader != Some(self.peers.me()) {
             return None;
         }
-        self.unrecorded.next_proposal(now, &self.raft, last_recorded)
+        self.unrecorded_elections.next_proposal(now, &self.raft, last_recorded)
     }
 
     /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
@@ -215,7 +215,7 @@ impl NodeCore {
         self.schedule.due
     }
 
-    /// Advances timers and feeds in the latest measurements.
+    /// Advances timers and feeds in the latest measurements. This is the main step of [`on_tick`](Self::on_tick).
     pub fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
         self.schedule.record_tick(now);
         let mut effects = self.step(now, FailureInjectorInput::Tick);
@@ -255,19 +255,21 @@ impl NodeCore {
     /// Handles a change of the Raft state.
     pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
         self.raft = view.clone();
-        let applied = NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
+        let apply_progress =
+            NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
         // The election must learn the new term first. A new leader can make the failure detector trust the old
         // coordinator again, and an election that is still in the old term would then restore that coordinator.
         let mut effects = self.step(now, ElectionInput::Raft(view));
         self.dispatch(now, self.followed_leader_input(), &mut effects);
-        self.dispatch(now, applied, &mut effects);
+        self.dispatch(now, apply_progress, &mut effects);
         effects
     }
 
     /// Returns the input that names the peer from which the failure detector must expect Raft appends.
     ///
-    /// This node may know its coordinator only from the reports of peers. Such a coordinator may have lost its
-    /// leadership and still send heartbeats, so only the missing appends reveal the loss.
+    /// A voter prefers its last coordinator to Raft's leader, unless Raft is in a later term. The voter may know that
+    /// coordinator only from the reports of peers. If the coordinator has since lost its leadership, it still sends
+    /// heartbeats, so the detector can only notice the loss from the missing appends.
     fn followed_leader_input(&self) -> NodeCoreInput {
         let is_voter = self.raft.voters.contains(&self.member);
         let leader = match self.last_coordinator {
@@ -344,7 +346,7 @@ impl NodeCore {
             && self.raft.voters.contains(&from)
         {
             // If this node leads later, it may have to record this election in place of the winner.
-            self.unrecorded.remember(result.clone());
+            self.unrecorded_elections.remember(result.clone());
         }
         self.step(now, ElectionInput::Received { from, message })
     }
@@ -381,7 +383,7 @@ impl NodeCore {
     fn replace_watched(&mut self, now: MonotonicTime, new_watched: BTreeMap<NodeId, Option<MemberId>>) {
         let all_peers: BTreeSet<NodeId> = new_watched.keys().copied().collect();
         let mut peers_except_replaced = all_peers.clone();
-        for (node, old_incarnation) in &self.watched {
+        for (node, old_incarnation) in &self.watched_peers {
             let is_removed_or_replaced = new_watched.get(node) != Some(old_incarnation);
             if is_removed_or_replaced {
                 peers_except_replaced.remove(node);
@@ -389,7 +391,7 @@ impl NodeCore {
                 self.load_parts.remove(node);
             }
         }
-        self.watched = new_watched;
+        self.watched_peers = new_watched;
 
         // Remove the replaced nodes and add them again, so that a new incarnation inherits no state from the old one.
         self.set_peers(now, peers_except_replaced);
@@ -409,14 +411,12 @@ impl NodeCore {
         while let Some(input) = inputs.pop_front() {
             for effect in self.deliver(now, input) {
                 self.propagate(now, &effect, &mut inputs);
-                let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = &effect else {
-                    effects.push(effect);
-                    continue;
-                };
-
-                // This node has won an election, whose result must reach the election history.
-                self.unrecorded.on_decided(now, result.clone());
-                let announcement = Self::announcement_for_successor(result);
+                let mut announcement = None;
+                if let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = &effect {
+                    // This node has won an election, whose result must reach the election history.
+                    self.unrecorded_elections.on_decided(now, result.clone());
+                    announcement = Self::announcement_for_successor(result);
+                }
                 effects.push(effect);
                 if let Some(announcement) = announcement {
                     effects.push(announcement);

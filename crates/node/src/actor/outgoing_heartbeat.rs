@@ -26,7 +26,7 @@ pub struct HeartbeatInputs {
     pub disk_wait: Duration,
     pub last_log: LogPosition,
     pub acks: HeartbeatAcks,
-    /// The peers that report this node's coordinator.
+    /// The peers that follow the same coordinator as this node.
     pub agreeing_peers: BTreeSet<NodeId>,
 }
 
@@ -57,8 +57,9 @@ pub fn next_heartbeat(filter: &mut HeartbeatFilter, inputs: HeartbeatInputs) -> 
 
     let version = inputs.version;
     // With sparse heartbeats, followers of the same coordinator send each other fewer heartbeats.
-    let followers = if version >= ClusterVersion::SPARSE_HEARTBEATS { inputs.agreeing_peers } else { BTreeSet::new() };
-    let plan = filter.plan(&heartbeat, &inputs.acks, followers);
+    let reduced_rate_peers =
+        if version >= ClusterVersion::SPARSE_HEARTBEATS { inputs.agreeing_peers } else { BTreeSet::new() };
+    let plan = filter.plan(&heartbeat, &inputs.acks, reduced_rate_peers);
     if plan.is_empty() {
         return None;
     }

@@ -67,14 +67,14 @@ impl Handler<PlaceJobs> for NodeActor {
         let instantaneous_load = self.jobs.sample_load().pressure;
         // The sizes and hints are untrusted input, so a panic here must not stop the node. A placement is only advice,
         // so the node can respond without one.
-        let outcomes = isolate(|| {
+        let placed = isolate(|| {
             panic_if_requested("placement");
             self.core.place_jobs(time::now(), requests, hints, instantaneous_load)
         });
-        let outcomes = outcomes.unwrap_or_else(|| self.core.unplaced_outcomes(requests, instantaneous_load));
+        let outcomes = placed.unwrap_or_else(|| self.core.unplaced_outcomes(requests, instantaneous_load));
         for (request, outcome) in requests.iter().zip(&outcomes) {
             if let Some(node) = outcome.response.placement {
-                self.report_placement(request, node, outcome.reason);
+                self.record_placement(request, node, outcome.reason);
             }
         }
         outcomes.into_iter().map(|outcome| outcome.response).collect()
@@ -95,10 +95,11 @@ impl Handler<GetStatus> for NodeActor {
     fn handle(&mut self, _: GetStatus, _context: &mut Self::Context) -> Self::Result {
         let now = time::now();
         let shared = &self.shared;
-        let LoadSample { load, counters, report, added, .. } = self.jobs.sample_load();
+        let LoadSample { load, counters, report, added: added_load, .. } = self.jobs.sample_load();
         let (resources, warnings) = shared.signs.lock().clone();
-        let view = &self.core.raft;
+        let raft_view = &self.core.raft;
         let without_quorum = time_without_quorum(shared);
+        // A node that has lost contact with a quorum reports no coordinator.
         let coordinator = if without_quorum.is_some() { None } else { self.core.election.coordinator() };
         let usage = process_stats::latest();
 
@@ -116,13 +117,13 @@ impl Handler<GetStatus> for NodeActor {
             old_copy: self.peers.membership_status().borrow().stale_data(),
             lost_majority: lost_majority(&self.peers, &self.raft, shared),
             role: self.role(),
-            term: view.term,
+            term: raft_view.term,
             coordinator,
             without_quorum_ms: without_quorum.map(|elapsed| elapsed.as_millis() as u64),
             cause: coordinator.and_then(|coordinator| self.raft.election_cause(coordinator)),
             load,
             load_parts: Some(report.parts),
-            added_load: added,
+            added_load,
             planned_transfer: self.core.election.planned_transfer(now),
             workers: self.workers,
             queued: counters.queued,
@@ -131,9 +132,9 @@ impl Handler<GetStatus> for NodeActor {
             jobs_refused: counters.refused,
             repeats_answered: counters.repeated,
             placements: self.placements,
-            commit: view.commit,
-            applied: view.applied,
-            last_log: view.last_log,
+            commit: raft_view.commit,
+            applied: raft_view.applied,
+            last_log: raft_view.last_log,
             uptime_ms: now.since(self.started_at).as_millis() as u64,
             cpu_ms: usage.cpu.as_millis() as u64,
             memory_bytes: usage.memory_bytes,
@@ -163,7 +164,7 @@ impl NodeActor {
     }
 
     /// Counts and logs a placement. `reason` is `None` if the client chose the node.
-    fn report_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
+    fn record_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
         let EncryptionRequest { request_id, operation, size_bytes } = request;
         let is_coordinator_choice = reason.is_some();
         if is_coordinator_choice {

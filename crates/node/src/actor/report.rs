@@ -51,8 +51,8 @@ impl NodeActor {
         }
     }
 
-    /// Whether `effect` is a retry of a leader without a quorum, which pauses its heartbeats and resumes them every few
-    /// seconds. During those retries, there is no coordinator before or after the input.
+    /// A leader without a quorum retries every few seconds, by resuming its heartbeats and pausing them again. Returns
+    /// whether `effect` belongs to such a retry, which is the case if no coordinator was known before or after it.
     ///
     /// Retries are not logged. A retry that succeeds is recorded as a `CoordinatorKnown` event.
     fn is_quorum_retry(&self, effect: &ElectionEffect, previous_coordinator: Option<ElectedCoordinator>) -> bool {

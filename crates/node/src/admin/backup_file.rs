@@ -38,7 +38,7 @@ pub(super) struct BackupBlobReader {
 
 type Input = BufReader<Source>;
 
-/// A file or stdin. The bounds preserve the auto traits of the public types that contain it.
+/// A file or stdin. The public `DisasterRecoveryPlan` contains it, and would lose any auto trait not listed here.
 type Source = Box<dyn Read + Send + Sync + UnwindSafe + RefUnwindSafe>;
 
 /// Why a blob could not be copied.
@@ -94,24 +94,25 @@ struct StateSection {
 }
 
 fn read_state(mut input: Input) -> io::Result<StateSection> {
-    let mut state = Vec::new();
-    input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut state)?;
-    if state != MAGIC {
+    let mut prefix = Vec::new();
+    input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut prefix)?;
+    if prefix != MAGIC {
         // This is a plain backup, so the bytes just read already belong to the state.
+        let mut state = prefix;
         input.take(MAX_BACKUP_BYTES as u64).read_to_end(&mut state)?;
         return Ok(StateSection { bytes: state, rest_of_archive: None });
     }
 
     // An archive holds the state in chunks, the last of which is empty.
-    state.clear();
+    let mut state = Vec::new();
     loop {
         let remaining_limit = (MAX_BACKUP_BYTES - state.len()) as u64;
         match ArchiveRecord::read(&mut input)? {
             ArchiveRecord::State { bytes: 0 } => {
                 return Ok(StateSection { bytes: state, rest_of_archive: Some(input) });
             }
-            ArchiveRecord::State { bytes } if bytes <= remaining_limit => {
-                input.by_ref().take(bytes).read_to_end(&mut state)?;
+            ArchiveRecord::State { bytes: chunk_length } if chunk_length <= remaining_limit => {
+                input.by_ref().take(chunk_length).read_to_end(&mut state)?;
             }
             _ => return Err(ErrorKind::InvalidData.into()),
         }
@@ -134,7 +135,7 @@ impl BackupBlobReader {
                 self.blobs_read += 1;
                 Ok(Some(blob))
             }
-            ArchiveRecord::End { blobs } if blobs == self.blobs_read => {
+            ArchiveRecord::End { blobs: blob_count } if blob_count == self.blobs_read => {
                 let is_end_of_input = input.fill_buf()?.is_empty();
                 if is_end_of_input { Ok(None) } else { Err(ErrorKind::InvalidData.into()) }
             }
@@ -145,7 +146,8 @@ impl BackupBlobReader {
     /// Copies the content of the current blob and verifies its hash.
     pub fn copy_content(&mut self, blob: BlobRef, output: &mut impl Write) -> Result<(), BlobCopyError> {
         let truncated = || BlobCopyError::Read(ErrorKind::UnexpectedEof.into());
-        let mut content = self.input.as_mut().ok_or_else(truncated)?.take(blob.bytes);
+        let input = self.input.as_mut().ok_or_else(truncated)?;
+        let mut content = input.take(blob.bytes);
         let mut hasher = blake3::Hasher::new();
         while content.limit() > 0 {
             let chunk = content.fill_buf().map_err(BlobCopyError::Read)?;

@@ -12,6 +12,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::units::format::{format_size, pluralize};
 use thiserror::Error;
 
+use crate::data_dir::{DataDirError, UNKNOWN_PID};
 use crate::transport::dns::DnsLookupError;
 
 #[derive(Debug, Error)]
@@ -21,7 +22,7 @@ pub enum NodeError {
     #[error(transparent)]
     Secrets(#[from] SecretsError),
     #[error(transparent)]
-    DataDirectory(#[from] crate::data_dir::DataDirError),
+    DataDirectory(#[from] DataDirError),
     #[error(transparent)]
     Raft(#[from] crate::raft::RaftError),
     #[error(
@@ -60,7 +61,7 @@ pub enum NodeError {
          --yes to confirm",
         format_size(*.bytes)
     )]
-    NotConfirmed { id: NodeId, path: std::path::PathBuf, bytes: u64 },
+    NotConfirmed { id: NodeId, path: PathBuf, bytes: u64 },
     #[error(
         "this would permanently delete the node data in {} ({}, {}) and the cluster keys, so encrypted images could \
          no longer be opened; hint: add --yes to confirm",
@@ -96,7 +97,7 @@ pub enum NodeError {
     NotConfigured(ConfigError),
     /// The cover, which an encrypted image shows in place of its content, cannot be loaded.
     #[error("cannot use {path} as the cover: {reason}")]
-    Cover { path: std::path::PathBuf, reason: String },
+    Cover { path: PathBuf, reason: String },
     #[error(
         "the node's certificate does not match its key ({0}); hint: copy its bundle again or, if it has no bundle, \
          delete only node-N.pem and node-N.key from the secrets directory"
@@ -110,11 +111,11 @@ pub enum NodeError {
 }
 
 fn listen_hint(error: &io::Error, flag: &str) -> String {
-    let cause = match error.kind() {
+    let remedy = match error.kind() {
         io::ErrorKind::AddrNotAvailable => "this computer does not have that address, so connect it to the network",
         _ => "stop the process that is using it",
     };
-    format!("{cause}, or choose another address with {flag} or in the configuration")
+    format!("{remedy}, or choose another address with {flag} or in the configuration")
 }
 
 fn format_lan_addresses(addresses: &[IpAddr]) -> String {
@@ -128,8 +129,7 @@ fn format_lan_addresses(addresses: &[IpAddr]) -> String {
 
 impl From<DataInUseError> for NodeError {
     fn from(error: DataInUseError) -> NodeError {
-        // The process that holds the lock is unknown.
-        crate::data_dir::DataDirError::AlreadyRunning { path: error.path, pid: "?".to_owned() }.into()
+        DataDirError::AlreadyRunning { path: error.path, pid: UNKNOWN_PID.to_owned() }.into()
     }
 }
 

@@ -36,16 +36,16 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
         "Created the bundle for node {id} ({http}), valid for {NODE_VALIDITY_YEARS} years. Copy {} to that node's \
          machine only, put the cluster's existing cluster.toml next to it, and on that machine run:\n  cloud-node \
          {id} --listen {http} --secrets {name} --join\nThen add the node from this machine:\n  client --ca \
-         {operator}/ca.pem --admin-token-file {operator}/admin.token members add {id} {http}\n(use `members replace \
+         {operator_dir}/ca.pem --admin-token-file {operator_dir}/admin.token members add {id} {http}\n(use `members replace \
          {id} {http}` if it replaces an existing node {id})\n",
         path.display(),
-        operator = bundles.operator.display(),
+        operator_dir = bundles.operator.display(),
     ))
 }
 
 fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles, action: BundleAction) -> String {
     let mut lines = Vec::new();
-    let operator = bundles.operator.display();
+    let operator_dir = bundles.operator.display();
     let nodes = pluralize(bundles.nodes.len() as u64, "node", "nodes");
     match action {
         BundleAction::Create => lines.push(format!("Created secrets for a new cluster of {nodes}.")),
@@ -62,7 +62,7 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
 
     let files_to_copy = match action {
         BundleAction::Create => "each directory",
-        // A machine may have cluster keys that its bundle here lacks.
+        // A machine may have cluster keys that its bundle here lacks, and copying everything would overwrite them.
         BundleAction::Renew | BundleAction::Add => {
             "node-N.pem and node-N.key, but not the cluster keys, from each directory"
         }
@@ -86,9 +86,9 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
     let ports: BTreeSet<u16> =
         config.nodes.iter().flat_map(|node| [node.http.port(), node.peer_address().port()]).collect();
     lines.push(format!("Allow incoming TCP ports {} in the firewalls of those machines.", format_list(&ports)));
-    lines.push(format!("Keep {operator} private: its ca.key can issue certificates for new nodes."));
+    lines.push(format!("Keep {operator_dir} private: its ca.key can issue certificates for new nodes."));
     lines.push(format!(
-        "Clients need two files from it: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token \
+        "Clients need two files from it: client --ca {operator_dir}/ca.pem --admin-token-file {operator_dir}/admin.token \
          status"
     ));
 

@@ -1,7 +1,7 @@
 //! `cloud-node key`: lists, rotates and retires the cluster keys on disk, and prints the operator's next steps.
 //!
 //! The current key encrypts new images. A rotation turns it into an old key, which still decrypts existing images. A
-//! retired key no longer decrypts anything.
+//! retired key no longer decrypts anything. A *bundle* is a directory with the secrets of one node.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ impl ClusterKeyLocation {
     fn directory(&self) -> Result<PathBuf, SecretsError> {
         let path = match self {
             ClusterKeyLocation::Directory(path) => path.clone(),
-            ClusterKeyLocation::Bundles(out) => bundles::operator_dir(out),
+            ClusterKeyLocation::Bundles(bundles_dir) => bundles::operator_dir(bundles_dir),
         };
         if path.exists() { Ok(path) } else { Err(SecretsError::NoKeys { path }) }
     }
@@ -95,8 +95,8 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
                 "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
             );
         }
-        ClusterKeyLocation::Bundles(out) => {
-            bundles::distribute_keys(out)?;
+        ClusterKeyLocation::Bundles(bundles_dir) => {
+            bundles::distribute_keys(bundles_dir)?;
             text += &format!("Updated the bundles. On each machine, run `cloud-node key retire {id} --secrets DIR`.\n");
         }
     }
@@ -123,9 +123,9 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
                          run `cloud-node code`, and repeat `client join` on each client computer.\n";
             }
         }
-        ClusterKeyLocation::Bundles(out) => {
+        ClusterKeyLocation::Bundles(bundles_dir) => {
             text += "Copy admin.token from each bundle to its machine. The node will pick it up within a second:\n";
-            for bundle in bundles::rotate_token(out)? {
+            for bundle in bundles::rotate_token(bundles_dir)? {
                 let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
             }
         }
@@ -140,12 +140,12 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
 pub fn list(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let mut text = format!("{:<18}{:<9}{:<25}retired\n", "key", "state", "created");
     for key in key_ring::list(&location.directory()?)? {
-        let (state, retired) = match key.state {
+        let (state, retirement_date) = match key.state {
             ClusterKeyState::Current => ("current", String::new()),
             ClusterKeyState::Old => ("old", String::new()),
             ClusterKeyState::Retired(retired_at) => ("retired", format_local(retired_at)),
         };
-        let line = format!("{:<18}{state:<9}{:<25}{retired}", key.id.to_string(), format_local(key.made_ms));
+        let line = format!("{:<18}{state:<9}{:<25}{retirement_date}", key.id.to_string(), format_local(key.made_ms));
         text += &format!("{}\n", line.trim_end());
     }
     Ok(text)
@@ -162,7 +162,7 @@ fn publish_keys(location: &ClusterKeyLocation) -> Result<String, NodeError> {
             wait_for_key_caches();
             Ok(format_pickup_note(path))
         }
-        ClusterKeyLocation::Bundles(out) => update_bundles(out),
+        ClusterKeyLocation::Bundles(bundles_dir) => update_bundles(bundles_dir),
     }
 }
 
@@ -175,12 +175,12 @@ fn format_pickup_note(path: &Path) -> String {
     format!("Nodes that use the secrets in {} will pick up the change on their next image job.\n", path.display())
 }
 
-/// Copies the operator's keys to each bundle in `out`, and returns instructions for deploying them.
-fn update_bundles(out: &Path) -> Result<String, NodeError> {
+/// Copies the operator's keys to each bundle in `bundles_dir`, and returns instructions for deploying them.
+fn update_bundles(bundles_dir: &Path) -> Result<String, NodeError> {
     let mut text = String::from(
         "Copy a bundle to a temporary directory on its machine, and run `cloud-node key import TEMPORARY --secrets DIR` there:\n",
     );
-    for bundle in bundles::distribute_keys(out)? {
+    for bundle in bundles::distribute_keys(bundles_dir)? {
         let _ = writeln!(text, "  {}", bundle.display());
     }
     Ok(text)

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures::{StreamExt, TryFutureExt, stream};
 use image_cloud_base::config::BucketUrl;
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::units::format::pluralize;
@@ -44,7 +44,7 @@ enum Outcome {
 /// `on_progress` with the bytes done and the total.
 ///
 /// # Errors
-/// Fails at the first error of the store, or at the end if a file was corrupt or unreadable.
+/// Fails at the first error of the bucket, or at the end if a file was corrupt or unreadable.
 pub fn migrate_images(
     source: &Path,
     target: &BucketUrl,
@@ -56,23 +56,25 @@ pub fn migrate_images(
     let mut report = ImageMigrationReport { copied: 0, present: 0, target: target.clone() };
     let total_bytes: u64 = contents.blobs.iter().map(|blob| blob.bytes).sum();
     let mut done_bytes = 0;
-    let mut failed = 0;
+    let mut unreadable = 0;
 
     let migrate = async {
-        // Make sure that the target belongs to this cluster before writing to it.
+        // Make sure that the target belongs to this cluster before writing to it. A bucket without an owner is
+        // accepted if it is empty or holds one of these blobs.
         let blobs = contents.blobs.clone();
         bucket.claim(contents.cluster, move || blobs).await?;
 
         let copy = |blob| migrate_blob(&bucket, &contents, blob).map_ok(move |outcome| (blob, outcome));
         let mut outcomes = stream::iter(contents.blobs.clone()).map(copy).buffer_unordered(MAX_TRANSFERS);
-        while let Some((blob, outcome)) = outcomes.try_next().await? {
+        while let Some(result) = outcomes.next().await {
+            let (blob, outcome) = result?;
             match outcome {
                 Outcome::Copied => report.copied += 1,
                 Outcome::Present => report.present += 1,
                 Outcome::Deleted => {}
                 Outcome::Unreadable(reason) => {
                     log::warn!("cannot copy {}: {reason}", source.join(blob.hash.to_string()).display());
-                    failed += 1;
+                    unreadable += 1;
                 }
             }
             done_bytes += blob.bytes;
@@ -80,13 +82,13 @@ pub fn migrate_images(
         }
         io::Result::Ok(())
     };
-    bucket.block_on(migrate).map_err(|error| NodeError::Images(bucket.error(error).to_string()))?;
+    bucket.block_on(migrate).map_err(|error| NodeError::Images(bucket.to_store_error(error).to_string()))?;
 
-    if failed > 0 {
+    if unreadable > 0 {
         return Err(NodeError::Images(format!(
             "{} not copied ({} copied, {} already in {target}); hint: run this command on another node's machine, or \
              again after the node has repaired its directory",
-            pluralize(failed, "image file was", "image files were"),
+            pluralize(unreadable, "image file was", "image files were"),
             report.copied,
             report.present
         )));

@@ -29,6 +29,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     let path = config.node_directory(id);
     let _lock = DataLock::shared(&config.data)?;
     let trash = path.with_extension(TRASH_EXTENSION);
+    // Look for symbolic links now, before they are deleted.
     let link_notes = describe_links(&path) + &describe_links(&trash);
 
     let Some(directory) = DataDir::open_existing(&path, id)? else {
@@ -98,7 +99,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     }
 
     let ResetPlan { to_delete, preserved, link_notes } = plan_reset(data)?;
-    let count = format::pluralize(nodes.len() as u64, "node", "nodes");
+    let node_count = format::pluralize(nodes.len() as u64, "node", "nodes");
     for node in nodes {
         node.delete()?;
     }
@@ -106,7 +107,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         delete_directory(path)?;
     }
 
-    let scope = if link_notes.is_empty() { "" } else { ", except behind symbolic links" };
+    let link_caveat = if link_notes.is_empty() { "" } else { ", except behind symbolic links" };
     let mut notes = link_notes;
     if !preserved.is_empty() {
         let preserved = format::format_list(preserved);
@@ -116,7 +117,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         notes += &format!("The secrets bundle was not deleted: {}\n", bundle.display());
     }
     Ok(format!(
-        "deleted the data for {count} ({}) and the cluster secrets{scope}; the next start will create a new cluster\n\
+        "deleted the data for {node_count} ({}) and the cluster secrets{link_caveat}; the next start will create a new cluster\n\
          {notes}{}",
         format_size(bytes),
         describe_blobs_left(config)
@@ -139,7 +140,7 @@ fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
     let names: BTreeSet<String> = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
 
     let mut plan = ResetPlan::default();
-    // In reverse alphabetical order, the secrets in `cluster` are deleted last.
+    // Go through the names backwards, so that the secrets in `cluster` are deleted after `run` and `node-N`.
     for entry_name in names.iter().rev() {
         // `delete_directory` takes the original name, and also deletes the trash of an interrupted attempt.
         let original_name = entry_name.strip_suffix(&format!(".{TRASH_EXTENSION}")).unwrap_or(entry_name);
@@ -151,10 +152,9 @@ fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
             plan.to_delete.push(data.join(original_name));
         } else if original_name.starts_with("node-") || original_name.starts_with("old-") {
             // `rescue` leaves `node-N.old-INCARNATION`, and `create` and `join` leave `old-N`.
-            plan.preserved.push(data.join(entry_name).display().to_string());
+            plan.preserved.insert(0, data.join(entry_name).display().to_string());
         }
     }
-    plan.preserved.reverse();
     Ok(plan)
 }
 

@@ -81,14 +81,17 @@ pub fn check_backup(
     secrets: &Path,
     options: &ImageRestoreOptions<'_>,
 ) -> Result<(String, BackupImageReport), NodeError> {
-    let (metadata, state, images) = open_backup(file, config)?;
+    let (metadata, replica, images) = open_backup(file, config)?;
     check_keys(&metadata.keys, secrets)?;
     let report = images.verify(options)?;
-    let nodes: Vec<String> = state.members.keys().map(|member| member.node.to_string()).collect();
-    let verdict = match report {
-        BackupImageReport { damage: Some(_), .. } => "has an intact ledger",
-        BackupImageReport { in_directory: 0, missing: 0, .. } => "is intact",
-        _ => "is intact, but lacks images",
+    let nodes: Vec<String> = replica.members.keys().map(|member| member.node.to_string()).collect();
+    let has_all_images = report.in_directory == 0 && report.missing == 0;
+    let verdict = if report.damage.is_some() {
+        "has an intact ledger"
+    } else if has_all_images {
+        "is intact"
+    } else {
+        "is intact, but lacks images"
     };
     let summary = format!(
         "{} {verdict}: {}, created {} on a cluster with nodes {}.\nThe keys in {} can decrypt its images.\n",
@@ -122,8 +125,8 @@ fn open_backup(
     file: &Path,
     config: &ClusterConfig,
 ) -> Result<(BackupMetadata, ExportedState, BackupImages), NodeError> {
-    let BackupFile { metadata, state, blobs: reader } = BackupFile::open(file)?;
-    let version = state.state().cluster_version();
+    let BackupFile { metadata, state: replica, blobs: reader } = BackupFile::open(file)?;
+    let version = replica.state().cluster_version();
     let images = BackupImages {
         reader,
         root: config.blob_directory(),
@@ -131,7 +134,7 @@ fn open_backup(
         cluster: metadata.cluster,
         version,
     };
-    Ok((metadata, state, images))
+    Ok((metadata, replica, images))
 }
 
 impl DisasterRecoveryPlan {
@@ -234,15 +237,15 @@ impl DisasterRecoveryPlan {
                     let nodes = format!("node {id} is running on this machine as {}", describe_process(&pid));
                     return Err(DisasterRecoveryError::Lives { nodes }.into());
                 }
-                // Data in a newer format may also be more recent.
+                // This binary cannot read the data, which may be more recent, so it is not safe to skip.
                 Err(error @ DataDirError::FormatTooNew { .. }) => return Err(error.into()),
                 // Skip directories without usable data of this cluster.
                 _ => continue,
             };
             let member = directory.member();
-            let is_current = matches!(directory.stale_data(), Ok(None));
+            let is_data_usable = matches!(directory.stale_data(), Ok(None));
             let Ok(replica) = ExportedState::load_offline(member, &directory.raft()).await else { continue };
-            if is_current && replica.cluster_id() == Some(self.cluster) {
+            if is_data_usable && replica.cluster_id() == Some(self.cluster) {
                 peers.push(LocalPeer { member, replica });
             }
         }
@@ -370,20 +373,20 @@ impl DisasterRecoveryPlan {
             // The new directory is built under the name that will preserve the old one. The two then swap names.
             DisasterRecoverySource::Disk(old) => format!("old-{}", old.member().incarnation),
         };
-        let directory = DataDir::create_beside(&self.path, &extension, self.node)?;
+        let staging = DataDir::create_beside(&self.path, &extension, self.node)?;
         let addresses = MemberAddresses { since_unix_ms: Some(unix_millis()), ..self.addresses };
-        directory.set_cluster_version(self.replica.state().cluster_version())?;
-        self.replica.restore_as_sole_member(directory.member(), addresses, &directory.raft()).await?;
+        staging.set_cluster_version(self.replica.state().cluster_version())?;
+        self.replica.restore_as_sole_member(staging.member(), addresses, &staging.raft()).await?;
 
         match &self.source {
             DisasterRecoverySource::Backup { .. } => {
-                directory.rename(&self.path)?;
+                staging.rename(&self.path)?;
                 Ok(None)
             }
             DisasterRecoverySource::Disk(old) => {
-                directory.swap_names(old)?;
+                staging.swap_names(old)?;
                 // The staging path now holds the old data.
-                Ok(Some(directory.path().to_owned()))
+                Ok(Some(staging.path().to_owned()))
             }
         }
     }
@@ -443,14 +446,6 @@ fn resolve_addresses(
         Ok(addresses) => Ok(addresses),
         Err(error) => Err(NodeError::Config(error)),
     };
-    match previous {
-        None => usable_configured,
-        Some(previous) => {
-            if config.has_explicit_nodes() && usable_configured.is_ok() {
-                usable_configured
-            } else {
-                Ok(previous)
-            }
-        }
-    }
+    let Some(previous) = previous else { return usable_configured };
+    if config.has_explicit_nodes() && usable_configured.is_ok() { usable_configured } else { Ok(previous) }
 }

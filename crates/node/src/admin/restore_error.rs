@@ -91,7 +91,7 @@ pub enum DisasterRecoveryError {
 impl DisasterRecoveryError {
     /// Returns whether the error is caused by invalid usage rather than by the state of the machines.
     pub const fn is_usage(&self) -> bool {
-        let is_cluster_state_error = matches!(
+        let is_caused_by_machine_state = matches!(
             self,
             DisasterRecoveryError::Lives { .. }
                 | DisasterRecoveryError::NewerThanBackup { .. }
@@ -101,7 +101,7 @@ impl DisasterRecoveryError {
                 | DisasterRecoveryError::NewerHere { .. }
                 | DisasterRecoveryError::ImagesUnwritable { .. }
         );
-        !self.is_corruption() && !is_cluster_state_error
+        !self.is_corruption() && !is_caused_by_machine_state
     }
 
     /// Returns whether the backup or disk is corrupt.

@@ -41,7 +41,7 @@ impl Default for ImageRestoreOptions<'_> {
 pub struct BackupImageReport {
     /// Files that are intact in the backup.
     pub in_backup: u64,
-    /// Files that are only in the blob directory.
+    /// Files that are only in the blob directory or bucket.
     pub in_directory: u64,
     /// Files that are in neither place.
     pub missing: u64,
@@ -114,7 +114,8 @@ impl BackupImages {
         }
         if let Some(url) = &self.bucket {
             let bucket = Bucket::connect(url)?;
-            // Claiming makes sure that the bucket belongs to this cluster. The referenced blobs serve as evidence.
+            // Make sure that the bucket belongs to this cluster. A bucket without an owner is accepted if it is empty
+            // or holds a referenced blob.
             let referenced = self.reader.referenced.clone();
             let claim = bucket.claim(self.cluster, move || referenced);
             bucket.block_on(claim).map_err(|error| bucket_error(url, &error))?;
@@ -125,8 +126,8 @@ impl BackupImages {
             });
         }
 
-        let path = self.root.clone();
-        let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: path.clone(), source };
+        let root = self.root.clone();
+        let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: root.clone(), source };
         let directory = claim_blob_directory(&self.root, self.cluster, self.version, &self.reader.referenced)
             .map_err(write_error)?;
         let report = self.copy_all(options, |reader, blob| write_blob(reader, blob, &directory))?;
@@ -142,27 +143,34 @@ impl BackupImages {
     ) -> Result<BackupImageReport, NodeError> {
         let BackupImages { mut reader, root, bucket, cluster, .. } = self;
         let referenced = std::mem::take(&mut reader.referenced);
-        let CopyOutcome { counts, absent, read_error } = match copy_blobs(&mut reader, referenced, options, &copy) {
-            Ok(outcome) => outcome,
-            Err(write_error) => {
-                return Err(match &bucket {
-                    Some(url) => bucket_error(url, &write_error),
-                    None => DisasterRecoveryError::ImagesUnwritable { path: root, source: write_error }.into(),
-                });
-            }
-        };
+        let CopyOutcome { counts, not_in_backup, read_error } =
+            match copy_blobs(&mut reader, referenced, options, &copy) {
+                Ok(outcome) => outcome,
+                Err(write_error) => {
+                    return Err(match &bucket {
+                        Some(url) => bucket_error(url, &write_error),
+                        None => DisasterRecoveryError::ImagesUnwritable { path: root, source: write_error }.into(),
+                    });
+                }
+            };
 
         let damage = check_damage(reader.path, &counts, read_error, options)?;
-        let in_directory = match &bucket {
-            Some(url) => count_in_bucket(url, &absent)?,
-            None => count_on_disk(&root, cluster, &absent),
+        let already_stored = match &bucket {
+            Some(url) => count_in_bucket(url, &not_in_backup)?,
+            None => count_on_disk(&root, cluster, &not_in_backup),
         };
-        let directory = match bucket {
+        let storage_location = match bucket {
             Some(url) => PathBuf::from(url.to_string()),
             None => root,
         };
-        let missing = absent.len() as u64 - in_directory;
-        Ok(BackupImageReport { in_backup: counts.intact, in_directory, missing, directory, damage })
+        let missing = not_in_backup.len() as u64 - already_stored;
+        Ok(BackupImageReport {
+            in_backup: counts.intact,
+            in_directory: already_stored,
+            missing,
+            directory: storage_location,
+            damage,
+        })
     }
 }
 
@@ -170,7 +178,7 @@ impl BackupImages {
 struct CopyOutcome {
     counts: BlobCounts,
     /// The referenced blobs that were not found intact.
-    absent: BTreeSet<BlobRef>,
+    not_in_backup: BTreeSet<BlobRef>,
     /// Why the backup could not be read to its end.
     read_error: Option<io::Error>,
 }
@@ -191,23 +199,25 @@ fn copy_blobs(
 ) -> io::Result<CopyOutcome> {
     let total_bytes = referenced.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add);
     let mut counts = BlobCounts { referenced: referenced.len() as u64, intact: 0, corrupt: 0 };
-    let mut absent = referenced;
+    let mut not_in_backup = referenced;
     let mut bytes_read = 0;
     loop {
         let blob = match reader.next_blob() {
             Ok(Some(blob)) => blob,
-            Ok(None) => return Ok(CopyOutcome { counts, absent, read_error: None }),
-            Err(error) => return Ok(CopyOutcome { counts, absent, read_error: Some(error) }),
+            Ok(None) => return Ok(CopyOutcome { counts, not_in_backup, read_error: None }),
+            Err(error) => return Ok(CopyOutcome { counts, not_in_backup, read_error: Some(error) }),
         };
         match copy(reader, blob) {
             Ok(()) => {
-                let was_needed = absent.remove(&blob);
+                let was_needed = not_in_backup.remove(&blob);
                 if was_needed {
                     counts.intact += 1;
                 }
             }
             Err(BlobCopyError::Corrupt) => counts.corrupt += 1,
-            Err(BlobCopyError::Read(error)) => return Ok(CopyOutcome { counts, absent, read_error: Some(error) }),
+            Err(BlobCopyError::Read(error)) => {
+                return Ok(CopyOutcome { counts, not_in_backup, read_error: Some(error) });
+            }
             Err(BlobCopyError::Write(error)) => return Err(error),
         }
         bytes_read += blob.bytes;

@@ -75,16 +75,17 @@ impl<'a> StoppedCluster<'a> {
     /// Fails on an I/O error, after moving the files back.
     pub fn move_aside(&mut self) -> Result<PathBuf, NodeError> {
         let data = &self.config.data;
-        // Release the nodes' own locks, because Windows cannot rename a directory that contains an open file.
-        self.nodes.clear();
+        // Windows cannot rename a directory that contains an open lock file.
+        self.unlock_node_directories();
         let node_directories = self.config.node_directories().map_err(NodeError::system)?;
 
-        // The images in `kept` move first, because they may be a mount point, which cannot be renamed. The secrets in
-        // `cluster` move last, because they mark the target as complete.
+        // The image directory `kept` may be a mount point, which cannot be renamed. It moves first, so that this failure
+        // occurs before anything else has moved. The secrets in `cluster` move last, and mark the target as complete.
         let mut paths = ["kept", "run", "link-address", "Caddyfile"].map(|name| data.join(name)).to_vec();
         paths.extend(node_directories.into_values());
         paths.push(data.join("cluster"));
-        if let Some(link) = paths.iter().flat_map(|path| find_links(path)).find(|link| is_dangling_or_relative(link)) {
+        let unmovable_link = paths.iter().flat_map(|path| find_links(path)).find(|link| is_dangling_or_relative(link));
+        if let Some(link) = unmovable_link {
             return Err(NodeError::System(format!(
                 "cannot move {}, a symbolic link whose target is relative or missing; hint: make it absolute and connect \
                  its disk, or run this command in another directory",
@@ -102,6 +103,11 @@ impl<'a> StoppedCluster<'a> {
             )));
         }
         Ok(target)
+    }
+
+    /// Drops each `DataDir`, which closes its lock file. The data directory as a whole stays locked.
+    fn unlock_node_directories(&mut self) {
+        self.nodes.clear();
     }
 }
 

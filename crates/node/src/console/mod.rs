@@ -69,8 +69,8 @@ fn strip_node_prefix(message: &str) -> &str {
 /// Shows one of `node`'s events. Skips the kinds, such as elections, that the node's actor already describes.
 pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
     use NodeEventKind::{
-        CampaignRefused, CoordinatorKnown, Elected, HandedOver, PeerBack, PeerSilent, Recovered, StateChanged,
-        Suspected,
+        CampaignRefused, CoordinatorKnown, Elected, HandOverRefused, HandedOver, PeerBack, PeerSilent, Recovered,
+        StateChanged, Suspected,
     };
     let text = match event {
         StateChanged { to: NodeState::Failed, why, .. } => format!("node {node} failed: {why}"),
@@ -82,7 +82,7 @@ pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
         | HandedOver { .. }
         | Suspected { .. }
         | CampaignRefused { .. }
-        | NodeEventKind::HandOverRefused { .. }
+        | HandOverRefused { .. }
         | PeerSilent { .. }
         | PeerBack { .. } => return,
         event => event.to_string(),
@@ -104,7 +104,7 @@ pub fn show_job(placed_on: Option<NodeId>, describe: impl FnOnce() -> String) {
 
 /// Shows the jobs that had no lines of their own, once per second.
 pub fn summarize_jobs(now: MonotonicTime, load: NodeLoad) {
-    let summary = ACTIVITY.lock().summarize(now, load);
+    let summary = ACTIVITY.lock().take_summary(now, load);
     if let Some(summary) = summary {
         log::info!("{summary}");
     }

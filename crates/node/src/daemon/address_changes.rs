@@ -26,19 +26,20 @@ const DECLINED_DELAY: Duration = Duration::from_secs(5);
 
 /// Periodically reports moved members, and tells the peer pool at which hosts to search for unreachable ones.
 ///
-/// `via` lists hosts at which to look for peers until this node is back in the cluster.
-pub async fn track_address_changes(service: MembershipService, mut via: Vec<IpAddr>) {
+/// `hinted_hosts` come from `--via`. They are searched only until this node is back in the cluster.
+pub async fn track_address_changes(service: MembershipService, mut hinted_hosts: Vec<IpAddr>) {
     let shared = &service.ledger.shared;
     let memberships = service.ledger.raft.memberships();
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
-        let recorded = memberships.borrow().places.get(&shared.member).map(|recorded| recorded.peer.clone());
-        let moved_from = recorded.filter(|recorded| *recorded != shared.place.peer);
+        let advertised_address = &shared.place.peer;
+        let recorded_address = memberships.borrow().places.get(&shared.member).map(|addresses| addresses.peer.clone());
+        let moved_from = recorded_address.filter(|address| address != advertised_address);
         let is_back_in_cluster = moved_from.is_none() && is_coordinator_reachable(shared);
         if is_back_in_cluster {
-            via.clear();
+            hinted_hosts.clear();
         }
-        service.links.set_search_hosts(search_hosts(&via, moved_from.as_ref(), &shared.place.peer));
+        service.links.set_search_hosts(search_hosts(&hinted_hosts, moved_from.as_ref(), advertised_address));
         ticker.tick().await;
 
         let moved = find_moved_members(&service);
@@ -53,8 +54,8 @@ pub async fn track_address_changes(service: MembershipService, mut via: Vec<IpAd
 }
 
 /// Returns the hosts at which to look for unreachable peers. `moved_from` is set if this node has moved to `current`.
-fn search_hosts(via: &[IpAddr], moved_from: Option<&HostAndPort>, current: &HostAndPort) -> Vec<IpAddr> {
-    let mut hosts = via.to_vec();
+fn search_hosts(hinted_hosts: &[IpAddr], moved_from: Option<&HostAndPort>, current: &HostAndPort) -> Vec<IpAddr> {
+    let mut hosts = hinted_hosts.to_vec();
     if let Some(previous) = moved_from {
         // If two computers have swapped addresses, a peer is now at this node's previous host.
         hosts.extend(network_host(previous));
@@ -64,7 +65,8 @@ fn search_hosts(via: &[IpAddr], moved_from: Option<&HostAndPort>, current: &Host
     hosts
 }
 
-/// Knowing the coordinator does not prove contact with it, because a restarted node learns it from its own log.
+/// Whether this node has had recent contact with the coordinator. Knowing who the coordinator is would not be enough,
+/// because a restarted node reads that from its own log.
 fn is_coordinator_reachable(shared: &SharedNodeState) -> bool {
     let Some(coordinator) = shared.view().coordinator else { return false };
     shared.reachable_members(CONTACT_WINDOW).iter().any(|member| member.node == coordinator.node)
@@ -103,7 +105,7 @@ pub async fn wait_for_original(service: &MembershipService) -> NodeError {
         let recorded = memberships.borrow().places.get(&shared.member).cloned();
         if let Some(recorded) = recorded
             && is_on_other_computer(&recorded, &shared.place)
-            && service.links.is_at(shared.member, &recorded.peer).await
+            && service.links.responds_at(shared.member, &recorded.peer).await
         {
             return copy_error(shared.node(), &recorded);
         }
@@ -112,8 +114,8 @@ pub async fn wait_for_original(service: &MembershipService) -> NodeError {
 
 /// Whether `recorded` certainly leads to another computer. With a host name, a wildcard or a local IP address, this
 /// process could reach itself and mistake the response for the original's.
-fn is_on_other_computer(recorded: &MemberAddresses, own: &MemberAddresses) -> bool {
-    if recorded.peer == own.peer || network_host(&own.peer).is_none() {
+fn is_on_other_computer(recorded: &MemberAddresses, advertised: &MemberAddresses) -> bool {
+    if recorded.peer == advertised.peer || network_host(&advertised.peer).is_none() {
         return false;
     }
     network_host(&recorded.peer).is_some_and(|host| !net::is_local(host))
@@ -131,16 +133,16 @@ pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
 /// Returns each member whose advertised addresses differ from the membership, with those addresses.
 fn find_moved_members(service: &MembershipService) -> Vec<(MemberId, MemberAddresses)> {
     let shared = &service.ledger.shared;
-    let places = service.ledger.raft.memberships().borrow().places.clone();
+    let recorded_addresses = service.ledger.raft.memberships().borrow().places.clone();
     let mut moved = Vec::new();
-    for (member, recorded) in places {
+    for (member, recorded) in recorded_addresses {
         let advertised =
             if member == shared.member { Some(shared.place.clone()) } else { service.links.verified_addresses(member) };
         let Some(advertised) = advertised else { continue };
         // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
         // the new address.
-        let is_routable =
-            !advertised.http.is_unspecified() && advertised.http.is_loopback() == recorded.http.is_loopback();
+        let has_same_scope = advertised.http.is_loopback() == recorded.http.is_loopback();
+        let is_routable = !advertised.http.is_unspecified() && has_same_scope;
         if is_routable && !recorded.has_same_addresses(&advertised) {
             moved.push((member, advertised));
         }

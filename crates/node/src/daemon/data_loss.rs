@@ -28,8 +28,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// not detect it. This function never returns, because the node keeps running without Raft.
 pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Infallible {
     let mut local_status = node.membership.links.membership_status();
-    let result = local_status.wait_for(|status| status.stale_data().is_some()).await;
-    if let Some(stale_data) = result.ok().and_then(|status| status.stale_data()) {
+    let stale_status = local_status.wait_for(|status| status.stale_data().is_some()).await;
+    if let Some(stale_data) = stale_status.ok().and_then(|status| status.stale_data()) {
         let member = directory.member();
         let directory = directory.clone();
         let marker_write = spawn_blocking(move || directory.mark_stale(stale_data));
@@ -41,9 +41,8 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
             );
         }
 
-        // The log ends at `has`, although the node once acknowledged `had`.
-        let StaleData { has, had } = stale_data;
-        let reason = HandshakeRejection::OldCopy { caller: member, has, had }.to_string();
+        let StaleData { has: log_end, had: once_acknowledged } = stale_data;
+        let reason = HandshakeRejection::OldCopy { caller: member, has: log_end, had: once_acknowledged }.to_string();
         // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(NodeCoreInput::Election(election::ElectionInput::OldCopy { why: reason })).await;
     }
@@ -51,23 +50,23 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
 }
 
 /// Raises an alarm when fewer than a quorum of members still have their data. Two consecutive checks must agree,
-/// because a member that was unreachable may still be discovering its peers' new incarnations.
+/// because a member that was unreachable may still be finding out which of its peers restarted without data.
 pub async fn monitor_quorum_loss(node: &Node) -> Infallible {
     let shared = &node.shared;
-    let mut previous = Vec::new();
-    let mut reported = Vec::new();
+    let mut last_observed = Vec::new();
+    let mut last_reported = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        // The voters that lost their data. The list is empty while the others still form a quorum.
-        let nodes = lost_majority(&node.membership.links, &node.ledger.raft, shared);
-        let is_confirmed = nodes == previous;
-        if is_confirmed && nodes != reported {
-            if !nodes.is_empty() {
-                let text = format_quorum_loss(&nodes, shared.node());
+        // The list is empty as long as the voters with data still form a quorum.
+        let voters_without_data = lost_majority(&node.membership.links, &node.ledger.raft, shared);
+        let is_confirmed = voters_without_data == last_observed;
+        if is_confirmed && voters_without_data != last_reported {
+            if !voters_without_data.is_empty() {
+                let text = format_quorum_loss(&voters_without_data, shared.node());
                 shared.record(log::Level::Error, NodeEventKind::Alarm { text });
             }
-            reported.clone_from(&nodes);
+            last_reported.clone_from(&voters_without_data);
         }
-        previous = nodes;
+        last_observed = voters_without_data;
     }
 }

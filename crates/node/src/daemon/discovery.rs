@@ -47,9 +47,9 @@ pub struct Discovery {
     /// The settings of the node's own listener, which has TLS and the rules for remote access.
     http: HttpServerSettings,
     peer_server: PeerServer,
-    for_clients: BTreeMap<IpAddr, Vec<RunningHttpServer>>,
-    /// Each set holds the task of one listener, and aborts it when dropped.
-    for_peers: BTreeMap<IpAddr, JoinSet<()>>,
+    client_listeners: BTreeMap<IpAddr, Vec<RunningHttpServer>>,
+    /// Each listener is one task. It is held in a `JoinSet`, which aborts the task when dropped.
+    peer_listeners: BTreeMap<IpAddr, JoinSet<()>>,
 }
 
 /// Whom the additional listeners serve.
@@ -64,7 +64,7 @@ impl Discovery {
         node.shared.reachability.is_discoverable.store(true, Ordering::Relaxed);
         let http = HttpServerSettings { connections: MAX_CONNECTIONS.into(), ..http.clone() };
         peer_server.config.connections = MAX_CONNECTIONS.into();
-        Discovery { node, http, peer_server, for_clients: BTreeMap::new(), for_peers: BTreeMap::new() }
+        Discovery { node, http, peer_server, client_listeners: BTreeMap::new(), peer_listeners: BTreeMap::new() }
     }
 
     /// Opens and closes the listeners as needed. Resolves with the address that the node must move to.
@@ -72,23 +72,24 @@ impl Discovery {
         let shared = self.node.shared.clone();
         let started_at = now();
         let mut ticker = Ticker::new(CHECK_INTERVAL);
-        let mut reached_hosts = shared.reachability.reached_at.subscribe();
+        let mut reached_address_updates = shared.reachability.reached_address.subscribe();
         loop {
             tokio::select! {
                 () = ticker.tick() => {}
-                () = shared.reachability.has_new_code.notified() => {}
-                _ = reached_hosts.changed() => {}
+                () = shared.reachability.join_code_created.notified() => {}
+                _ = reached_address_updates.changed() => {}
             }
             let is_serving = matches!(shared.view().state, NodeState::Active | NodeState::Recovering);
-            let reached_host = *reached_hosts.borrow();
+            let reached_host = *reached_address_updates.borrow();
             if is_serving && let Some(host) = reached_host {
                 return host;
             }
 
             let has_had_time_to_connect = now().since(started_at) >= CONTACT_WINDOW;
             let is_isolated = is_serving && has_had_time_to_connect && self.has_lost_peers();
+            let needs_listeners = is_isolated || self.node.has_join_code(&self.http.access.token.token());
             let mut hosts = Vec::new();
-            if is_isolated || self.node.has_join_code(&self.http.access.token.token()) {
+            if needs_listeners {
                 hosts = spawn_blocking(plausible_addresses).await.unwrap_or_default();
             }
             hosts.retain(|host| *host != shared.address.ip());
@@ -102,11 +103,12 @@ impl Discovery {
         let shared = &self.node.shared;
         let reachable = shared.reachable_members(CONTACT_WINDOW);
         let voters = self.node.ledger.raft.group().membership().voters;
-        let remote = self.node.remote_members();
+        let remote_members = self.node.remote_members();
 
         let reachable_voters = voters.iter().filter(|voter| **voter == shared.member || reachable.contains(voter));
         let has_lost_majority = reachable_voters.count() < majority(voters.len());
-        let has_lost_all_remote = !remote.is_empty() && remote.iter().all(|member| !reachable.contains(member));
+        let has_lost_all_remote =
+            !remote_members.is_empty() && remote_members.iter().all(|member| !reachable.contains(member));
         has_lost_majority || has_lost_all_remote
     }
 
@@ -118,11 +120,12 @@ impl Discovery {
 
     /// Listens on `hosts` for `audience`, and closes all other listeners.
     async fn listen_only_on(&mut self, hosts: &[IpAddr], audience: Audience) {
+        // Dropping a peer listener closes it, whereas HTTP servers have to be stopped.
         match audience {
-            Audience::Clients => self.for_peers.clear(),
-            Audience::ClientsAndPeers => self.for_peers.retain(|host, _| hosts.contains(host)),
+            Audience::Clients => self.peer_listeners.clear(),
+            Audience::ClientsAndPeers => self.peer_listeners.retain(|host, _| hosts.contains(host)),
         }
-        let obsolete = self.for_clients.extract_if(.., |host, _| !hosts.contains(host));
+        let obsolete = self.client_listeners.extract_if(.., |host, _| !hosts.contains(host));
         join_all(obsolete.flat_map(|(_, servers)| servers).map(RunningHttpServer::stop)).await;
         for host in hosts {
             if let Err(error) = self.open(*host, audience).await {
@@ -134,9 +137,9 @@ impl Discovery {
     /// Opens the listeners on `host` that are not open yet.
     async fn open(&mut self, host: IpAddr, audience: Audience) -> io::Result<()> {
         let bind = |port| spawn_blocking(move || net::listen(SocketAddr::new(host, port), MAX_CONNECTIONS.into()));
-        let own = &self.node.shared.place;
-        if let Entry::Vacant(entry) = self.for_clients.entry(host) {
-            let socket = bind(own.http.port()).await??;
+        let own_addresses = &self.node.shared.place;
+        if let Entry::Vacant(entry) = self.client_listeners.entry(host) {
+            let socket = bind(own_addresses.http.port()).await??;
             let listener = HttpListener { listener: socket, settings: self.http.clone() };
             let servers = http::serve(vec![listener], self.node.clone(), HTTP_THREADS)?;
             entry.insert(servers);
@@ -146,9 +149,9 @@ impl Discovery {
             );
         }
         if audience == Audience::ClientsAndPeers
-            && let Entry::Vacant(entry) = self.for_peers.entry(host)
+            && let Entry::Vacant(entry) = self.peer_listeners.entry(host)
         {
-            let socket = bind(own.peer.port()).await??;
+            let socket = bind(own_addresses.peer.port()).await??;
             let server = self.peer_server.serve(socket, Some(host))?;
             let mut task = JoinSet::new();
             task.spawn(server);

@@ -13,23 +13,26 @@ use crate::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_
 use crate::panic_injection::{panic_if_requested, take_failure_request};
 use crate::services::Node;
 
-/// Sends a heartbeat once per `period` to the peers that need one, until Raft stops. `suspicion` is how long peers
-/// wait for a heartbeat before they suspect a failure.
-pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Duration, workers: u32) {
+/// Sends a heartbeat once per `period` to the peers that need one, until Raft stops. `suspicion_timeout` is how long
+/// peers wait for a heartbeat before they suspect a failure.
+pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion_timeout: Duration, workers: u32) {
     let raft = &node.ledger.raft;
-    let views = raft.views();
-    let mut interval = Ticker::new(period);
-    let mut filter = HeartbeatFilter::new(period, suspicion);
+    let raft_views = raft.views();
+    let mut ticker = Ticker::new(period);
+    let job_queue = &node.desk;
+    // The filter decides which peers need each heartbeat.
+    let mut filter = HeartbeatFilter::new(period, suspicion_timeout);
     let mut version = ClusterVersion::OLDEST;
     for sequence in 1.. {
-        interval.tick().await;
+        ticker.tick().await;
         // Tests can make this task panic or exit here.
         panic_if_requested("heartbeats");
         if take_failure_request("heartbeats-exit") {
             return;
         }
-        // Raft has stopped, e.g. because the local data is stale. Peers must not consider this node available.
-        if views.has_changed().is_err() {
+        // Raft stops if the local data is stale, for example. Peers must then no longer consider this node available.
+        let has_raft_stopped = raft_views.has_changed().is_err();
+        if has_raft_stopped {
             return;
         }
         // Reading the cluster version locks the replicated state. The version never decreases, so stop reading it once
@@ -38,9 +41,9 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
             version = raft.cluster_version();
         }
 
-        let sample = node.desk.sample_load();
-        let view = node.shared.view();
-        let last_log = views.borrow().last_log;
+        let sample = job_queue.sample_load();
+        let node_view = node.shared.view();
+        let last_log = raft_views.borrow().last_log;
         // The actor prepared the acknowledgments of the peers' heartbeats earlier, so adjust their times to now.
         let acks = node.shared.heartbeat_acks.lock().delayed_until(time::now());
         let agreeing_peers = node.shared.agreeing_peers.lock().clone();
@@ -49,7 +52,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
             unix_ms: time::unix_millis(),
             sequence,
             version,
-            view,
+            view: node_view,
             workers,
             sample,
             disk_wait: raft.disk_wait_time(),
@@ -61,17 +64,18 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
             continue;
         };
 
-        // Send the richest format that the cluster version allows. Older versions lack `acks`, or also `report`.
+        // Send the richest format that the cluster version allows. Under an older version, `acks` is `None`, and
+        // under a still older one, so is `report`.
         let disk_headroom_bytes = Some(raft.disk_headroom());
-        let links = &node.membership.links;
+        let peers = &node.membership.links;
         let Some(report) = report else {
-            links.heartbeat(heartbeat);
+            peers.heartbeat(heartbeat);
             continue;
         };
         let report = LoadReport { disk_headroom_bytes, ..report };
         match acks {
-            Some(acks) => links.heartbeat_with_acks(heartbeat, report, acks, &plan),
-            None => links.heartbeat_with_load(heartbeat, report),
+            Some(acks) => peers.heartbeat_with_acks(heartbeat, report, acks, &plan),
+            None => peers.heartbeat_with_load(heartbeat, report),
         }
     }
 }

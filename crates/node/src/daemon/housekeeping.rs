@@ -46,6 +46,8 @@ pub struct CertificateReloader {
 }
 
 /// Runs the housekeeping loop while the node is active.
+///
+/// All file access runs on the blocking pool, because this task shares its thread with Raft.
 pub async fn run_housekeeping(
     options: NodeOptions,
     directory: Arc<DataDir>,
@@ -53,15 +55,14 @@ pub async fn run_housekeeping(
     mut reloader: CertificateReloader,
 ) {
     let mut sighup = if stdin().is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
-    let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
+    let mut ticker = Ticker::new(HEALTH_CHECK_INTERVAL);
     let mut last_reload = now();
-    let secrets = options.config.secrets_directory();
+    let secrets_directory = options.config.secrets_directory();
     // A node that holds the CA key renews its own certificate.
-    // All file access runs on the blocking pool, because this task shares its thread with Raft.
-    let auto_renews = spawn_blocking(move || has_ca_key(&secrets)).await.unwrap_or_default();
+    let auto_renews = spawn_blocking(move || has_ca_key(&secrets_directory)).await.unwrap_or_default();
     loop {
         let got_sighup = tokio::select! {
-            () = interval.tick() => false,
+            () = ticker.tick() => false,
             () = wait_for_signal(sighup.as_mut()) => true,
         };
         if got_sighup {
@@ -91,9 +92,9 @@ async fn wait_for_signal(listener: Option<&mut Signal>) {
 /// It polls at the interval of the health check, so that both share their wakeups. The delay is safe: the Raft log
 /// checks its own file at each sync, so no write is acknowledged in the meantime.
 pub async fn wait_until_data_is_gone(directory: Arc<DataDir>) -> DataDirError {
-    let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
+    let mut ticker = Ticker::new(HEALTH_CHECK_INTERVAL);
     loop {
-        interval.tick().await;
+        ticker.tick().await;
         let directory = directory.clone();
         if let Ok(Err(error)) = spawn_blocking(move || directory.check_in_place()).await {
             return error;
@@ -107,8 +108,8 @@ pub async fn wait_until_data_is_gone(directory: Arc<DataDir>) -> DataDirError {
 /// Fails if the secrets are unreadable or invalid.
 pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
     let directory = options.config.secrets_directory();
-    if let Some(cluster) = &options.secrets_from {
-        return secrets::join_local_cluster(cluster, &directory, options.id);
+    if let Some(cluster_directory) = &options.secrets_from {
+        return secrets::join_local_cluster(cluster_directory, &directory, options.id);
     }
     if let Some(bundle) = &options.config.secrets {
         return secrets::load_bundle(bundle, options.id);
@@ -119,16 +120,16 @@ pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<N
 
 /// Warns if the node's certificate was issued for another address.
 pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCredentials) {
-    let NodeOptions { id, place, config, .. } = options;
-    if config.http.is_tls(&place.http)
-        && let Some(ip) = network_host(&place.http)
+    let NodeOptions { id, place: advertised, config, .. } = options;
+    if config.http.is_tls(&advertised.http)
+        && let Some(ip) = network_host(&advertised.http)
         && !credentials.is_valid_for(ip)
     {
         log::warn!(
             "node {id}: the certificate does not list {0}, so curl, browsers and clients before 0.4.0 reject it; \
              hint: run `cloud-node init --out secrets --add {id}={0}`, and copy node-{id}.pem and node-{id}.key \
              from secrets/node-{id} to this computer",
-            place.http
+            advertised.http
         );
     }
 }
@@ -189,8 +190,10 @@ async fn measure_resources(
     }
 }
 
-/// Returns a warning if the ledger's expiry floor is in the future. The ledger rejects new images that expire at or
-/// before the floor, and the floor does not follow when the clocks are set back.
+/// Returns a warning if the expiry floor is in the future.
+///
+/// The ledger (the replicated state) rejects new images that expire at or before a certain time, the *expiry floor*.
+/// The floor never moves back, so setting the clocks back can leave it in the future.
 fn expiry_floor_warning(floor: UnixMillis, cluster_time: UnixMillis) -> Option<(ResourceWarningKind, String)> {
     let latest_plausible_ms = cluster_time.0.saturating_add(MAX_SIGNATURE_SKEW_MS);
     if floor.0 <= latest_plausible_ms {
@@ -207,28 +210,29 @@ fn expiry_floor_warning(floor: UnixMillis, cluster_time: UnixMillis) -> Option<(
 /// Stores the current warnings for the node status, and records an event for each new one.
 fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let now = unix_millis();
-    // `signs` holds the resource usage and the warnings of the last check.
-    let previous = {
-        let (_, warnings) = &*node.shared.signs.lock();
+    let last_health_check = &node.shared.signs;
+    let previous_warnings = {
+        let (_usage, warnings) = &*last_health_check.lock();
         warnings.clone()
     };
     let raft = &node.ledger.raft;
     let slow_disk = slow_disk_warning(raft.sustained_sync_latency(), raft.disk_wait_time());
     let (_, floor) = raft.read(|ledger| ledger.expiry_floor());
     let early_expiry = expiry_floor_warning(floor, raft.cluster_time());
-    let warnings = health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(early_expiry);
+    let problems = health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(early_expiry);
 
-    let mut current = Vec::new();
-    for (kind, text) in warnings {
-        let since_unix_ms = if let Some(ongoing) = previous.iter().find(|old| is_same_problem(old, kind, &text)) {
+    let mut current_warnings = Vec::new();
+    for (kind, text) in problems {
+        let ongoing = previous_warnings.iter().find(|old| is_same_problem(old, kind, &text));
+        let since_unix_ms = if let Some(ongoing) = ongoing {
             ongoing.since_unix_ms
         } else {
             node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
             now
         };
-        current.push(NodeHealthWarning { about: kind, text, since_unix_ms });
+        current_warnings.push(NodeHealthWarning { about: kind, text, since_unix_ms });
     }
-    *node.shared.signs.lock() = (usage, current);
+    *last_health_check.lock() = (usage, current_warnings);
 }
 
 /// Whether a warning continues `old`. A full disk and a slow disk have the same kind, so their texts tell them apart.

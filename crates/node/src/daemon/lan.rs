@@ -51,7 +51,7 @@ pub(super) fn startup_addresses(options: &NodeOptions) -> Result<Vec<IpAddr>, No
             log::warn!("node {}: listening on loopback only until the next restart: {error}", options.id);
             Ok(Vec::new())
         }
-        addresses => addresses,
+        other => other,
     }
 }
 

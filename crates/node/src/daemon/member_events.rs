@@ -16,10 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Reports presence changes while the node is active.
 pub async fn report_presence(node: Arc<Node>) {
     let shared = &node.shared;
-    let mut interval = Ticker::new(POLL_INTERVAL);
-    let mut presence = NodeAbsenceTracker::default();
+    let mut ticker = Ticker::new(POLL_INTERVAL);
+    let mut tracker = NodeAbsenceTracker::default();
     loop {
-        interval.tick().await;
+        ticker.tick().await;
         let membership = node.ledger.raft.memberships().borrow().clone();
         let observation = MemberPresenceView {
             members: membership.places.keys().copied().collect(),
@@ -28,7 +28,7 @@ pub async fn report_presence(node: Arc<Node>) {
             present: shared.reachable_members(PRESENCE_WINDOW),
         };
         // Every node tracks the changes, so that a new coordinator resumes where the previous one stopped.
-        let events = presence.step(now(), &observation);
+        let events = tracker.step(now(), &observation);
         let is_coordinator = shared.view().coordinator.is_some_and(|coordinator| coordinator.node == shared.node());
         if !is_coordinator {
             continue;

@@ -43,6 +43,10 @@ pub use options::NodeOptions;
 pub use own_address::RoamingOptions;
 pub use startup::{run, run_roaming};
 
+/// Whether the configuration file controls the log level. This is true only if this module has set up the logger, with
+/// neither `RUST_LOG` nor an explicit `level`.
+static USES_CONFIGURED_LEVEL: AtomicBool = AtomicBool::new(false);
+
 /// Initializes logging to stderr according to `RUST_LOG`. If it is unset, nodes log at `level` (default: info) and
 /// dependencies are mostly silenced. While a node runs, logging never waits for stderr.
 pub fn init_logging(level: Option<LevelFilter>) {
@@ -89,6 +93,7 @@ fn env_level() -> Option<LevelFilter> {
     std::env::var("RUST_LOG").ok()?.trim().parse().ok()
 }
 
+/// Whether `RUST_LOG` holds more than a level, such as `info,openraft=debug`.
 fn has_module_filters() -> bool {
     is_rust_log_set() && env_level().is_none()
 }
@@ -115,16 +120,12 @@ fn configure_filters(logger: &mut env_logger::Builder) {
 }
 
 fn set_initial_level(level: Option<LevelFilter>) {
-    let level = env_level().or(level);
+    let explicit_level = env_level().or(level);
     if !has_module_filters() {
-        log::set_max_level(level.unwrap_or(LevelFilter::Info));
-        USES_CONFIGURED_LEVEL.store(level.is_none(), Ordering::Relaxed);
+        log::set_max_level(explicit_level.unwrap_or(LevelFilter::Info));
+        USES_CONFIGURED_LEVEL.store(explicit_level.is_none(), Ordering::Relaxed);
     }
 }
-
-/// Whether the configuration file controls the log level. This is true only if this module has set up the logger, with
-/// neither `RUST_LOG` nor an explicit `level`.
-static USES_CONFIGURED_LEVEL: AtomicBool = AtomicBool::new(false);
 
 /// Applies the configured log level, unless an environment variable overrides it.
 pub fn set_log_level(level: Option<LevelFilter>) {

@@ -33,8 +33,8 @@ const NETWORK_FAULT_SEED_OFFSET: u64 = 3;
 
 /// A node's Raft instance and its connections to its peers.
 pub struct NodeNetworkStack {
-    /// The nodes listed in the configuration. Empty for a joining node.
-    pub configured: Vec<ConfiguredNode>,
+    /// Empty for a joining node.
+    pub configured_nodes: Vec<ConfiguredNode>,
     /// Blocks peer traffic during a simulated failure.
     pub gate: FailureGate,
     /// The injected faults of network links.
@@ -51,16 +51,17 @@ impl NodeNetworkStack {
         directory: &DataDir,
         tls: &NodeTlsConfig,
     ) -> Result<NodeNetworkStack, NodeError> {
-        let NodeOptions { id, config, seed, place, .. } = options;
+        let NodeOptions { id, config, seed, place: advertised, .. } = options;
         let member = directory.member();
         // A joining node does not dial peers. It is contacted when it is added, and then discovers the other members.
-        let has_static_peers = options.first_start != BootstrapMode::Never;
-        let configured = if has_static_peers { config.nodes.clone() } else { Vec::new() };
-        let other_nodes = configured.iter().filter(|node| node.id != *id);
+        let is_joining = options.first_start == BootstrapMode::Never;
+        let configured_nodes = if is_joining { Vec::new() } else { config.nodes.clone() };
+        let other_nodes = configured_nodes.iter().filter(|node| node.id != *id);
         let peer_addresses: BTreeMap<NodeId, HostAndPort> =
             other_nodes.map(|node| (node.id, node.peer_address())).collect();
 
         let gate = FailureGate::default();
+        // Raft and the peer pool need each other, so the pool gets a handle that is filled in once Raft is open.
         let weak_raft = Arc::new(WeakRaftHandle::new(directory.cluster_version()));
         let faults = NetworkFaults::new(peer_addresses.keys().copied(), seed.wrapping_add(NETWORK_FAULT_SEED_OFFSET));
         let transport_config = TransportConfig {
@@ -81,22 +82,22 @@ impl NodeNetworkStack {
 
         // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
-        if let Err(error) = check_not_a_copy(&membership, member, place, &peers).await {
+        if let Err(error) = check_not_a_copy(&membership, member, advertised, &peers).await {
             raft.shutdown().await;
             return Err(error);
         }
         peers.update_membership(&membership);
         if membership.is_empty() {
             // A new member will be recorded at this address, and other machines cannot connect to a wildcard.
-            let http = &place.http;
+            let http = &advertised.http;
             let is_remote = |node: &ConfiguredNode| !node.http.is_loopback() && !node.http.is_unspecified();
-            if http.is_unspecified() && configured.iter().any(is_remote) {
+            if http.is_unspecified() && configured_nodes.iter().any(is_remote) {
                 raft.shutdown().await;
                 return Err(NodeError::FoundNowhere { address: http.clone() });
             }
             log_how_to_join(options)?;
         }
-        Ok(NodeNetworkStack { configured, gate, faults, peers, weak_raft, raft })
+        Ok(NodeNetworkStack { configured_nodes, gate, faults, peers, weak_raft, raft })
     }
 }
 
@@ -105,7 +106,8 @@ impl NodeNetworkStack {
 /// Connecting takes 3 round trips. On a slow network, the maximum election timeout should be set to 12 round trips
 /// (docs/configuration.md), so a quarter of the election timeout is enough.
 fn connect_timeout(election: &ElectionConfig) -> Duration {
-    CONNECT_TIMEOUT.max(Duration::from_millis(election.raft_election_max_ms) / 4)
+    let three_round_trips = Duration::from_millis(election.raft_election_max_ms) / 4;
+    CONNECT_TIMEOUT.max(three_round_trips)
 }
 
 /// Logs the operator's next step, if there is one, for a node whose log has no membership.
@@ -139,7 +141,8 @@ async fn check_not_a_copy(
         return Ok(());
     }
     let node = member.node;
-    if recorded.peer != advertised.peer && peers.is_at(member, &recorded.peer).await {
+    let is_original_running = recorded.peer != advertised.peer && peers.responds_at(member, &recorded.peer).await;
+    if is_original_running {
         return Err(copy_error(node, recorded));
     }
     // A sole member records its own move immediately, so no warning is needed.
@@ -165,13 +168,13 @@ impl RaftTransport for PeerRaftTransport {
     fn call(
         &self,
         to: MemberId,
-        lane: RaftConnectionKind,
+        connection_kind: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let peers = self.0.clone();
         async move {
-            peers.raft(to, lane, request, timeout).await.map_err(|error| match error {
+            peers.raft(to, connection_kind, request, timeout).await.map_err(|error| match error {
                 RpcError::Timeout(_) => TransportError::Timeout,
                 other => TransportError::Unreachable(other.to_string()),
             })

@@ -36,23 +36,33 @@ pub struct RoamingOptions {
 #[derive(Clone, Debug)]
 pub(super) struct AddressChooser {
     node: NodeId,
-    /// The address that the node uses whenever its computer has it.
-    pub configured: IpAddr,
-    /// Whether the node tries its computer's other addresses (`discovery.rs`).
-    pub is_discoverable: bool,
-    /// Whether the node waits for `configured` instead of moving.
-    is_restricted: bool,
+    /// The configured address, or the one that discovery has found since.
+    pub preferred: IpAddr,
+    policy: AddressPolicy,
     /// The hosts of the other nodes, as known at startup.
     startup_hosts: Vec<IpAddr>,
+}
+
+/// Which addresses a node may use besides its preferred one.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum AddressPolicy {
+    /// The node uses no other address. It waits until its computer has the preferred one.
+    Restricted,
+    /// The node moves when its computer's address changes.
+    Following,
+    /// Like `Following`, but the node also tries its computer's other addresses (`discovery.rs`).
+    Discoverable,
 }
 
 impl AddressChooser {
     /// Returns `None` if the node stays where it is configured. Only a node with one IPv4 network address moves, and only
     /// if TLS protects it on whichever network it finds.
+    ///
+    /// `joined` is the record that `cloud-node create` or `join` saved.
     pub fn new(options: &NodeOptions, roaming: &RoamingOptions, joined: Option<&JoinedNode>) -> Option<AddressChooser> {
         let node = options.config.node(options.id).ok()?;
-        let configured = network_host(&node.http).filter(IpAddr::is_ipv4)?;
-        let has_single_host = network_host(&node.peer_address()) == Some(configured);
+        let preferred = network_host(&node.http).filter(IpAddr::is_ipv4)?;
+        let has_single_host = network_host(&node.peer_address()) == Some(preferred);
         let allows_tls = options.config.http.tls != HttpTlsMode::Never;
         let can_move = roaming.follows_computer && has_single_host && allows_tls;
         if !can_move {
@@ -60,38 +70,41 @@ impl AddressChooser {
         }
 
         let nodes = joined.map_or(&options.config.nodes, |joined| &joined.nodes);
-        let peers = roaming.via.iter().copied().chain(nodes.iter().filter_map(|node| network_host(&node.http)));
-        // `joined` is the record that `cloud-node create` or `join` saved, and this setting says whether `--address`
-        // was passed. Without the setting, as before release 0.5.0, the node is neither discoverable nor restricted.
-        let has_one_address = joined.and_then(|joined| joined.has_one_address);
-        Some(AddressChooser {
-            node: options.id,
-            configured,
-            is_discoverable: has_one_address == Some(false),
-            is_restricted: has_one_address == Some(true),
-            startup_hosts: peers.collect(),
-        })
+        let node_hosts = nodes.iter().filter_map(|node| network_host(&node.http));
+        let startup_hosts = roaming.via.iter().copied().chain(node_hosts).collect();
+        let was_address_flag_passed = joined.and_then(|joined| joined.has_one_address);
+        let policy = match was_address_flag_passed {
+            Some(true) => AddressPolicy::Restricted,
+            Some(false) => AddressPolicy::Discoverable,
+            // There is no record, or it is from before release 0.5.0.
+            None => AddressPolicy::Following,
+        };
+        Some(AddressChooser { node: options.id, preferred, policy, startup_hosts })
     }
 
-    /// Returns the best address at the moment, or `None` if there is no usable one. In order of preference:
+    pub fn is_discoverable(&self) -> bool {
+        self.policy == AddressPolicy::Discoverable
+    }
+
+    /// Returns the best address at the moment, or `None` if there is no usable one. The candidates are, in order:
     ///
     /// 1. An address that the node has moved to (`current`), while it leads to a peer, even if another network is up.
-    /// 2. The configured address, while the computer has it.
+    /// 2. The preferred address, while the computer has it.
     /// 3. The address that leads toward the peers, unless the node is restricted.
     ///
     /// `member_hosts` lists the members' current hosts. It is empty if they are unknown.
     pub fn choose(&self, current: Option<IpAddr>, member_hosts: &[IpAddr]) -> Option<IpAddr> {
-        let peers = if member_hosts.is_empty() { &self.startup_hosts } else { member_hosts };
+        let peer_hosts = if member_hosts.is_empty() { &self.startup_hosts } else { member_hosts };
         if let Some(current) = current
-            && current != self.configured
-            && routes_to_any(current, peers)
+            && current != self.preferred
+            && routes_to_any(current, peer_hosts)
         {
             return Some(current);
         }
-        if net::is_local(self.configured) {
-            return Some(self.configured);
+        if net::is_local(self.preferred) {
+            return Some(self.preferred);
         }
-        if self.is_restricted {
+        if self.policy == AddressPolicy::Restricted {
             return None;
         }
         let remote_hosts: Vec<IpAddr> =
@@ -124,11 +137,11 @@ impl AddressChooser {
 
     fn warn_offline(&self) {
         let node = self.node;
-        if self.is_restricted {
+        if self.policy == AddressPolicy::Restricted {
             log::warn!(
                 "node {node}: waiting for this computer to get the address {}; hint: to use another one, repeat `cloud-node \
                  create` or `join` with a different --address, or without it",
-                self.configured
+                self.preferred
             );
         } else {
             log::warn!("node {node}: waiting for this computer to connect to a network");

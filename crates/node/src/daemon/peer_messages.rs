@@ -66,7 +66,7 @@ impl InboundPeerHandler {
     fn receive_heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails) {
         // If another computer reaches this node at an additional address, tell discovery to move the node there.
         if self.discovery_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
-            self.node.shared.reachability.reached_at.send_replace(self.discovery_host);
+            self.node.shared.reachability.reached_address.send_replace(self.discovery_host);
         }
         self.node.membership.links.record_heartbeat(heartbeat.member);
         if let Some(bytes) = details.report.and_then(|report| report.disk_headroom_bytes) {

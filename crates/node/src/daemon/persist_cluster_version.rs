@@ -14,7 +14,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Persists the cluster version whenever it increases, until Raft stops.
 pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
-    let mut views = raft.views();
+    let mut raft_updates = raft.views();
     loop {
         let version = raft.cluster_version();
         if version > directory.cluster_version() {
@@ -27,7 +27,8 @@ pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
                 continue;
             }
         }
-        if views.changed().await.is_err() {
+        let has_raft_stopped = raft_updates.changed().await.is_err();
+        if has_raft_stopped {
             return;
         }
     }

@@ -20,14 +20,14 @@ const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Logs the Raft status until Raft stops.
-pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
+pub async fn log_status(local_member: MemberId, raft: RaftNode) {
     let views = raft.views();
-    let mut interval = Ticker::new(POLL_INTERVAL);
+    let mut ticker = Ticker::new(POLL_INTERVAL);
     let mut last_line = String::new();
     let mut last_info_status: Option<LoggedStatus> = None;
     // `has_changed` fails once Raft has stopped.
     while views.has_changed().is_ok() {
-        interval.tick().await;
+        ticker.tick().await;
         let Status { line, leadership } = {
             let view = views.borrow();
             Status {

@@ -38,6 +38,9 @@ pub fn image_limits(limits: &LimitsConfig) -> ImageSizeLimits {
 pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::ElectionSettings {
     let election_config = &options.config.election;
     let nodes = options.config.nodes.iter().map(|node| node.id).collect();
+    // After this long without a leader, the node falls back to Raft's own elections.
+    let fallback_timeout = Duration::from_millis(election_config.dead_man_ms);
+    let leadership_transfer_timeout = Duration::from_millis(election_config.raft_election_min_ms) / 2;
     election::ElectionSettings {
         strategy: match election_config.strategy {
             ElectionStrategyName::Bully => ElectionStrategy::Bully,
@@ -49,10 +52,8 @@ pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::E
         nominee_timeout: Duration::from_millis(election_config.nominee_timeout_ms),
         lease: lease(election_config),
         back_off: Duration::from_millis(election_config.back_off_ms),
-        // After this long without a leader, the node falls back to Raft's own elections.
-        dead_man: Duration::from_millis(election_config.dead_man_ms),
-        // A hand-over is a leadership transfer. This field is its timeout.
-        hand_over: Duration::from_millis(election_config.raft_election_min_ms) / 2,
+        dead_man: fallback_timeout,
+        hand_over: leadership_transfer_timeout,
         prefer: election_config.prefer.clone(),
         hand_over_margin: NodeLoad::from(election_config.hand_over_margin),
         hand_over_cost: NodeLoad::from(election_config.hand_over_cost),
@@ -68,7 +69,7 @@ fn lease(election_config: &ElectionConfig) -> Duration {
     Duration::from_millis(election_config.raft_election_max_ms) / 2
 }
 
-pub fn liveness_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::FailureDetectorSettings {
+pub fn failure_detector_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::FailureDetectorSettings {
     let election_config = &config.election;
     let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != node_id).collect();
     failure_detector::FailureDetectorSettings {
@@ -79,7 +80,7 @@ pub fn liveness_settings(config: &ClusterConfig, node_id: NodeId) -> failure_det
     }
 }
 
-pub fn failure_settings(config: &ClusterConfig) -> failure_injection::FailureInjectorSettings {
+pub fn failure_injector_settings(config: &ClusterConfig) -> failure_injection::FailureInjectorSettings {
     let failure_config = &config.failures;
     failure_injection::FailureInjectorSettings {
         random: failure_config.random,
@@ -149,7 +150,10 @@ mod tests {
         let config = ClusterConfig::default();
         let nodes: Vec<NodeId> = config.nodes.iter().map(|node| node.id).collect();
         let peers = nodes.iter().copied().filter(|node| *node != MEMBER.node).collect();
-        assert_eq!(liveness_settings(&config, MEMBER.node), failure_detector::FailureDetectorSettings::new(peers));
+        assert_eq!(
+            failure_detector_settings(&config, MEMBER.node),
+            failure_detector::FailureDetectorSettings::new(peers)
+        );
         assert_eq!(image_limits(&config.limits), ImageSizeLimits::default());
         assert_eq!(election_settings(&options(config), MEMBER), election::ElectionSettings::new(MEMBER, nodes));
     }
@@ -178,7 +182,7 @@ mod tests {
         };
         let config = ClusterConfig { election, ..ClusterConfig::default() };
         let millis = Duration::from_millis;
-        let liveness = liveness_settings(&config, MEMBER.node);
+        let liveness = failure_detector_settings(&config, MEMBER.node);
         assert_eq!([liveness.suspicion, liveness.tick, liveness.lease], [102, 103, 106].map(millis));
         let expected = election::ElectionSettings {
             strategy: ElectionStrategy::Raft,

@@ -42,30 +42,39 @@ const MAX_QUEUED_STDIN_LINES: usize = 8;
 
 const TERMINATION_REASON: &str = "termination requested";
 
-/// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal
-/// arrived during shutdown.
+/// What the process does once the node has shut down.
+#[derive(Clone, Copy, PartialEq)]
+pub enum AfterShutdown {
+    /// A signal or the parent process has requested the exit.
+    Exit,
+    /// No exit was requested, so the caller continues, e.g. by entering standby.
+    Continue,
+}
+
+/// Shuts the node down gracefully, and returns what the process must do next.
 ///
-/// If the process is already exiting, a further signal aborts the shutdown without finishing the jobs.
+/// A signal during the shutdown changes `next_step` to `Exit`. If it already is `Exit`, the signal aborts the shutdown
+/// without finishing the jobs.
 pub async fn shut_down(
     node: &Node,
     reason: &'static str,
     finish_timeout: Duration,
     drain_delay: Duration,
     signals: &mut ShutdownSignalListener,
-    mut is_exiting: bool,
-) -> bool {
+    mut next_step: AfterShutdown,
+) -> AfterShutdown {
     let shutdown =
         async { tokio::join!(stop_gracefully(node, reason, finish_timeout), drain_load_balancer(node, drain_delay)) };
     tokio::pin!(shutdown);
     loop {
         tokio::select! {
-            _ = &mut shutdown => return is_exiting,
+            _ = &mut shutdown => return next_step,
             _ = signals.next() => {
-                if is_exiting {
+                if next_step == AfterShutdown::Exit {
                     log::info!("node {}: received another signal, stopping without finishing jobs", node.shared.node());
-                    return true;
+                    return AfterShutdown::Exit;
                 }
-                is_exiting = true;
+                next_step = AfterShutdown::Exit;
             }
         }
     }
@@ -75,7 +84,8 @@ pub async fn shut_down(
 /// fails.
 async fn drain_load_balancer(node: &Node, drain_delay: Duration) {
     let (probe_count, last_probe) = *node.shared.asked_ready.lock();
-    if probe_count >= MIN_READINESS_PROBES && now().since(last_probe) < READINESS_PROBE_WINDOW {
+    let has_load_balancer = probe_count >= MIN_READINESS_PROBES && now().since(last_probe) < READINESS_PROBE_WINDOW;
+    if has_load_balancer {
         tokio::time::sleep(drain_delay).await;
     }
 }
@@ -98,10 +108,12 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
         }
     };
     tokio::select! {
-        result = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfer) => if result.is_err() {
-            let timeout_ms = LEADERSHIP_TRANSFER_TIMEOUT.as_millis();
-            log::warn!("node {node_id}: leadership transfer timed out after {timeout_ms} ms, stopping as leader");
-        },
+        result = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfer) => {
+            if result.is_err() {
+                let timeout_ms = LEADERSHIP_TRANSFER_TIMEOUT.as_millis();
+                log::warn!("node {node_id}: leadership transfer timed out after {timeout_ms} ms, stopping as leader");
+            }
+        }
         () = wait_until_last_voter(raft) => log::info!("node {node_id}: all other nodes have stopped"),
     }
 
@@ -149,7 +161,8 @@ impl ParentProcess {
         ParentProcess(Arc::new(Mutex::new(receiver)))
     }
 
-    async fn wait_for_exit_request(&self, end_simulated_failure: impl AsyncFn()) -> &'static str {
+    /// Returns the reason to exit, after `stop` or EOF.
+    async fn handle_commands(&self, end_simulated_failure: impl AsyncFn()) -> &'static str {
         let mut lines = self.0.lock().await;
         while let Some(line) = lines.recv().await {
             match line.as_str() {
@@ -173,7 +186,7 @@ pub async fn wait_for_exit_request(
 ) -> &'static str {
     let parent_request = async {
         let Some(parent) = parent else { return std::future::pending().await };
-        parent.wait_for_exit_request(end_simulated_failure).await
+        parent.handle_commands(end_simulated_failure).await
     };
     tokio::select! {
         signal = signals.next() => match signal {
@@ -196,7 +209,7 @@ mod tests {
             sender.send(line.to_owned()).await.unwrap();
         }
         drop(sender);
-        assert_eq!(parent.wait_for_exit_request(async || ()).await, TERMINATION_REASON);
-        assert_eq!(parent.wait_for_exit_request(async || ()).await, "parent process exited");
+        assert_eq!(parent.handle_commands(async || ()).await, TERMINATION_REASON);
+        assert_eq!(parent.handle_commands(async || ()).await, "parent process exited");
     }
 }

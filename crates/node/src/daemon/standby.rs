@@ -63,8 +63,9 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
 
     // Collect the node's host names, from both its advertised address and the one in the membership.
     let recorded = node.ledger.raft.memberships().borrow().places.get(&shared.member).cloned();
+    let advertised = shared.place.clone();
     let mut names = Vec::new();
-    for addresses in std::iter::once(shared.place.clone()).chain(recorded) {
+    for addresses in std::iter::once(advertised).chain(recorded) {
         if let HostAndPort::Name(name, _) = addresses.http {
             names.push(name);
         }
@@ -95,8 +96,8 @@ pub(super) async fn wait_for_restart(
     let address_change = async {
         let Some(chooser) = chooser else { return std::future::pending().await };
         // Raft is stopped, so the members' current hosts are unknown.
-        let member_hosts = Vec::new;
-        chooser.wait_for_change(Some(current_host), member_hosts).await
+        let no_member_hosts = Vec::new;
+        chooser.wait_for_change(Some(current_host), no_member_hosts).await
     };
     let mut servers = Vec::new();
     for socket in super::options::duplicate(&sockets)? {
@@ -123,5 +124,6 @@ pub(super) async fn wait_for_restart(
 
     futures::future::join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     // A pending signal takes precedence over a restart request.
-    if signals.next().now_or_never().is_some() { Ok(NodeRunOutcome::Stopped) } else { outcome }
+    let has_pending_signal = signals.next().now_or_never().is_some();
+    if has_pending_signal { Ok(NodeRunOutcome::Stopped) } else { outcome }
 }

@@ -69,21 +69,22 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     };
     let mut chooser = AddressChooser::new(&options, roaming, joined.as_ref());
 
-    // An existing directory is locked before any wait. A new one is created only once the ports are bound.
+    // Opening the data directory locks it. Open an existing one now, before a possible wait for the network. Create a
+    // new one only after the ports are bound, so that a failure to bind does not leave it behind.
     let data_path = options.config.node_directory(options.id);
-    let existing = if data_path.exists() { Some(DataDir::open(&data_path, options.id)?) } else { None };
+    let existing_directory = if data_path.exists() { Some(DataDir::open(&data_path, options.id)?) } else { None };
     let parent = options.exit_with_parent.then(ParentProcess::listen);
-    // Later starts follow the computer to a new address. On the first start, a configured address that this computer
-    // lacks is a mistake, so binding it should fail.
-    let is_first_start = joined.is_none() && existing.is_none();
+    // If this computer lacks the configured address on the first start, the configuration is wrong, and binding should
+    // fail. On a later start, the computer's address has changed, so the node follows it.
+    let is_first_start = joined.is_none() && existing_directory.is_none();
     if !is_first_start && let Some(chooser) = &chooser {
-        let preferred_host = None;
-        let Some(host) = wait_for_host(chooser, preferred_host, parent.as_ref())? else { return Ok(()) };
+        let suggested_host = None;
+        let Some(host) = wait_for_host(chooser, suggested_host, parent.as_ref())? else { return Ok(()) };
         move_to(&mut options, host);
     }
     let mut http_sockets = bind_http_sockets(&options)?;
     let mut peer_sockets = bind_peer_sockets(&options)?;
-    let directory = match existing {
+    let directory = match existing_directory {
         Some(directory) => Arc::new(directory),
         None => Arc::new(DataDir::open(&data_path, options.id)?),
     };
@@ -130,7 +131,7 @@ fn prepare_active_period(
     http_sockets: Vec<TcpListener>,
     peer_sockets: Vec<TcpListener>,
 ) -> Result<(Arc<WorkerContext>, NodeListeners), NodeError> {
-    let configured = options.config.node(options.id)?;
+    let node_config = options.config.node(options.id)?;
     let lan_addresses = lan::startup_addresses(options)?;
     let secrets = load_secrets(options, &lan_addresses)?;
     check_certificate_address(options, &secrets.credentials);
@@ -139,10 +140,10 @@ fn prepare_active_period(
 
     let tls = NodeTlsConfig::new(&secrets.credentials)?;
     let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
-    let mut http = http_settings(&options.config, configured, &secrets, &lan_addresses, &certificate)?;
+    let mut http = http_settings(&options.config, node_config, &secrets, &lan_addresses, &certificate)?;
     // A host name can have several sockets, which share the connection limit.
     http.connections = http.connections.div_ceil(http_sockets.len() as u32);
-    let lan = lan::bind_listeners(configured, &lan_addresses, &http, &certificate)?;
+    let lan = lan::bind_listeners(node_config, &lan_addresses, &http, &certificate)?;
     let reloader =
         CertificateReloader { lan_addresses, certificate, tls: tls.clone(), credentials: secrets.credentials };
     Ok((worker_context, NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader }))
@@ -183,7 +184,7 @@ fn wait_for_next_period(
             // Another computer reached this node only at `host`. Save it as the preferred address, then move there.
             NodeRunOutcome::Reached(host) => {
                 if let Some(chooser) = chooser {
-                    chooser.configured = host;
+                    chooser.preferred = host;
                 }
                 move_to(options, host);
                 joined_node::prefer_current_address(options)?;
@@ -204,14 +205,14 @@ fn wait_for_next_period(
     }
 }
 
-/// Returns `preferred` if this computer has that address, and otherwise its best one. Waits while the computer is
+/// Returns `suggested_host` if this computer has that address, and otherwise its best one. Waits while the computer is
 /// offline, and returns `None` if the process must exit in the meantime.
 fn wait_for_host(
     chooser: &AddressChooser,
-    preferred: Option<IpAddr>,
+    suggested_host: Option<IpAddr>,
     parent: Option<&ParentProcess>,
 ) -> Result<Option<IpAddr>, NodeError> {
-    if let Some(host) = preferred
+    if let Some(host) = suggested_host
         && net::is_local(host)
     {
         return Ok(Some(host));
@@ -271,9 +272,12 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
             () = stop_deadline => None,
         }
     };
-    let result = supervisor.run_thread(|| {
+    let thread_result = supervisor.run_thread(|| {
         // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
-        System::with_tokio_rt(|| runtime.clone()).block_on(async { actix::spawn(bounded_task).await.ok().flatten() })
+        System::with_tokio_rt(|| runtime.clone()).block_on(async {
+            let join_result = actix::spawn(bounded_task).await;
+            join_result.ok().flatten()
+        })
     });
 
     if supervisor.failure().is_some()
@@ -283,7 +287,7 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
         runtime.shutdown_timeout(FAILURE_STOP_TIMEOUT);
     }
     // There is no result if the thread or the task panicked, or if the task was abandoned.
-    if let Some(task_result) = result.flatten() {
+    if let Some(task_result) = thread_result.flatten() {
         return task_result;
     }
     let failure = supervisor.failure().unwrap_or_else(|| "the main task panicked".to_owned());
@@ -293,17 +297,18 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
 fn http_settings(
     config: &ClusterConfig,
     node: &ConfiguredNode,
-    NodeSecrets { credentials, admin_token, .. }: &NodeSecrets,
+    secrets: &NodeSecrets,
     lan_addresses: &[IpAddr],
     certificate: &Arc<http::ServerCertificate>,
 ) -> Result<http::HttpServerSettings, NodeError> {
+    let NodeSecrets { credentials, admin_token, .. } = secrets;
     let is_tls = config.http.is_tls(&node.http);
     let tls = if is_tls { Some(http::server_config(certificate.clone())?) } else { None };
 
     let auth_required = config.http.needs_token(&node.http);
     let path = config.secrets_directory().join(ADMIN_TOKEN_FILE);
     // Error responses name the token file, so choose the path that helps the client.
-    let token_file = match config.secrets {
+    let displayed_token_path = match config.secrets {
         // Clients may be remote, so do not expand the path, which would reveal local directories.
         None if auth_required => path.display().to_string(),
         // All clients are local.
@@ -321,7 +326,7 @@ fn http_settings(
             config.secrets_directory().join(ADMIN_TOKEN_FILE),
             admin_token.clone(),
         )),
-        token_file,
+        token_file: displayed_token_path,
         every_call: auth_required,
         hosts,
         home: lan_addresses.to_vec(),

@@ -1,7 +1,7 @@
 //! The composition root: builds, runs and stops the components of an active cluster member.
 //!
 //! Some fields of the components have older names: `desk` is the job queue, `links` the peer connections, `tools` the
-//! worker context, `place` the advertised addresses, and `kept` the blobs (stored image files).
+//! worker context, `place` the advertised addresses, and `Node::kept` the blobs (stored image files).
 
 use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
@@ -28,9 +28,10 @@ use super::options::NodeOptions;
 use super::own_address::{AddressChooser, network_host};
 use super::peer_messages::PeerServer;
 use super::settings::{
-    MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
+    MIB, election_settings, failure_detector_settings, failure_injector_settings, http_threads, recovery_settings,
+    worker_count,
 };
-use super::shutdown::{self, ParentProcess, wait_for_exit_request};
+use super::shutdown::{self, AfterShutdown, ParentProcess, wait_for_exit_request};
 use super::standby::NodeRunOutcome;
 use super::{
     address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
@@ -112,12 +113,12 @@ enum StopReason {
 pub async fn run_member(
     process: ProcessContext,
     worker_context: Arc<WorkerContext>,
-    sockets: NodeListeners,
+    listeners: NodeListeners,
 ) -> Result<NodeRunOutcome, NodeError> {
     // Subscribe to signals first. After standby the handler is still installed, so a signal without a subscriber would
     // be lost.
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
-    let NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader } = sockets;
+    let NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader } = listeners;
     // These duplicates keep the ports open for standby after the HTTP servers have stopped.
     let standby_sockets = super::options::duplicate(&http_sockets)?;
     log_start(&process, &http_sockets[0], &http, &lan)?;
@@ -127,12 +128,12 @@ pub async fn run_member(
     let peer_server = build_peer_server(&network, &node, tls);
     let peer_listener = serve_peers(&peer_server, peer_sockets)?;
     let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
-    let is_discoverable = process.chooser.as_ref().is_some_and(|chooser| chooser.is_discoverable);
+    let is_discoverable = process.chooser.as_ref().is_some_and(AddressChooser::is_discoverable);
     let mut discovery = is_discoverable.then(|| Discovery::new(node.clone(), &http, peer_server));
 
-    let listeners =
-        http_sockets.into_iter().map(|listener| HttpListener { listener, settings: http.clone() }).chain(lan).collect();
-    let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
+    let main_listeners = http_sockets.into_iter().map(|listener| HttpListener { listener, settings: http.clone() });
+    let http_listeners = main_listeners.chain(lan).collect();
+    let mut servers = http::serve(http_listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
     if let Some(server) = share_link_listener::serve(&node, &process.options.config)? {
         servers.push(server);
     }
@@ -161,11 +162,12 @@ pub async fn run_member(
     join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     network.raft.shutdown().await;
     if matches!(outcome, Err(NodeError::Raft(_))) {
-        // To Raft, a deleted directory looks like a disk fault.
+        // To Raft, a deleted directory looks like a disk fault. If that is the cause, report it instead.
         process.directory.check_in_place()?;
     }
     // A pending signal takes precedence over standby or a move.
-    if signals.next().now_or_never().is_some() {
+    let has_pending_signal = signals.next().now_or_never().is_some();
+    if has_pending_signal {
         return outcome.map(|_| NodeRunOutcome::Stopped);
     }
     outcome
@@ -217,7 +219,7 @@ fn start_node(
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
     let NodeOptions { config, seed, place, .. } = &process.options;
-    let NodeNetworkStack { configured, faults, peers, raft, .. } = network;
+    let NodeNetworkStack { configured_nodes, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
     let shared = Arc::new(SharedNodeState::new(member, address, place.clone()));
@@ -225,14 +227,16 @@ fn start_node(
     let job_queue = build_job_queue(config, workers, &worker_context);
     let actor = start_actor(process, network, &shared, &worker_context, &job_queue, workers);
 
+    // Limits the requests that are held during a leader change.
+    let held_request_permits = Arc::new(Semaphore::new(HELD_REQUEST_PERMITS));
+    let unreachable_after = NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms));
     let ledger = LedgerService {
         raft: raft.as_ref().clone(),
         shared: shared.clone(),
         rules: Arc::new(config.http.clone()),
-        // Unrelated to blobs: this limits the requests that are held during a leader change.
-        kept: Arc::new(Semaphore::new(HELD_REQUEST_PERMITS)),
-        first_nodes: configured.iter().map(|node| node.id).collect(),
-        lost_after: NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms)),
+        kept: held_request_permits,
+        first_nodes: configured_nodes.iter().map(|node| node.id).collect(),
+        lost_after: unreachable_after,
     };
     let blobs = build_blob_service(process, peers, &ledger, &worker_context)?;
     let service_seed = seed.wrapping_add(SERVICE_SEED_OFFSET) ^ member.incarnation.0;
@@ -272,14 +276,14 @@ fn start_actor(
     workers: u32,
 ) -> Addr<NodeActor> {
     let NodeOptions { id, config, seed, .. } = &process.options;
-    let NodeNetworkStack { configured, gate, peers, raft, .. } = network;
+    let NodeNetworkStack { configured_nodes, gate, peers, raft, .. } = network;
     let member = process.directory.member();
     let core_settings = node_core::NodeCoreSettings {
         election: election_settings(&process.options, member),
-        liveness: liveness_settings(config, *id),
+        liveness: failure_detector_settings(config, *id),
         recovery: recovery_settings(config, *id),
-        failures: failure_settings(config),
-        configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
+        failures: failure_injector_settings(config),
+        configured: configured_nodes.iter().map(|node| (node.id, node.http.clone())).collect(),
     };
     let heartbeat_phase = Duration::ZERO;
     let dependencies = NodeActorComponents {
@@ -317,7 +321,7 @@ fn build_blob_service(
     );
     // The guard detects an unmounted blob disk, using a marker file as proof that the blob directory was in use.
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
-    let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
+    let guard = BlobDiskGuard { data_root: config.data.clone(), marker: process.directory.raft().join("kept.path") };
     check_blob_directory(guard.clone(), config)?;
     Ok(Arc::new(blobs.with_storage(guard, process.bucket.clone())))
 }
@@ -333,11 +337,11 @@ fn serve_peers(server: &PeerServer, sockets: Vec<TcpListener>) -> Result<BoxFutu
 }
 
 fn build_peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig) -> PeerServer {
-    let NodeNetworkStack { configured, gate, peers, weak_raft, raft, .. } = network;
+    let NodeNetworkStack { configured_nodes, gate, peers, weak_raft, raft, .. } = network;
     let config = PeerListenerConfig {
         me: node.shared.member,
         place: node.shared.place.clone(),
-        nodes: configured.iter().map(|node| node.id).collect(),
+        nodes: configured_nodes.iter().map(|node| node.id).collect(),
         membership: raft.memberships(),
         own_status: peers.membership_status(),
         logs: weak_raft.clone(),
@@ -371,7 +375,7 @@ fn start_tasks(
     let tasks = [
         ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
-        ("status log", raft_status_log::log_progress(local_member, raft.as_ref().clone()).boxed()),
+        ("status log", raft_status_log::log_status(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
         ("cluster version", persist_version.boxed()),
         ("address tracking", address_changes::track_address_changes(node.membership.clone(), via.clone()).boxed()),
@@ -447,13 +451,16 @@ async fn run_until_stopped(
     log::info!("node {id}: {description}, stopping");
     let finish_timeout = Duration::from_secs_f64(config.jobs.finish_s);
     let drain_delay = Duration::from_secs_f64(config.http.drain_s);
-    let is_exiting = matches!(reason, StopReason::ProcessExit(_));
-    let should_exit = shutdown::shut_down(node, description, finish_timeout, drain_delay, signals, is_exiting).await;
+    let planned_step = match reason {
+        StopReason::ProcessExit(_) => AfterShutdown::Exit,
+        StopReason::Removed | StopReason::ShutdownCommand => AfterShutdown::Continue,
+    };
+    let next_step = shutdown::shut_down(node, description, finish_timeout, drain_delay, signals, planned_step).await;
     match reason {
         StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
         StopReason::ProcessExit(_) => Ok(NodeRunOutcome::Stopped),
         StopReason::ShutdownCommand => {
-            if should_exit {
+            if next_step == AfterShutdown::Exit {
                 // A signal arrived during the shutdown.
                 return Ok(NodeRunOutcome::Stopped);
             }
@@ -464,8 +471,8 @@ async fn run_until_stopped(
 
 /// Resolves when Raft stops with a fatal error, such as a failed fsync.
 async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
-    let mut fault = raft.fault();
-    match fault.wait_for(Option::is_some).await {
+    let mut fault_updates = raft.fault();
+    match fault_updates.wait_for(Option::is_some).await {
         Ok(fault) => fault.clone().expect("`wait_for` returns only once a fault is set"),
         Err(_) => std::future::pending().await,
     }

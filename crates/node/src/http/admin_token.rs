@@ -38,16 +38,16 @@ impl AdminTokenFile {
 
     /// Returns the current token. If the file is unreadable, the previous token remains valid.
     pub fn token(&self) -> AdminToken {
-        self.token_within(RELOAD_INTERVAL)
+        self.reload_if_older_than(RELOAD_INTERVAL)
     }
 
     /// Like [`AdminTokenFile::token`], but always reads the file.
     pub(super) fn reload(&self) -> AdminToken {
-        self.token_within(Duration::ZERO)
+        self.reload_if_older_than(Duration::ZERO)
     }
 
     /// Returns the token, after reading the file again if the last attempt was at least `max_age` ago.
-    fn token_within(&self, max_age: Duration) -> AdminToken {
+    fn reload_if_older_than(&self, max_age: Duration) -> AdminToken {
         let mut cached = self.cached.lock();
         let now = now();
         if now.since(cached.checked_at) >= max_age {

@@ -25,8 +25,8 @@ pub async fn announcements(
 ) -> Result<HttpResponse, ApiError> {
     // Authorization is up to the middleware, which does not read the body. If the request is signed, check here that
     // the body matches the signed hash.
-    if let Some(claim) = signature_auth::parse_claim(&request)? {
-        signature_auth::check_body(&claim, &body.0)?;
+    if let Some(signature) = signature_auth::parse_signature(&request)? {
+        signature_auth::check_body(&signature, &body.0)?;
     }
     let announcement: JobAnnouncementBatch = signature_auth::parse_json(&body.0)?;
     if announcement.requests.len() > JobAnnouncementBatch::MAX_REQUESTS {
@@ -39,10 +39,10 @@ pub async fn announcements(
     }
 
     let hints = parse_hints(&request).unwrap_or_default();
-    let responses = node.place_jobs(announcement, hints).await?;
+    let job_responses = node.place_jobs(announcement, hints).await?;
     let mut response = HttpResponse::Ok();
     job_clients::add_node_report(&mut response, &node, &request);
-    Ok(response.json(responses))
+    Ok(response.json(job_responses))
 }
 
 /// Hints are optional, so invalid ones are ignored.

@@ -48,13 +48,13 @@ impl RequiredAuth {
     }
 }
 
-/// The component that verifies a user's signature.
+/// Where the node verifies a user's signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignatureCheckStage {
     /// The middleware verifies the signer and the timestamp.
     Middleware,
-    /// The middleware verifies the signer. The ledger (the replicated state) checks the timestamp against that of the
-    /// log entry.
+    /// The middleware verifies the signer. The ledger (the replicated state) later compares the signature's timestamp
+    /// with the time of the request's log entry.
     Ledger,
     /// The handler verifies everything, because the signer is not registered yet.
     Handler,
@@ -81,28 +81,28 @@ pub struct HttpAccessPolicy {
 
 impl HttpAccessPolicy {
     /// Wraps a route in the middleware that enforces `required`.
-    pub(super) fn protect(&self, route: Route, required: RequiredAuth, verifier: SignatureCheckStage) -> Route {
+    pub(super) fn protect(&self, route: Route, required: RequiredAuth, check_stage: SignatureCheckStage) -> Route {
         if required == RequiredAuth::Token {
             return route.wrap(from_fn(require_admin));
         }
         let needs_credentials = self.every_call && required != RequiredAuth::Public;
-        if !needs_credentials || verifier == SignatureCheckStage::Handler {
+        if !needs_credentials || check_stage == SignatureCheckStage::Handler {
             return route;
         }
         route.wrap(from_fn(move |request: ServiceRequest, next: Next<_>| async move {
-            match authorize(&request, required, verifier).await {
+            match authorize(&request, required, check_stage).await {
                 Ok(()) => next.call(request).await,
                 Err(error) => Ok(request.error_response(error)),
             }
         }))
     }
 
-    fn is_valid_token(&self, credentials: &str, required: RequiredAuth) -> bool {
-        let token = self.token.token();
-        if token.matches(credentials) {
+    fn is_valid_token(&self, presented: &str, required: RequiredAuth) -> bool {
+        let admin_token = self.token.token();
+        if admin_token.matches(presented) {
             return true;
         }
-        required == RequiredAuth::ReadTokenIfRemote && token.to_read_only().matches(credentials)
+        required == RequiredAuth::ReadTokenIfRemote && admin_token.to_read_only().matches(presented)
     }
 
     /// Rejects a request that lacks a valid token.
@@ -151,7 +151,7 @@ impl HttpAccessPolicy {
 /// A token from a request, not yet verified.
 struct PresentedToken {
     token: String,
-    /// The error code depends on the authentication scheme, because browsers prompt again only after a 401.
+    /// A wrong bearer token gets a 403. A wrong Basic password gets a 401, which makes a browser prompt for it again.
     code_if_invalid: ProblemCode,
 }
 
@@ -198,12 +198,12 @@ async fn require_admin(
         && response.status().is_success()
         && let Some(node) = node
     {
-        let reported = response.response().extensions().get::<AdminAction>().cloned();
-        let what = match reported {
+        let handler_action = response.response().extensions().get::<AdminAction>().cloned();
+        let description = match handler_action {
             Some(AdminAction(description)) => description,
             None => default_description,
         };
-        node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });
+        node.shared.record(log::Level::Info, NodeEventKind::Administered { what: description, from: client_ip });
     }
     Ok(response.map_into_left_body())
 }
@@ -246,21 +246,20 @@ pub(super) fn peer_ip(request: &HttpRequest) -> String {
 async fn authorize(
     request: &ServiceRequest,
     required: RequiredAuth,
-    verifier: SignatureCheckStage,
+    check_stage: SignatureCheckStage,
 ) -> Result<(), ApiError> {
     let Some(access) = request.app_data::<web::Data<HttpAccessPolicy>>() else {
         return Err(ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"));
     };
-    // A claim is a signature that has not been verified yet.
-    let claim = signature_auth::parse_claim(request.request())?;
+    let unverified_signature = signature_auth::parse_signature(request.request())?;
     if required.accepts_signature()
-        && let Some(claim) = claim
+        && let Some(unverified_signature) = unverified_signature
         && let Some(node) = request.app_data::<web::Data<Node>>()
     {
-        if verifier == SignatureCheckStage::Middleware {
-            signature_auth::check_timestamp(node, &claim)?;
+        if check_stage == SignatureCheckStage::Middleware {
+            signature_auth::check_timestamp(node, &unverified_signature)?;
         }
-        let signer = node.rights.authenticate(claim).await?;
+        let signer = node.rights.authenticate(unverified_signature).await?;
         request.extensions_mut().insert(signer);
         return Ok(());
     }

@@ -1,6 +1,6 @@
 //! The backup endpoints, which stream the replicated state as a single file, and each blob that it references.
 //!
-//! A blob is a stored image file. `node.kept` is the blob service.
+//! A blob is a stored image file.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,10 +68,10 @@ pub async fn backup(
         return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
 
-    let (state_chunks, referenced) = backup::start_backup_with_references(&node).await?;
-    let blob_count = HeaderValue::from(referenced.len());
-    let listed = if query.blobs { referenced } else { BTreeSet::new() };
-    let chunks = encode_blob_list(listed).chain(state_chunks).boxed();
+    let (state_chunks, referenced_blobs) = backup::start_backup_with_references(&node).await?;
+    let blob_count = HeaderValue::from(referenced_blobs.len());
+    let blobs_to_list = if query.blobs { referenced_blobs } else { BTreeSet::new() };
+    let chunks = encode_blob_list(blobs_to_list).chain(state_chunks).boxed();
 
     // The stream holds the permit until the last chunk is sent or the client disconnects.
     let body = stream::unfold((chunks, permit), |(mut chunks, permit)| async {
@@ -112,9 +112,10 @@ pub struct BackupBlobQuery {
     responses((status = 200, description = "The blob, starting at the requested offset", body = [u8],
         content_type = "application/octet-stream"), BackupBlobErrors))]
 pub async fn blob(node: web::Data<Node>, query: web::Query<BackupBlobQuery>) -> Result<HttpResponse, ApiError> {
-    let BackupBlobQuery { hash, bytes, from } = query.into_inner();
-    let download = node.kept.open_referenced(BlobRef { hash, bytes }).await?;
-    let mut response = blobs::download_response(download, from, node.into_inner())?;
+    let BackupBlobQuery { hash, bytes, from: offset } = query.into_inner();
+    let blob_service = &node.kept;
+    let download = blob_service.open_referenced(BlobRef { hash, bytes }).await?;
+    let mut response = blobs::download_response(download, offset, node.into_inner())?;
     response.extensions_mut().insert(UnloggedAdminRequest);
     Ok(response)
 }

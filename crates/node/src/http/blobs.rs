@@ -1,7 +1,6 @@
 //! Endpoints for blobs: the encrypted images that the cluster stores for their recipients.
 //!
-//! The handlers call the blob service, `node.kept`. An *offer*, which the API calls a "letter", shares an image with a
-//! recipient. A *claim* is a request signature that has not been verified yet.
+//! An *offer*, which the API calls a "letter", shares an image with a recipient.
 
 use std::io;
 use std::sync::Arc;
@@ -39,22 +38,23 @@ const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
     request_body(content = [u8], content_type = "application/octet-stream"), security(("signature" = [])),
     responses((status = 200, description = "Stored on a majority of the nodes", body = BlobRef), BlobWriteErrors))]
 pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload) -> Result<HttpResponse, ApiError> {
-    let claim = signature_auth::require_claim(&request)?;
-    signature_auth::check_timestamp(&node, &claim)?;
+    let signature = signature_auth::require_signature(&request)?;
+    signature_auth::check_timestamp(&node, &signature)?;
     // The signature covers the body hash, which is also the blob's content address.
-    let hash = FileHash(claim.authorization.body.0);
-    let signer = signature_auth::authenticate(&node, &request, claim).await?;
+    let hash = FileHash(signature.authorization.body.0);
+    let signer = signature_auth::authenticate(&node, &request, signature).await?;
 
     let Some(bytes) = content_length(&request) else {
         return Err(ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"));
     };
     let blob = BlobRef { hash, bytes };
-    let quota_reservation = node.kept.reserve_upload(signer, blob).await?;
-    let (mut writer, _permit) = node.kept.start_upload(blob).await?;
+    let blob_service = &node.kept;
+    let quota_reservation = blob_service.reserve_upload(signer, blob).await?;
+    let (mut writer, _permit) = blob_service.start_upload(blob).await?;
     // Count the received bytes, so that the client can query the progress of its upload.
     let counter = UploadCounter::new(&request);
     receive_body(&mut writer, counter.count(body)).await?;
-    node.kept.finish_upload(quota_reservation, writer).await?;
+    blob_service.finish_upload(quota_reservation, writer).await?;
     Ok(HttpResponse::Ok().json(blob))
 }
 
@@ -66,19 +66,15 @@ fn content_length(request: &HttpRequest) -> Option<u64> {
 /// Writes the body to `writer`. If the node already has the blob, there is no writer and the body is discarded.
 async fn receive_body(writer: &mut Option<BlobWriter>, mut body: impl UploadBody) -> Result<(), ApiError> {
     loop {
-        let chunk = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await.map_err(|_| {
+        let Ok(next_chunk) = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await else {
             let detail =
                 format!("the upload stalled for {} s; hint: upload the file again", UPLOAD_IDLE_TIMEOUT.as_secs());
-            ApiError::new(ProblemCode::TooSlow, detail)
-        })?;
-        match chunk {
-            Some(Ok(chunk)) => {
-                if let Some(writer) = writer {
-                    writer.write_chunk(&chunk).await.map_err(store_problem)?;
-                }
-            }
-            Some(Err(error)) => return Err(ApiError::new(ProblemCode::BadRequest, error.to_string())),
-            None => return Ok(()),
+            return Err(ApiError::new(ProblemCode::TooSlow, detail));
+        };
+        let Some(read_result) = next_chunk else { return Ok(()) };
+        let chunk = read_result.map_err(|error| ApiError::new(ProblemCode::BadRequest, error.to_string()))?;
+        if let Some(writer) = writer {
+            writer.write_chunk(&chunk).await.map_err(store_problem)?;
         }
     }
 }
@@ -109,10 +105,11 @@ pub async fn get(
     request: HttpRequest,
     query: web::Query<BlobDownloadQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = signature_auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let BlobDownloadQuery { offer, offset } = query.into_inner();
     node.rights.check_offer_not_ended(signer.user, offer).await?;
-    let download = node.kept.open_offer(signer.user, offer).await?;
+    let blob_service = &node.kept;
+    let download = blob_service.open_offer(signer.user, offer).await?;
     download_response(download, offset, node.into_inner())
 }
 
@@ -150,7 +147,8 @@ pub(super) fn download_response(
     responses((status = 200, description = "The counts for this node", body = BlobStatus), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> HttpResponse {
     let is_cached = request.query_string().split('&').any(|parameter| parameter == "cached=true");
-    let status = if is_cached { node.kept.cached_status() } else { node.kept.status().await };
+    let blob_service = &node.kept;
+    let status = if is_cached { blob_service.cached_status() } else { blob_service.status().await };
     HttpResponse::Ok().json(status)
 }
 
@@ -162,6 +160,7 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> HttpResponse
     security(("signature" = [])),
     responses((status = 200, description = "The affected offers and share links", body = LostShareList), SignedReadErrors))]
 pub async fn lost(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let signer = signature_auth::authenticate_read(&node, &request).await?;
-    Ok(HttpResponse::Ok().json(node.kept.lost_shares(signer.user).await?))
+    let signer = signature_auth::authenticate_without_body(&node, &request).await?;
+    let blob_service = &node.kept;
+    Ok(HttpResponse::Ok().json(blob_service.lost_shares(signer.user).await?))
 }

@@ -73,9 +73,10 @@ impl BodyMemoryBudget {
     fn reserve_request(&self, request: &HttpRequest, limit: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let content_length =
             request.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        // A chunked body can have any length up to the limit. A larger `Content-Length` is rejected later by the size
-        // check.
-        let bytes = content_length.unwrap_or(limit as u64).clamp(1, limit as u64) as u32;
+        // A chunked body declares no length, so assume the largest.
+        let expected_bytes = content_length.unwrap_or(limit as u64);
+        // A body above the limit is rejected later, so it needs no larger reservation.
+        let bytes = expected_bytes.clamp(1, limit as u64) as u32;
         self.requests.clone().try_acquire_many_owned(bytes).map_err(|_| {
             let detail = "request was not processed: too many concurrent large requests; hint: retry later";
             ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
@@ -104,12 +105,12 @@ impl<T: DeserializeOwned + 'static> FromRequest for SmallJsonBody<T> {
         // Ignore the content type, because `curl -d` always sends a form type.
         let is_content_type_required = false;
         let content_type_filter = None;
-        let body =
+        let read =
             JsonBody::new(request, payload, content_type_filter, is_content_type_required).limit(MAX_SMALL_BODY_BYTES);
         let request = request.clone();
         async move {
-            match timeout(read_timeout, body).await {
-                Ok(body) => body.map(SmallJsonBody).map_err(|error| error::json_error(error, &request)),
+            match timeout(read_timeout, read).await {
+                Ok(read_result) => read_result.map(SmallJsonBody).map_err(|error| error::json_error(error, &request)),
                 Err(_) => Err(timeout_error(read_timeout).into()),
             }
         }
@@ -126,11 +127,11 @@ impl FromRequest for SmallRawBody {
         let stream = web::Payload::from_request(request, payload).into_inner();
         async move {
             let read = stream?.to_bytes_limited(MAX_SMALL_BODY_BYTES);
-            let Ok(result) = timeout(read_timeout, read).await else {
+            let Ok(size_checked) = timeout(read_timeout, read).await else {
                 return Err(timeout_error(read_timeout).into());
             };
-            match result {
-                Ok(body) => body.map(SmallRawBody),
+            match size_checked {
+                Ok(read_result) => read_result.map(SmallRawBody),
                 Err(_too_large) => Err(error::payload_error(&PayloadError::Overflow, MAX_SMALL_BODY_BYTES).into()),
             }
         }
@@ -173,9 +174,8 @@ impl FromRequest for LargeRawBody {
 pub async fn drain(mut body: web::Payload) {
     let read = async {
         let mut length = 0;
-        while length <= MAX_DRAIN_BYTES
-            && let Some(Ok(chunk)) = body.next().await
-        {
+        while length <= MAX_DRAIN_BYTES {
+            let Some(Ok(chunk)) = body.next().await else { break };
             length += chunk.len();
         }
     };
@@ -202,13 +202,13 @@ where
     let permit = budget.reserve_request(request, max_bytes)?;
     let reserved_bytes = permit.num_permits();
     let read_timeout = body_timeout(reserved_bytes, node.limits.upload_time);
-    let body = T::from_request(request, payload);
+    let read = T::from_request(request, payload);
     Ok(async move {
         let _permit = permit;
-        let Ok(body) = timeout(read_timeout, body).await else {
+        let Ok(read_result) = timeout(read_timeout, read).await else {
             return Err(timeout_error(read_timeout).into());
         };
-        body.map_err(|error| explain_payload_error(error.into(), max_bytes))
+        read_result.map_err(|error| explain_payload_error(error.into(), max_bytes))
     })
 }
 

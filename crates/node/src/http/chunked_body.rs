@@ -20,8 +20,8 @@ use super::error::ApiError;
 /// Responses up to this size are not charged, because the connection's buffer is just as large.
 const MAX_UNTRACKED_BYTES: usize = 16 << 10;
 
-/// Chunks are small, because the server copies each one into the connection's buffer, which stays allocated if the
-/// client stops reading.
+/// The server copies each chunk into the connection's buffer, which stays allocated if the client stops reading. Small
+/// chunks keep that buffer small.
 const CHUNK_SIZE: usize = 64 << 10;
 
 /// Images use larger chunks, because they are large and every chunk wakes the receiver.

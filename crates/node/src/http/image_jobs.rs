@@ -1,7 +1,7 @@
 //! Endpoints for image jobs. *Sealing* encrypts an image, and *labeling* embeds recipients and a quota in its pixels.
 //!
 //! The job queue admits a job before its image is read, so a busy node rejects it without buffering the upload. A
-//! *claim* is a request's unverified signature. It includes the hash of the body, which is checked after the upload.
+//! request's signature includes the hash of the body, which is checked after the upload.
 
 use std::collections::BTreeMap;
 
@@ -101,47 +101,48 @@ pub async fn seal(
     query: web::Query<SealImageUrlQuery>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let SealImageUrlQuery { encoding, name, to, expires, leases_returnable } = query.into_inner();
+    let SealImageUrlQuery { encoding, name, to: recipients, expires, leases_returnable } = query.into_inner();
     if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
         let detail =
             format!("the file name must be at most {MAX_NAME_BYTES} bytes and must not contain control characters");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let claim = signature_auth::parse_claim(&request)?;
-    let grants_permissions = to.is_some() || expires.is_some() || leases_returnable;
-    let access_terms = match &claim {
+    let signature = signature_auth::parse_signature(&request)?;
+    let grants_permissions = recipients.is_some() || expires.is_some() || leases_returnable;
+    let access_terms = match &signature {
         None if grants_permissions => {
             let detail =
                 "only an owner can grant permissions; hint: sign the request, e.g. with `client encrypt --owner NAME`";
             return Err(ApiError::new(ProblemCode::SignatureRefused, detail));
         }
         None => ImageAccessTerms::default(),
-        Some(claim) => {
-            let (owner, rights) = authenticate_and_resolve_quotas(&node, &request, claim, to.as_deref()).await?;
-            ImageAccessTerms { owner: Some(owner), rights, expires_at_ms: expires, leases_returnable }
+        Some(signature) => {
+            let (owner, quotas) =
+                authenticate_and_resolve_quotas(&node, &request, signature, recipients.as_deref()).await?;
+            ImageAccessTerms { owner: Some(owner), rights: quotas, expires_at_ms: expires, leases_returnable }
         }
     };
     let task = ImageTask::Seal { form: encoding, name, terms: access_terms };
-    run_cancellable_job(&node, &request, task, claim.as_ref(), body).await
+    run_cancellable_job(&node, &request, task, signature.as_ref(), body).await
 }
 
 /// Authenticates the owner and resolves the recipients' view quotas.
 async fn authenticate_and_resolve_quotas(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    claim: &UnverifiedSignature,
-    to: Option<&str>,
+    signature: &UnverifiedSignature,
+    recipients: Option<&str>,
 ) -> Result<(UserId, BTreeMap<UserId, u64>), ApiError> {
-    signature_auth::check_timestamp(node, claim)?;
-    let signer = signature_auth::authenticate(node, request, claim.clone()).await?;
-    let grants = match to {
+    signature_auth::check_timestamp(node, signature)?;
+    let signer = signature_auth::authenticate(node, request, signature.clone()).await?;
+    let requested_quotas = match recipients {
         Some(text) => {
             parse_rights(text).map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("to={error}")))?
         }
         None => Vec::new(),
     };
-    let rights = node.rights.resolve(grants)?;
-    Ok((signer.user, rights))
+    let quotas = node.rights.resolve(requested_quotas)?;
+    Ok((signer.user, quotas))
 }
 
 /// Label an image
@@ -170,17 +171,17 @@ pub async fn label(
     query: web::Query<EmbedLabelUrlQuery>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let EmbedLabelUrlQuery { to, quota, encoding } = query.into_inner();
-    let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
+    let EmbedLabelUrlQuery { to: recipients, quota, encoding } = query.into_inner();
+    let usernames: Vec<String> = recipients.split(',').map(|name| name.trim().to_owned()).collect();
     let is_invalid = |name: &String| name.is_empty() || name.chars().any(char::is_control);
     if usernames.len() > MAX_LABEL_USERS || usernames.iter().any(is_invalid) {
         let detail = format!("to= requires 1 to {MAX_LABEL_USERS} comma-separated names, e.g. to=alice,bob");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let claim = signature_auth::parse_claim(&request)?;
+    let signature = signature_auth::parse_signature(&request)?;
     // A labeled image has no owner, so unlike `seal`, this handler does not need to authenticate the signer.
     let task = ImageTask::Label { label: ImageLabel { usernames, quota }, form: encoding };
-    run_cancellable_job(&node, &request, task, claim.as_ref(), body).await
+    run_cancellable_job(&node, &request, task, signature.as_ref(), body).await
 }
 
 /// Runs a job. With the `x-cancel-on-close` header, closing the connection cancels the job.
@@ -191,7 +192,7 @@ async fn run_cancellable_job(
     node: &web::Data<Node>,
     request: &HttpRequest,
     task: ImageTask,
-    claim: Option<&UnverifiedSignature>,
+    signature: Option<&UnverifiedSignature>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
     let cancels_on_close = request.headers().get(route::CANCEL_ON_CLOSE).is_some_and(|value| value == "true");
@@ -204,7 +205,7 @@ async fn run_cancellable_job(
                           omit the x-cancel-on-close header";
             Err(ApiError::new(ProblemCode::Dropped, detail))
         }
-        response = admit_and_run(node, request, task, claim, body) => response,
+        response = admit_and_run(node, request, task, signature, body) => response,
     }
 }
 
@@ -212,13 +213,14 @@ async fn admit_and_run(
     node: &web::Data<Node>,
     request: &HttpRequest,
     task: ImageTask,
-    claim: Option<&UnverifiedSignature>,
+    signature: Option<&UnverifiedSignature>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
     let id = request_id(node, request)?;
     let length = content_length(node, request)?;
-    let sender_and_deadline = job_clients::job_terms(request, claim)?;
-    let admission = match node.admit(JobAdmissionRequest { id, work: task, bytes: length }, sender_and_deadline).await {
+    let sender_and_deadline = job_clients::job_terms(request, signature)?;
+    let admission_request = JobAdmissionRequest { id, work: task, bytes: length };
+    let admission = match node.admit(admission_request, sender_and_deadline).await {
         Ok(admission) => admission,
         Err(problem) => {
             // Read and discard a small body, so that the connection stays usable. A large one is not worth the wait.
@@ -235,13 +237,14 @@ async fn admit_and_run(
     let (output, source) = match admission {
         Admission::Repeated { output, checksum } => {
             // The cached response is valid only if the retry contains the same image.
-            if body_checksum(node, body, length, claim).await? != checksum {
+            let retry_checksum = body_checksum(node, body, length, signature).await?;
+            if retry_checksum != checksum {
                 return Err(ProblemDetails::reused_id(id).into());
             }
             (output, OutputSource::Cache)
         }
         Admission::Admitted(job) => {
-            let upload = read_body(node, body, length, claim);
+            let upload = read_body(node, body, length, signature);
             let (output, times) = job.run(upload).await?;
             (output, OutputSource::Worker(times))
         }
@@ -319,10 +322,10 @@ async fn read_body(
     node: &web::Data<Node>,
     body: impl UploadBody,
     length: u64,
-    claim: Option<&UnverifiedSignature>,
+    signature: Option<&UnverifiedSignature>,
 ) -> Result<Bytes, ApiError> {
     let mut image = buffers::with_capacity(length as usize);
-    receive_and_verify(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
+    receive_and_verify(node, body, length, signature, |chunk| image.extend_from_slice(chunk)).await?;
     Ok(buffers::freeze(image))
 }
 
@@ -331,10 +334,10 @@ async fn body_checksum(
     node: &web::Data<Node>,
     body: impl UploadBody,
     length: u64,
-    claim: Option<&UnverifiedSignature>,
+    signature: Option<&UnverifiedSignature>,
 ) -> Result<u32, ApiError> {
     let mut hasher = crc32fast::Hasher::new();
-    receive_and_verify(node, body, length, claim, |chunk| hasher.update(chunk)).await?;
+    receive_and_verify(node, body, length, signature, |chunk| hasher.update(chunk)).await?;
     Ok(hasher.finalize())
 }
 
@@ -344,12 +347,12 @@ async fn receive_and_verify(
     node: &web::Data<Node>,
     mut body: impl UploadBody,
     length: u64,
-    claim: Option<&UnverifiedSignature>,
+    signature: Option<&UnverifiedSignature>,
     mut on_chunk: impl FnMut(&[u8]),
 ) -> Result<(), ApiError> {
     let read = async {
         let mut received = 0;
-        let mut hasher = if claim.is_some() { Some(blake3::Hasher::new()) } else { None };
+        let mut hasher = if signature.is_some() { Some(blake3::Hasher::new()) } else { None };
         while let Some(chunk) = body.next().await {
             let chunk = chunk.map_err(|error| {
                 ApiError::new(ProblemCode::BadRequest, format!("the upload was interrupted: {error}"))
@@ -365,10 +368,10 @@ async fn receive_and_verify(
                 hasher.update(&chunk);
             }
         }
-        if let Some(claim) = claim
+        if let Some(signature) = signature
             && let Some(hasher) = hasher
         {
-            signature_auth::check_hash(claim, BodyHash(*hasher.finalize().as_bytes()))?;
+            signature_auth::check_hash(signature, BodyHash(*hasher.finalize().as_bytes()))?;
         }
         Ok(())
     };

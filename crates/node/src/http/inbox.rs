@@ -13,10 +13,9 @@ use image_cloud_base::protocol::rights::MAX_VIEWS;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::chunked_body::json;
 use super::error::ApiError;
 use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
-use super::{body_limits, signature_auth};
+use super::{body_limits, chunked_body, signature_auth};
 use crate::services::Node;
 
 #[derive(Deserialize, IntoParams)]
@@ -41,10 +40,11 @@ pub async fn list(
     request: HttpRequest,
     query: web::Query<InboxPageUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = signature_auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let after = query.after.unwrap_or_default();
     let limit = query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE);
-    json(&node.rights.list_inbox(signer, after, limit).await?, &request)
+    let page = node.rights.list_inbox(signer, after, limit).await?;
+    chunked_body::json(&page, &request)
 }
 
 /// Send or respond to an offer or request
@@ -63,7 +63,8 @@ pub async fn write(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, inbox_request) = signature_auth::parse_signed_command::<InboxRequest>(&node, &request, &body).await?;
     validate(&inbox_request)?;
-    json(&node.rights.submit_inbox_request(signer, inbox_request).await?, &request)
+    let response = node.rights.submit_inbox_request(signer, inbox_request).await?;
+    chunked_body::json(&response, &request)
 }
 
 fn validate(inbox_request: &InboxRequest) -> Result<(), ApiError> {

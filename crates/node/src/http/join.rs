@@ -67,10 +67,10 @@ impl GuessLimiter {
 pub async fn create_code(
     node: web::Data<Node>,
     access: web::Data<HttpAccessPolicy>,
-    http_request: HttpRequest,
-    request: SmallJsonBody<JoinCodeRequest>,
+    request: HttpRequest,
+    body: SmallJsonBody<JoinCodeRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let lifetime_ms = request.0.for_ms;
+    let lifetime_ms = body.0.for_ms;
     if !(1..=MAX_CODE_TTL_MS).contains(&lifetime_ms) {
         return Err(ApiError::new(ProblemCode::BadRequest, "the lifetime of a join code must be between 1ms and 7d"));
     }
@@ -87,12 +87,12 @@ pub async fn create_code(
         }
     }
 
-    // The middleware checked the caller against a cached admin token. Check again with the token file, or the holder of
-    // a token that was just replaced could create a code and redeem it for the new token.
+    // The middleware checked the caller against a cached admin token, which may just have been replaced. A holder of
+    // the old token could then create a code and redeem it for the new token. So refresh the cache, and check again.
     let token = access.token.reload();
-    access.check(&http_request, RequiredAuth::Token)?;
-    let (secret, until) = node.create_join_code(&token, lifetime_ms).await?;
-    let code = JoinCode { secret, until, authority: access.authority, nodes: addresses }.to_string();
+    access.check(&request, RequiredAuth::Token)?;
+    let (secret, expires_at) = node.create_join_code(&token, lifetime_ms).await?;
+    let code = JoinCode { secret, until: expires_at, authority: access.authority, nodes: addresses }.to_string();
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(AdminAction("join code created".to_owned()));
     Ok(response.json(JoinCodeResponse { code }))
@@ -145,16 +145,16 @@ pub async fn revoke_code(node: web::Data<Node>) -> Result<HttpResponse, ApiError
 pub async fn join(
     node: web::Data<Node>,
     access: web::Data<HttpAccessPolicy>,
-    guesses: web::Data<GuessLimiter>,
+    guess_limiter: web::Data<GuessLimiter>,
     request: HttpRequest,
     body: SmallJsonBody<JoinRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let JoinRequest { secret, until: expires_at, node: joining } = body.0;
-    // An unknown secret is only rate-limited here. The code may be so new that this node learns it in the read barrier.
+    let JoinRequest { secret, until: expires_at, node: joining_node } = body.0;
+    // Do not reject an unknown secret yet: its code may be so new that it has not reached this node. Only limit the rate.
     if !node.is_join_secret(&secret) {
-        guesses.try_record_guess()?;
+        guess_limiter.try_record_guess()?;
     }
-    // Check the token before the read barrier, so that a mismatch is reported even without a quorum.
+    // This check precedes the read barrier, so that a code of another admin token is reported even without a quorum.
     reject_code_of_other_token(&node, &access, &secret)?;
     node.ledger.read_barrier().await.map_err(|mut problem| {
         problem.detail += "; hint: start the stopped nodes with `cloud-node N` on their computers, and try again";
@@ -168,29 +168,29 @@ pub async fn join(
     }
 
     let directory = access.token.directory();
-    let is_node = joining.is_some();
+    let is_node = joining_node.is_some();
     let secrets = match spawn_blocking(move || read_secrets(&directory, is_node)).await {
-        Ok(secrets) => secrets?,
+        Ok(read_result) => read_result?,
         Err(error) => return Err(ApiError::new(ProblemCode::Internal, error.to_string())),
     };
     // Check again: the token may have been replaced meanwhile, or the code may only now have reached this node.
     reject_code_of_other_token(&node, &access, &secret)?;
 
-    let id = match &joining {
-        Some(joining) => Some(node.admit_joining_node(joining).await?),
+    let assigned_id = match &joining_node {
+        Some(joining_node) => Some(node.admit_joining_node(joining_node).await?),
         None => None,
     };
     let members = node.membership.list().await?.members;
-    let what = match id {
+    let description = match assigned_id {
         Some(id) => format!("secrets for node {id} fetched"),
         None => "join code used".to_owned(),
     };
-    node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: peer_ip(&request) });
+    node.shared.record(log::Level::Info, NodeEventKind::Administered { what: description, from: peer_ip(&request) });
     if let Some(source) = request.peer_addr() {
         // The request shows at which of its IP addresses this node is reachable from other computers.
         node.record_join_address(source.ip(), request.app_config().local_addr().ip());
     }
-    Ok(HttpResponse::Ok().json(JoinResponse { node: id, secrets, members }))
+    Ok(HttpResponse::Ok().json(JoinResponse { node: assigned_id, secrets, members }))
 }
 
 fn invalid_code_error(expires_at: UnixMillis, cluster_time: UnixMillis) -> ApiError {

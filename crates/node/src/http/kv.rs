@@ -2,6 +2,8 @@
 //!
 //! The store is part of the *ledger*, the state that Raft replicates. Responses report two positions: `commit` counts
 //! the applied log entries, and `revision` is the version of the ledger.
+//!
+//! Every write is a list of operations that are applied atomically. A precondition is a `Require` operation in that list.
 
 use actix_web::http::StatusCode;
 use actix_web::http::header::{IF_MATCH, IF_NONE_MATCH};
@@ -273,8 +275,8 @@ pub(super) fn parse_operations(operations: Vec<KvBatchOperation>) -> Result<Vec<
         let detail = format!("a request must contain 1 to {MAX_OPERATIONS} operations, found {}", operations.len());
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let operations = operations.into_iter().map(KvBatchOperation::into_operation).collect::<Result<Vec<_>, _>>();
-    operations.map_err(|detail| ApiError::new(ProblemCode::BadRequest, detail))
+    let converted = operations.into_iter().map(KvBatchOperation::into_operation).collect::<Result<Vec<_>, _>>();
+    converted.map_err(|detail| ApiError::new(ProblemCode::BadRequest, detail))
 }
 
 /// Get the hash of the node's applied state
@@ -323,8 +325,8 @@ async fn write(
         Ok(response) => Ok(HttpResponse::Ok().json(response)),
         Err(mut problem) => {
             let failed_index = result.kv().err().map(|error| error.operation as usize);
-            let precondition_failed = failed_index.is_some_and(|index| index < header_precondition_count);
-            if problem.code == ProblemCode::Conflict && precondition_failed {
+            let header_precondition_failed = failed_index.is_some_and(|index| index < header_precondition_count);
+            if problem.code == ProblemCode::Conflict && header_precondition_failed {
                 problem.status = StatusCode::PRECONDITION_FAILED.as_u16();
             }
             Err(problem.into())
@@ -357,11 +359,11 @@ pub(super) fn check_operations(operations: &[KvOperation], limits: &RequestLimit
             return Err(ApiError::new(ProblemCode::BadRequest, detail));
         }
     }
-    check_size(operations.iter().map(KvOperation::size_bytes).sum(), limits)
+    check_total_size(operations.iter().map(KvOperation::size_bytes).sum(), limits)
 }
 
 /// Rejects a request that does not fit in one log entry.
-pub(super) fn check_size(bytes: usize, limits: &RequestLimits) -> Result<(), ApiError> {
+pub(super) fn check_total_size(bytes: usize, limits: &RequestLimits) -> Result<(), ApiError> {
     let max_bytes = limits.request_bytes();
     if bytes > max_bytes {
         let setting = None;

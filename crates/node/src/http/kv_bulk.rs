@@ -50,7 +50,7 @@ pub async fn bulk(
     }
 
     let (items, writes) = validate(requests, &node.limits);
-    kv::check_size(writes.iter().map(LedgerWriteCommand::size_bytes).sum(), &node.limits)?;
+    kv::check_total_size(writes.iter().map(LedgerWriteCommand::size_bytes).sum(), &node.limits)?;
     let has_writes = !writes.is_empty();
 
     // A read that must not be stale first waits until this node is up to date. All such reads share one wait, the read
@@ -62,37 +62,33 @@ pub async fn bulk(
     // The results are in request order, so each `Write` item takes the next one.
     let mut write_results = write_results.into_iter();
     let mut remaining_bytes = MAX_RESPONSE_VALUE_BYTES;
-    let mut responses = Vec::with_capacity(items.len());
+    let mut item_results = Vec::with_capacity(items.len());
     for item in items {
-        let (label, result) = match item {
+        let (label, outcome) = match item {
             ValidatedBulkItem::Rejected(label, problem) => (label, Err(problem)),
             ValidatedBulkItem::Write(id) => {
-                let result = write_results.next().expect("one result per write");
-                let response = result.and_then(|result| kv::to_write_response(&result, id));
+                let write_result = write_results.next().expect("one result per write");
+                let response = write_result.and_then(|applied| kv::to_write_response(&applied, id));
                 (RequestMetricLabel::Write, response.map(KvBulkItemResult::Written))
             }
             ValidatedBulkItem::Read { key, stale } => {
-                // A failed barrier affects only the reads that must not be stale.
-                let result = if !stale && let Err(problem) = &barrier_result {
-                    Err(problem.clone())
-                } else {
-                    read_key(&node, key, &mut remaining_bytes).await
+                let read_result = match &barrier_result {
+                    // A failed barrier affects only the reads that must not be stale.
+                    Err(problem) if !stale => Err(problem.clone()),
+                    _ => read_key(&node, key, &mut remaining_bytes).await,
                 };
-                (RequestMetricLabel::Read, result)
+                (RequestMetricLabel::Read, read_result)
             }
         };
-        metrics.record(label, now().since(start), http_status(&result));
-        match result {
-            Ok(response) => responses.push(response),
-            Err(problem) => responses.push(KvBulkItemResult::Refused(problem)),
-        }
+        metrics.record(label, now().since(start), http_status(&outcome));
+        item_results.push(outcome.unwrap_or_else(KvBulkItemResult::Refused));
     }
 
-    if let Some(problem) = retryable_error_if_all_failed(&responses) {
+    if let Some(problem) = retryable_error_if_all_failed(&item_results) {
         return Err(problem.clone().into());
     }
     // Building a large response fails if the memory budget for responses is exhausted.
-    match chunked_body::json(&KvBulkResponse { answers: responses }, &request) {
+    match chunked_body::json(&KvBulkResponse { answers: item_results }, &request) {
         Err(ApiError(problem)) if has_writes => Err(lost_write_results_error(&problem)),
         response => response,
     }
@@ -142,11 +138,11 @@ fn lost_write_results_error(cause: &ProblemDetails) -> ApiError {
 
 /// Returns an error for the whole bulk request if every item failed and a retry may help, so that the client fails over
 /// to another node.
-fn retryable_error_if_all_failed(responses: &[KvBulkItemResult]) -> Option<&ProblemDetails> {
+fn retryable_error_if_all_failed(item_results: &[KvBulkItemResult]) -> Option<&ProblemDetails> {
     let mut first_retryable = None;
     let mut last_unknown_outcome = None;
-    for response in responses {
-        let KvBulkItemResult::Refused(problem) = response else {
+    for item_result in item_results {
+        let KvBulkItemResult::Refused(problem) = item_result else {
             // This item succeeded, so the client needs the individual results.
             return None;
         };

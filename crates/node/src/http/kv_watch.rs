@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt, stream};
 use image_cloud_base::protocol::kv::{KvItem, KvWatchEvent, route};
 use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -29,8 +29,8 @@ const MAX_WATCHERS: usize = 256;
 /// Maximum number of changes in one chunk of the stream.
 const MAX_CHUNK_CHANGES: usize = 256;
 
-/// A chunk ends with the revision that takes it past this size, so that a slow client holds only one chunk in the
-/// connection's buffer.
+/// Once a chunk reaches this size, no further revision is added to it. This limits the memory that a slow client holds
+/// in the connection's buffer.
 const TARGET_CHUNK_BYTES: usize = 256 << 10;
 
 /// Idle time after which a keep-alive comment is sent, so that both sides detect dead connections.
@@ -39,7 +39,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Idle time after which the node checks that it is still up to date. Otherwise, a partition looks like an idle store.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The stream ends after this many consecutive failed checks, which outlast an election.
+/// The stream ends after this many consecutive failed checks. Together they take longer than an election, so a change
+/// of leader does not end the stream.
 const MAX_FAILED_QUORUM_CHECKS: u32 = 2;
 
 /// `Retry-After` value when the watcher limit is reached, in milliseconds.
@@ -95,12 +96,13 @@ struct KvWatcher {
     responses((status = 200, description = "An unbounded event stream", body = String, content_type = "text/event-stream"), WatchErrors))]
 pub async fn watch(
     node: web::Data<Node>,
-    slots: web::Data<WatcherLimiter>,
+    limiter: web::Data<WatcherLimiter>,
     request: HttpRequest,
     query: web::Query<KvWatchUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let KvWatchUrlQuery { prefix, after } = query.into_inner();
-    let cursor = match last_event_id(&request)?.or(after) {
+    let requested_revision = last_event_id(&request)?.or(after);
+    let cursor = match requested_revision {
         Some(revision) => revision,
         None => {
             // Catch up if possible. A missing quorum is not an error, because a browser's `EventSource` never
@@ -113,7 +115,7 @@ pub async fn watch(
     let max_changes = 1;
     node.ledger.changes_after(cursor, prefix.as_bytes(), max_changes)?;
 
-    let Ok(permit) = slots.0.clone().try_acquire_owned() else {
+    let Ok(permit) = limiter.0.clone().try_acquire_owned() else {
         let detail = format!(
             "this node has reached its limit of {MAX_WATCHERS} watchers; hint: use another node or retry later"
         );
@@ -148,14 +150,14 @@ fn event_stream(watcher: KvWatcher) -> impl Stream<Item = Result<Bytes, Infallib
         let chunk = watcher.next_chunk().await?;
         Some((Ok(chunk), watcher))
     });
-    futures::StreamExt::chain(preamble, updates)
+    preamble.chain(updates)
 }
 
 impl KvWatcher {
     /// Returns the next chunk of changes or a keep-alive, or `None` at the end of the stream.
     async fn next_chunk(&mut self) -> Option<Bytes> {
         loop {
-            if self.has_ended || self.node.shared.failures() != self.failures_at_start {
+            if self.has_ended || self.has_node_failed() {
                 return None;
             }
             // Fails if the watcher lags so far that its revision was compacted. The stream then ends, and the client
@@ -179,6 +181,10 @@ impl KvWatcher {
                 outcome = monitor_quorum_while_idle(&self.node) => return Some(self.finish_idle_period(outcome)),
             }
         }
+    }
+
+    fn has_node_failed(&self) -> bool {
+        self.node.shared.failures() != self.failures_at_start
     }
 
     /// Returns the comment to send after an idle period. If the quorum is lost, also ends the stream.

@@ -36,24 +36,24 @@ impl Mailbox {
     /// Stores the messages in `put`, then returns those whose keys start with the prefix `read` or `take`. The messages
     /// that match `take` are removed.
     fn exchange(&mut self, now: MonotonicTime, request: MailboxRequest) -> Result<Vec<MailboxMessage>, ProblemDetails> {
-        let MailboxRequest { put, read, take } = request;
+        let MailboxRequest { put: new_texts, read: read_prefix, take: take_prefix } = request;
         self.messages.retain(|_, message| now.since(message.stored_at) < MESSAGE_LIFETIME);
 
-        if self.size_after_storing(&put) > MAX_BYTES {
+        if self.size_after_storing(&new_texts) > MAX_BYTES {
             return Err(ProblemDetails::new(ProblemCode::Overloaded, "the mailbox is full; hint: retry later"));
         }
-        for (key, text) in put {
+        for (key, text) in new_texts {
             self.messages.insert(key, StoredMessage { text, stored_at: now });
         }
 
         let mut fetched = Vec::new();
         for (key, message) in &self.messages {
-            if has_prefix(key, take.as_deref()) || has_prefix(key, read.as_deref()) {
+            if has_prefix(key, take_prefix.as_deref()) || has_prefix(key, read_prefix.as_deref()) {
                 let age_ms = now.since(message.stored_at).as_millis() as u64;
                 fetched.push(MailboxMessage { key: key.clone(), text: message.text.clone(), age_ms });
             }
         }
-        self.messages.retain(|key, _| !has_prefix(key, take.as_deref()));
+        self.messages.retain(|key, _| !has_prefix(key, take_prefix.as_deref()));
         Ok(fetched)
     }
 

@@ -37,8 +37,8 @@ pub async fn change(
     request: HttpRequest,
     change: SmallJsonBody<MembershipChangeRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let if_membership = parse_precondition(&request)?;
-    Ok(HttpResponse::Ok().json(node.membership.change_if(change.0, if_membership).await?))
+    let expected_commit = parse_precondition(&request)?;
+    Ok(HttpResponse::Ok().json(node.membership.change_if(change.0, expected_commit).await?))
 }
 
 fn parse_precondition(request: &HttpRequest) -> Result<Option<u64>, ApiError> {

@@ -57,12 +57,12 @@ fn add_state_metrics(registry: &Registry, status: &NodeStatus) -> prometheus::Re
     let is_leader = status.role == RaftRole::Leader && status.without_quorum_ms.is_none();
     add_gauge(registry, "image_cloud_leader", "1 if the node is the leader and has a quorum.", f64::from(is_leader))?;
     add_gauge(registry, "image_cloud_term", "The node's Raft term.", status.term.0 as f64)?;
-    let without_quorum = seconds(status.without_quorum_ms.unwrap_or_default());
+    let seconds_without_quorum = seconds(status.without_quorum_ms.unwrap_or_default());
     add_gauge(
         registry,
         "image_cloud_without_quorum_seconds",
         "Time since a quorum last confirmed a leader.",
-        without_quorum,
+        seconds_without_quorum,
     )?;
     add_gauge(
         registry,
@@ -162,12 +162,12 @@ fn add_resource_metrics(registry: &Registry, status: &NodeStatus) -> prometheus:
 
     let warnings =
         add_labeled_gauge(registry, "image_cloud_warning", "1 for each warning in `client status`.", "about")?;
-    for (topic, name) in [
+    for (kind, name) in [
         (ResourceWarningKind::Ledger, "ledger"),
         (ResourceWarningKind::Disk, "disk"),
         (ResourceWarningKind::Certificate, "certificate"),
     ] {
-        let is_active = status.warnings.iter().any(|warning| warning.about == topic);
+        let is_active = status.warnings.iter().any(|warning| warning.about == kind);
         warnings.with_label_values(&[name]).set(f64::from(is_active));
     }
 

@@ -33,13 +33,13 @@ pub async fn pre_routing(
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    let measurement = RequestMetricLabel::classify(&request).map(|kind| (kind, now()));
+    let measurement = RequestMetricLabel::classify(&request).map(|label| (label, now()));
     yield_budget.maybe_yield(request.peer_addr()).await;
     let mut response = serve_unless_failed(&node, &access, request, next).await?;
 
     add_leader_header(&node, &mut response);
-    if let Some((kind, start)) = measurement {
-        metrics.record(kind, now().since(start), response.status());
+    if let Some((label, start)) = measurement {
+        metrics.record(label, now().since(start), response.status());
     }
     server::close_if_expired(&mut response);
     if node.shared.view().state == NodeState::Stopping {
@@ -61,8 +61,9 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
 ) -> Result<ServiceResponse<EitherBody<B>>, Error> {
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
-        // Still serve watches: a browser's `EventSource` never reconnects after an error response.
-        if request.match_info().as_str() != kv::route::WATCH {
+        // A watch is served anyway, because a browser's `EventSource` never reconnects after an error response.
+        let is_watch = request.match_info().as_str() == kv::route::WATCH;
+        if !is_watch {
             return Ok(request.error_response(dropped_error()).map_into_right_body());
         }
     }
@@ -73,7 +74,8 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     let is_fail_command = request.match_info().as_str() == route::FAIL;
 
     let local_addr = request.app_config().local_addr();
-    // The arrival lets the handler reject a write that waited through a pause of this process (`pause.rs`).
+    // Record when the request arrived. If this process is paused while a write waits, the handler can then detect that
+    // and reject the write (`pause.rs`).
     let arrival = server::request_arrival(request.request());
     let host_check = check_host_and_origin(local_addr, |name| node.has_host_name(name), access, request.request());
     let response = match host_check {
@@ -124,7 +126,8 @@ pub(super) fn check_host_and_origin(
     request: &HttpRequest,
 ) -> Result<(), ApiError> {
     let header = |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
-    if header(HeaderName::from_static(route::CLUSTER)).is_some_and(|cluster| cluster != access.cluster) {
+    let requested_cluster = header(HeaderName::from_static(route::CLUSTER));
+    if requested_cluster.is_some_and(|cluster| cluster != access.cluster) {
         let detail = format!(
             "the node at {local_addr} belongs to a different cluster than the current directory; hint: change to that \
              cluster's directory, or move one of the clusters to other ports"
@@ -135,7 +138,7 @@ pub(super) fn check_host_and_origin(
     let host = header(HOST).unwrap_or_default();
     let is_node_or_configured_name =
         |name: &str| is_node_name(name) || access.hosts.iter().any(|allowed| allowed.eq_ignore_ascii_case(name));
-    // HTTP/1.0 requests may omit `Host`. DNS rebinding requires a browser, which always sends it.
+    // HTTP/1.0 requests may omit `Host`. That is safe: DNS rebinding requires a browser, which always sends it.
     if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_node_or_configured_name) {
         let detail = format!(
             "unknown host \"{host}\"; hint: connect to {local_addr}, or add \"{}\" to hosts in the [http] section of \
@@ -171,7 +174,7 @@ pub async fn shed_writes(
 }
 
 /// Whether a `Host` header, ignoring its port, is this node's IP address, loopback or a known name. A node bound to the
-/// wildcard address accepts any IP address, because only names can be rebound.
+/// wildcard address accepts any IP address, because DNS rebinding works only with names.
 fn is_allowed_host(host: &str, local_ip: IpAddr, is_known_name: impl Fn(&str) -> bool) -> bool {
     let name = strip_port(host);
     let is_local = match name.parse::<IpAddr>() {

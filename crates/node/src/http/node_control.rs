@@ -86,9 +86,13 @@ pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &
     HttpResponse::Ok().json(events)
 }
 
-/// Whether the request comes from client 0.1.0, which discards the entire list if one event has an unknown kind. That
-/// client sends `Accept: */*`, and lacks the headers by which others are recognized: client 0.2.0 sends the cluster
-/// header whenever it has the CA certificate, and later clients and other HTTP tools send a `User-Agent`.
+/// Whether the request comes from client 0.1.0, which discards the entire list if one event has an unknown kind.
+///
+/// That client does not identify itself, so it is recognized by its headers:
+///
+/// - Client 0.1.0 sends `Accept: */*`, but neither of the two headers below.
+/// - Client 0.2.0 sends the cluster header whenever it has the CA certificate.
+/// - Later clients and other HTTP tools send a `User-Agent`.
 fn is_legacy_client(request: &HttpRequest) -> bool {
     let headers = request.headers();
     !headers.contains_key(USER_AGENT)

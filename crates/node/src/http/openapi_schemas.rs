@@ -14,7 +14,7 @@ pub(super) fn adapt_for_generators(document: &mut Value) {
     if let Some(schemas) = document["components"]["schemas"].as_object_mut() {
         let names: Vec<String> = schemas.keys().cloned().collect();
         for name in &names {
-            name_variants(schemas, name);
+            extract_variants(schemas, name);
         }
         for name in &names {
             distribute_common_fields(schemas, name);
@@ -42,7 +42,8 @@ fn adapt_operations(value: &mut Value) {
     }
 }
 
-/// An optional parameter can be absent, but not null. Generated clients fail to convert a nullable header to text.
+/// Removes null from the values that a parameter allows. utoipa marks an optional parameter as nullable, although it
+/// can only be absent, and generated clients then fail to convert a header parameter to text.
 fn remove_null(schema: &mut Value) {
     if let Some(only_type) = other_than_null(&schema["type"]) {
         schema["type"] = only_type;
@@ -62,7 +63,7 @@ fn other_than_null(choices: &Value) -> Option<Value> {
 }
 
 /// Moves each object variant of the enum `name` to a schema of its own, such as `BatchOperationPut`.
-fn name_variants(schemas: &mut Schemas, name: &str) {
+fn extract_variants(schemas: &mut Schemas, name: &str) {
     let Some(mut variants) = schemas[name]["oneOf"].as_array().cloned() else { return };
     for variant in &mut variants {
         if let Some(tag) = variant_tag(variant) {
@@ -76,14 +77,14 @@ fn name_variants(schemas: &mut Schemas, name: &str) {
 
 /// Turns a struct with a flattened enum into an enum whose variants each have the struct's fields.
 fn distribute_common_fields(schemas: &mut Schemas, name: &str) {
-    let Some([flattened, fields]) = schemas[name]["allOf"].as_array().map(Vec::as_slice) else { return };
-    let Some(variants) = resolve(schemas, flattened)["oneOf"].as_array() else { return };
+    let Some([flattened_enum, common_fields]) = schemas[name]["allOf"].as_array().map(Vec::as_slice) else { return };
+    let Some(variants) = resolve(schemas, flattened_enum)["oneOf"].as_array() else { return };
 
     let mut extended_variants = Vec::new();
     for variant in variants {
         let Some(tag) = variant_tag(resolve(schemas, variant)) else { return };
         let variant_name = format!("{name}{}", pascal_case(tag));
-        extended_variants.push((variant_name, json!({ "allOf": [variant, fields] })));
+        extended_variants.push((variant_name, json!({ "allOf": [variant, common_fields] })));
     }
 
     let mut references = Vec::new();

@@ -67,14 +67,13 @@ pub struct RelayState {
 
 #[derive(Default)]
 struct RelayConnectionTable {
-    waiting: HashMap<UserId, WaitingRelayConnection>,
-    /// Number of active relays per recipient.
-    active: HashMap<UserId, usize>,
+    waiting_owners: HashMap<UserId, WaitingRelayConnection>,
+    relays_per_recipient: HashMap<UserId, usize>,
 }
 
 /// An owner connection that is waiting for a recipient. One of the channels closes when the owner disconnects.
 struct WaitingRelayConnection {
-    since: MonotonicTime,
+    connected_at: MonotonicTime,
     from_owner: mpsc::Receiver<Bytes>,
     to_owner: mpsc::Sender<Bytes>,
 }
@@ -92,10 +91,10 @@ impl RelayState {
 
     /// Registers a waiting owner connection, replacing any earlier one of the same user.
     fn register_owner(&self, user: UserId, connection: WaitingRelayConnection) -> Result<(), ApiError> {
-        let waiting = &mut self.lock_table().waiting;
+        let waiting = &mut self.lock_table().waiting_owners;
         // A waiting owner reconnects after `RELAY_WAIT_TIMEOUT_MS`, so a connection of twice that age is abandoned.
         let max_age = 2 * Duration::from_millis(RELAY_WAIT_TIMEOUT_MS);
-        waiting.retain(|_, connection| connection.is_open() && now().since(connection.since) < max_age);
+        waiting.retain(|_, other| other.is_open() && now().since(other.connected_at) < max_age);
         if waiting.len() >= MAX_WAITING_OWNERS && !waiting.contains_key(&user) {
             return Err(overloaded_error());
         }
@@ -110,7 +109,7 @@ impl RelayState {
             loop {
                 // Subscribe before checking the table, so that an owner who connects in between is not missed.
                 let owner_connected = self.owner_connected.notified();
-                let connection = self.lock_table().waiting.remove(&user);
+                let connection = self.lock_table().waiting_owners.remove(&user);
                 match connection.filter(WaitingRelayConnection::is_open) {
                     Some(connection) => return connection,
                     None => owner_connected.await,
@@ -122,12 +121,12 @@ impl RelayState {
 
     /// Reserves a relay slot for a recipient, or fails if a limit is reached.
     fn reserve_slot(self: &Arc<Self>, user: UserId) -> Result<RelaySlot, ApiError> {
-        let active = &mut self.lock_table().active;
-        let count = active.get(&user).copied().unwrap_or_default();
-        if count >= MAX_RELAYS_PER_RECIPIENT || active.values().sum::<usize>() >= MAX_RELAYS {
+        let counts = &mut self.lock_table().relays_per_recipient;
+        let count = counts.get(&user).copied().unwrap_or_default();
+        if count >= MAX_RELAYS_PER_RECIPIENT || counts.values().sum::<usize>() >= MAX_RELAYS {
             return Err(overloaded_error());
         }
-        active.insert(user, count + 1);
+        counts.insert(user, count + 1);
         Ok(RelaySlot { relays: self.clone(), user })
     }
 }
@@ -145,11 +144,11 @@ struct RelaySlot {
 
 impl Drop for RelaySlot {
     fn drop(&mut self) {
-        let active = &mut self.relays.lock_table().active;
-        match active.get_mut(&self.user) {
+        let counts = &mut self.relays.lock_table().relays_per_recipient;
+        match counts.get_mut(&self.user) {
             Some(count) if *count > 1 => *count -= 1,
             _ => {
-                active.remove(&self.user);
+                counts.remove(&self.user);
             }
         }
     }
@@ -204,7 +203,7 @@ async fn open_relay(
         let detail = format!("this route requires the headers `connection: upgrade` and `upgrade: {UPGRADE_PROTOCOL}`");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let signer = signature_auth::authenticate_read(node, request).await?;
+    let signer = signature_auth::authenticate_without_body(node, request).await?;
     let mut response = HttpResponse::SwitchingProtocols();
     response.upgrade(UPGRADE_PROTOCOL).insert_header((job::route::NODE, node.shared.node().to_string()));
     if let Some(key) = request.headers().get(SEC_WEBSOCKET_KEY) {
@@ -236,7 +235,8 @@ async fn open_relay(
 
 /// Looks up an active offer in the recipient's inbox.
 async fn find_offer(node: &Node, recipient: AuthenticatedUser, number: u64) -> Result<InboxItem, ApiError> {
-    // List a page of one item. If the offer does not exist, the page may hold a later item instead.
+    // The inbox is listed in pages, so request a page of one item that starts at `number`. If the offer does not exist,
+    // the page may hold a later item instead.
     let after_number = number.saturating_sub(1);
     let page_size = 1;
     let page = node.rights.list_inbox(recipient, after_number, page_size).await?;
@@ -257,7 +257,7 @@ fn connect_owner(
 ) -> Result<impl Stream<Item = Result<Bytes, Infallible>> + use<>, ApiError> {
     let (to_recipient, from_owner) = mpsc::channel(CHANNEL_CAPACITY);
     let (to_owner, from_recipient) = mpsc::channel(CHANNEL_CAPACITY);
-    relays.register_owner(owner, WaitingRelayConnection { since: now(), from_owner, to_owner })?;
+    relays.register_owner(owner, WaitingRelayConnection { connected_at: now(), from_owner, to_owner })?;
     rt::spawn(forward(payload, to_recipient));
     Ok(stream::unfold(from_recipient, |mut receiver| async {
         let chunk = receiver.recv().await?;
@@ -323,6 +323,7 @@ struct ThrottledTransfer {
 
 impl ThrottledTransfer {
     async fn next_chunk(&mut self) -> Option<Bytes> {
+        // If the transfer is ahead of the rate limit, sleep for the difference.
         let time_at_max_rate = Duration::from_micros(self.sent_bytes * 1_000_000 / MAX_BYTES_PER_SECOND);
         let delay = time_at_max_rate.saturating_sub(now().since(self.started_at));
         if delay > TIMER_RESOLUTION {
@@ -331,7 +332,8 @@ impl ThrottledTransfer {
 
         let Ok(Some(chunk)) = timeout(IDLE_TIMEOUT, self.from_owner.recv()).await else { return None };
         self.sent_bytes += chunk.len() as u64;
-        if self.node.shared.failures() != self.failures_at_start {
+        let has_node_failed = self.node.shared.failures() != self.failures_at_start;
+        if has_node_failed {
             return None;
         }
         Some(chunk)

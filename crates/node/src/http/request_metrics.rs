@@ -16,9 +16,9 @@ const LATENCY_BUCKETS: [f64; 11] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0
 pub enum RequestMetricLabel {
     Read,
     Write,
-    /// A view, or another change to an image's rights.
+    /// A request to view an image or to change its permissions.
     Rights,
-    /// A seal or label job.
+    /// A job that encrypts (seals) or labels an image.
     Image,
 }
 
@@ -75,11 +75,11 @@ impl RequestMetrics {
         };
         metrics.latency.observe(elapsed.as_secs_f64());
         if status.is_server_error() {
-            metrics.failed.inc();
+            metrics.server_errors.inc();
         } else if status.is_client_error() {
-            metrics.refused.inc();
+            metrics.client_errors.inc();
         } else {
-            metrics.done.inc();
+            metrics.successes.inc();
         }
     }
 
@@ -90,18 +90,18 @@ impl RequestMetrics {
 
 /// The metrics of one kind of request. Holding these handles avoids a label lookup per request.
 struct KindMetrics {
-    done: IntCounter,
-    refused: IntCounter,
-    failed: IntCounter,
+    successes: IntCounter,
+    client_errors: IntCounter,
+    server_errors: IntCounter,
     latency: Histogram,
 }
 
 impl KindMetrics {
     fn new(kind: &str, latency: &HistogramVec, results: &IntCounterVec) -> KindMetrics {
         KindMetrics {
-            done: results.with_label_values(&[kind, "done"]),
-            refused: results.with_label_values(&[kind, "refused"]),
-            failed: results.with_label_values(&[kind, "failed"]),
+            successes: results.with_label_values(&[kind, "done"]),
+            client_errors: results.with_label_values(&[kind, "refused"]),
+            server_errors: results.with_label_values(&[kind, "failed"]),
             latency: latency.with_label_values(&[kind]),
         }
     }

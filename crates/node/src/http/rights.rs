@@ -1,5 +1,5 @@
-//! Endpoints for the permissions ("rights") of encrypted ("sealed") images: views, grants and leases. Clients send only
-//! an image's header, never the image.
+//! Endpoints for the permissions ("rights") of encrypted ("sealed") images: views, grants and leases. A *lease*
+//! reserves views for offline use. Clients send only an image's header, never the image.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
@@ -60,8 +60,10 @@ pub async fn rights_by_id(
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let (signer, action) = signature_auth::parse_signed_command(&node, &request, &body).await?;
-    let image = request.match_info().query("image").parse::<ImageId>();
-    let image = image.map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("invalid image ID: {error}")))?;
+    let path_parameter = request.match_info().query("image");
+    let image = path_parameter
+        .parse::<ImageId>()
+        .map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("invalid image ID: {error}")))?;
     json(&node.rights.apply_owner_action(signer, image, action).await?, &request)
 }
 
@@ -95,7 +97,7 @@ pub async fn images(
     request: HttpRequest,
     query: web::Query<ListImagesUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
-    let signer = signature_auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     json(&node.rights.images(signer, query.after).await?, &request)
 }
 

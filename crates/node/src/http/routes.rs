@@ -24,7 +24,7 @@ pub struct ApiRoute {
     pub path: String,
     pub method: HttpMethod,
     pub auth: RequiredAuth,
-    verifier: SignatureCheckStage,
+    signature_stage: SignatureCheckStage,
     route: Route,
 }
 
@@ -107,7 +107,7 @@ where
         path: D::path(),
         method,
         auth: RequiredAuth::TokenIfRemote,
-        verifier: SignatureCheckStage::Middleware,
+        signature_stage: SignatureCheckStage::Middleware,
         route: Route::new().to(handler),
     }
 }
@@ -140,8 +140,8 @@ fn signed(route: ApiRoute) -> ApiRoute {
 impl ApiRoute {
     /// Moves signature checks out of the middleware. With `Handler`, the handler checks everything, because the signer
     /// is not registered yet. With `Ledger`, the timestamp is checked only when the request's log entry is applied.
-    fn verified_by(self, verifier: SignatureCheckStage) -> ApiRoute {
-        ApiRoute { verifier, ..self }
+    fn verified_by(self, signature_stage: SignatureCheckStage) -> ApiRoute {
+        ApiRoute { signature_stage, ..self }
     }
 
     /// Returns the methods of this route. GET implies HEAD, for which actix-web omits the body.
@@ -157,7 +157,7 @@ impl ApiRoute {
         let is_kv_write = self.path.starts_with(KV) && !to_actix_method(&self.method).is_safe();
         let route = self.route.guard(move |context: &GuardContext<'_>| methods.contains(&context.head().method));
         let route = if is_kv_write { route.wrap(from_fn(middleware::shed_writes)) } else { route };
-        access.protect(route, self.auth, self.verifier)
+        access.protect(route, self.auth, self.signature_stage)
     }
 }
 
@@ -188,13 +188,13 @@ fn group_by_path(routes: Vec<ApiRoute>) -> Vec<Vec<ApiRoute>> {
 /// Combines one or more routes with the same path into a resource.
 fn path_resource(routes: Vec<ApiRoute>, access: &HttpAccessPolicy) -> Resource {
     let first = &routes[0];
-    // The fallback rejects unsupported methods, and requires the same credentials as the path's first route. A
-    // rejection is not an admin action, though, so the fallback never requires the token on loopback.
+    // The fallback rejects unsupported methods, and requires the same credentials as the path's first route. The
+    // exception is an admin-only route: a rejection changes nothing, so on loopback it needs no admin token.
     let fallback_auth = if first.auth == RequiredAuth::Token { RequiredAuth::TokenIfRemote } else { first.auth };
     let allowed = Allow(routes.iter().flat_map(ApiRoute::methods).collect());
     let fallback = access.protect(method_not_allowed(allowed), fallback_auth, SignatureCheckStage::Middleware);
 
-    // Keys may contain slashes.
+    // Keys of the key-value store may contain slashes, so `{key}` must match across path segments.
     let pattern = first.path.replace("{key}", "{key:.*}");
     let mut resource = web::resource(pattern).default_service(fallback);
     for route in routes {

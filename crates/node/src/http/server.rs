@@ -2,8 +2,11 @@
 //!
 //! actix-web has timeouts for request headers and idle connections, but waits indefinitely for the rest of an unread
 //! chunked body. Each connection therefore has a maximum age, after which its next response carries
-//! `Connection: close`. At twice that age, it is closed unconditionally. A long pause of the process expires all of
-//! its connections (`pause.rs`).
+//! `Connection: close`. At twice that age, it is closed unconditionally.
+//!
+//! A long *pause* of the process, such as Ctrl-Z, also expires all open connections, because the requests that waited
+//! in them may be out of date. Each connection and request is tagged with an [`Arrival`], from which `pause.rs` later
+//! determines whether it may have waited through a pause.
 
 use std::any::Any;
 use std::io;
@@ -44,10 +47,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which a shutdown checks for open connections.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// References to the connection tracker that belong to no connection: one in [`RunningHttpServer`] and one in the
-/// `on_connect` callback.
-const BASE_REF_COUNT: usize = 2;
 
 /// Interval at which [`peer_closed`] checks the connection.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -120,7 +119,6 @@ impl RunningHttpServer {
             .disable_signals()
             .shutdown_timeout(SHUTDOWN_TIMEOUT.as_secs())
             .on_connect(move |connection, data| {
-                // The arrival later shows whether the connection was open during a pause.
                 let arrival = pause::observe().connection_arrival();
                 data.insert(arrival);
                 if let Some(state) = ConnectionState::start(connection, max_age, connection_tracker.clone()) {
@@ -150,10 +148,17 @@ impl RunningHttpServer {
         // connections only once per second. The loop below checks more often.
         let _stop_future = self.handle.stop(graceful);
         let deadline = now() + SHUTDOWN_TIMEOUT;
-        while Arc::strong_count(&self.tracker) > BASE_REF_COUNT && now() < deadline {
+        while has_open_connections(&self.tracker) && now() < deadline {
             sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
+}
+
+/// Whether any connection still holds a clone of `tracker`.
+fn has_open_connections(tracker: &Arc<()>) -> bool {
+    /// One reference is in [`RunningHttpServer`], and one in the `on_connect` callback.
+    const SERVER_REFERENCES: usize = 2;
+    Arc::strong_count(tracker) > SERVER_REFERENCES
 }
 
 /// The data attached to each connection. It enforces the maximum age, and counts the connection as open.
@@ -163,7 +168,8 @@ struct ConnectionState {
     socket: Arc<std::net::TcpStream>,
     /// Closes the socket at twice the maximum age.
     close_task: JoinHandle<()>,
-    /// Held while a graceful shutdown must wait for this connection.
+    /// A clone of the server's tracker, which makes a shutdown wait for this connection. `None` once the connection is
+    /// exempt from that wait.
     tracker: Mutex<Option<Arc<()>>>,
 }
 
@@ -220,8 +226,7 @@ pub fn exempt_from_deadline(request: &HttpRequest) {
     }
 }
 
-/// Returns the [`Arrival`] of a request whose headers were just read. The arrival later shows whether the request may
-/// have waited through a pause of the process.
+/// Returns the [`Arrival`] of a request whose headers were just read.
 pub fn request_arrival(request: &HttpRequest) -> Arrival {
     let detector = pause::observe();
     match request.conn_data::<Arrival>() {

@@ -25,7 +25,7 @@ use crate::services::Node;
     security(("signature" = [])),
     responses((status = 200, description = "The share links, oldest first", body = ShareLinkListResponse), SignedReadErrors))]
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
-    let signer = signature_auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let links = node.rights.links(signer).await?;
     let image_list_hashes = node.rights.link_lists(signer.user);
     let is_editable = node.rights.are_links_editable();
@@ -48,8 +48,9 @@ pub async fn make(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, link_request) =
         signature_auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
-    let created = node.rights.create_link(signer, link_request).await?;
-    json(&node.link_place.to_create_response(created.number.unwrap_or_default()), &request)
+    let committed = node.rights.create_link(signer, link_request).await?;
+    let link_number = committed.number.unwrap_or_default();
+    json(&node.link_place.to_create_response(link_number), &request)
 }
 
 /// Create or edit a share link
@@ -65,13 +66,14 @@ pub async fn put(
     request: HttpRequest,
     body: body_limits::LargeRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    // These are the steps of `parse_signed_command`, which accepts only small bodies.
-    let claim = signature_auth::require_claim(&request)?;
-    signature_auth::check_body(&claim, &body.0)?;
-    let signer = signature_auth::authenticate(&node, &request, claim).await?;
+    // `parse_signed_command` accepts only small bodies, so its steps are repeated here for a large one.
+    let signature = signature_auth::require_signature(&request)?;
+    signature_auth::check_body(&signature, &body.0)?;
+    let signer = signature_auth::authenticate(&node, &request, signature).await?;
     let link_request = signature_auth::parse_json(&body.0)?;
     let committed = node.rights.put_link(signer, link_request).await?;
-    json(&node.link_place.to_create_response(committed.number.unwrap_or_default()), &request)
+    let link_number = committed.number.unwrap_or_default();
+    json(&node.link_place.to_create_response(link_number), &request)
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -95,6 +97,6 @@ pub async fn close(
     query: web::Query<ShareLinkUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     // This write has no body, so it is authenticated like a read.
-    let signer = signature_auth::authenticate_read(&node, &request).await?;
+    let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     json(&node.rights.close_link(signer, query.number).await?, &request)
 }

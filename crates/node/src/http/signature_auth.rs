@@ -1,7 +1,5 @@
 //! Request authentication: verifies the user signature in the headers and checks the body against the signed hash.
 //!
-//! A *claim* is a signature that has been parsed from the headers, but not yet verified.
-//!
 //! A *command* becomes a log entry, which the ledger (the replicated state) applies. A *query* only reads.
 
 use actix_web::http::header::{AUTHORIZATION, AsHeaderName};
@@ -31,7 +29,7 @@ pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<Reque
 ///
 /// # Errors
 /// Fails if the signature is malformed or the request has no ID.
-pub fn parse_claim(request: &HttpRequest) -> Result<Option<UnverifiedSignature>, ApiError> {
+pub fn parse_signature(request: &HttpRequest) -> Result<Option<UnverifiedSignature>, ApiError> {
     let signature_error = |detail: String| ApiError::new(ProblemCode::SignatureRefused, detail);
     let Some(header) = header_text(request, AUTHORIZATION) else { return Ok(None) };
     let Some((scheme, parameters)) = header.split_once(' ') else { return Ok(None) };
@@ -52,9 +50,9 @@ fn header_text(request: &HttpRequest, name: impl AsHeaderName) -> Option<&str> {
     request.headers().get(name)?.to_str().ok()
 }
 
-/// Like [`parse_claim`], but rejects unsigned requests.
-pub fn require_claim(request: &HttpRequest) -> Result<UnverifiedSignature, ApiError> {
-    parse_claim(request)?.ok_or_else(|| {
+/// Like [`parse_signature`], but rejects unsigned requests.
+pub fn require_signature(request: &HttpRequest) -> Result<UnverifiedSignature, ApiError> {
+    parse_signature(request)?.ok_or_else(|| {
         let detail = format!(
             "{} {} requires a user's signature; hint: run `client register NAME` to create the keys that `client` \
              signs with",
@@ -66,13 +64,14 @@ pub fn require_claim(request: &HttpRequest) -> Result<UnverifiedSignature, ApiEr
 }
 
 /// Checks that the body matches the signed hash.
-pub fn check_body(claim: &UnverifiedSignature, body: &[u8]) -> Result<(), ApiError> {
-    check_hash(claim, BodyHash::from_body(body))
+pub fn check_body(signature: &UnverifiedSignature, body: &[u8]) -> Result<(), ApiError> {
+    check_hash(signature, BodyHash::from_body(body))
 }
 
 /// Like [`check_body`], for a body that was hashed while streaming.
-pub fn check_hash(claim: &UnverifiedSignature, body: BodyHash) -> Result<(), ApiError> {
-    if claim.authorization.body == body {
+pub fn check_hash(signature: &UnverifiedSignature, body_hash: BodyHash) -> Result<(), ApiError> {
+    let signed_hash = &signature.authorization.body;
+    if *signed_hash == body_hash {
         return Ok(());
     }
     Err(ApiError::new(ProblemCode::SignatureRefused, "the request body does not match the signed hash"))
@@ -84,7 +83,7 @@ pub async fn parse_signed_command<T: DeserializeOwned>(
     request: &HttpRequest,
     body: &body_limits::SmallRawBody,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
-    verify_and_parse(node, request, body, require_claim(request)?).await
+    verify_and_parse(node, request, body, require_signature(request)?).await
 }
 
 /// Like [`parse_signed_command`], for a query. A query creates no log entry, so this node checks the timestamp itself.
@@ -93,28 +92,31 @@ pub async fn parse_signed_query<T: DeserializeOwned>(
     request: &HttpRequest,
     body: &body_limits::SmallRawBody,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
-    let claim = require_claim(request)?;
-    check_timestamp(node, &claim)?;
-    verify_and_parse(node, request, body, claim).await
+    let signature = require_signature(request)?;
+    check_timestamp(node, &signature)?;
+    verify_and_parse(node, request, body, signature).await
 }
 
 /// Authenticates a query without a body, including its timestamp.
-pub async fn authenticate_read(node: &web::Data<Node>, request: &HttpRequest) -> Result<AuthenticatedUser, ApiError> {
-    let claim = require_claim(request)?;
-    check_body(&claim, &[])?;
-    check_timestamp(node, &claim)?;
-    authenticate(node, request, claim).await
+pub async fn authenticate_without_body(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+) -> Result<AuthenticatedUser, ApiError> {
+    let signature = require_signature(request)?;
+    check_body(&signature, &[])?;
+    check_timestamp(node, &signature)?;
+    authenticate(node, request, signature).await
 }
 
 async fn verify_and_parse<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
     body: &body_limits::SmallRawBody,
-    claim: UnverifiedSignature,
+    signature: UnverifiedSignature,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
-    check_body(&claim, &body.0)?;
+    check_body(&signature, &body.0)?;
     // Check the signature before parsing the body.
-    let signer = authenticate(node, request, claim).await?;
+    let signer = authenticate(node, request, signature).await?;
     Ok((signer, parse_json(&body.0)?))
 }
 
@@ -122,20 +124,20 @@ async fn verify_and_parse<T: DeserializeOwned>(
 pub async fn authenticate(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    claim: UnverifiedSignature,
+    signature: UnverifiedSignature,
 ) -> Result<AuthenticatedUser, ApiError> {
     // If the listener requires authentication on every route, the middleware has already verified the signature.
-    let cached = request.extensions().get::<AuthenticatedUser>().copied();
-    match cached {
+    let verified_signer = request.extensions().get::<AuthenticatedUser>().copied();
+    match verified_signer {
         Some(signer) => Ok(signer),
-        None => Ok(node.rights.authenticate(claim).await?),
+        None => Ok(node.rights.authenticate(signature).await?),
     }
 }
 
 /// Rejects a signature whose timestamp is too far from the current time. The ledger does this for requests
 /// that create a log entry, so only other requests need this check.
-pub fn check_timestamp(node: &web::Data<Node>, claim: &UnverifiedSignature) -> Result<(), ApiError> {
-    let signed_at = claim.authorization.at.0;
+pub fn check_timestamp(node: &web::Data<Node>, signature: &UnverifiedSignature) -> Result<(), ApiError> {
+    let signed_at = signature.authorization.at.0;
     let cluster_time = node.rights.date().0;
     if signed_at.abs_diff(cluster_time) <= MAX_SIGNATURE_SKEW_MS {
         return Ok(());
@@ -151,8 +153,8 @@ pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
 }
 
 /// Decodes a base64 image header and pairs it with the request's signer.
-pub fn decode_signed_header(signer: AuthenticatedUser, header: &str) -> Result<SignedImageHeader, ApiError> {
-    let header = BASE64_STANDARD.decode(header).map_err(|error| {
+pub fn decode_signed_header(signer: AuthenticatedUser, header_base64: &str) -> Result<SignedImageHeader, ApiError> {
+    let header = BASE64_STANDARD.decode(header_base64).map_err(|error| {
         ApiError::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
     })?;
     Ok(SignedImageHeader { signer, header })

@@ -74,21 +74,22 @@ mod tests {
         let ca = CertificateAuthority::generate(validity).unwrap();
         let address = IpAddr::from([127, 0, 0, 1]);
         let issued = ca.issue(NodeId(1), &[], validity).unwrap();
-        let pem = (ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem);
-        let credentials = NodeTlsCredentials::new(NodeId(1), pem.0, pem.1, pem.2, validity.from_s + 1).unwrap();
+        let now_s = validity.from_s + 1;
+        let credentials =
+            NodeTlsCredentials::new(NodeId(1), ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem, now_s)
+                .unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(credentials.authority.clone()).unwrap();
-        let mut client = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        let mut client_config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        client.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let mut client = ClientConnection::new(Arc::new(client), ServerName::from(address)).unwrap();
-        let mut server = ServerConnection::new(Arc::new(
-            server_config(Arc::new(ServerCertificate::new(&credentials).unwrap())).unwrap(),
-        ))
-        .unwrap();
+        client_config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let mut client = ClientConnection::new(Arc::new(client_config), ServerName::from(address)).unwrap();
+        let certificate = Arc::new(ServerCertificate::new(&credentials).unwrap());
+        let mut server = ServerConnection::new(Arc::new(server_config(certificate).unwrap())).unwrap();
+
         while client.is_handshaking() || server.is_handshaking() {
             let mut client_bytes = Vec::new();
             client.write_tls(&mut client_bytes).unwrap();

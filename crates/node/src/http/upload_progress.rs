@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 /// The uploads of one listener. An entry lasts as long as its request, so the connection limit bounds their number.
 pub struct OpenUploads {
     /// The number of received bytes, by upload ID.
-    received: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
+    counters: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
     limits: UploadTimeLimits,
 }
 
@@ -28,34 +28,34 @@ impl OpenUploads {
             upload_ms: upload_time.as_millis() as u64,
             connection_ms: connection_time.as_millis() as u64,
         };
-        OpenUploads { received: Mutex::default(), limits }
+        OpenUploads { counters: Mutex::default(), limits }
     }
 
     /// Returns `None` if `id` is not the ID of an open upload.
     fn received_bytes(&self, id: &str) -> Option<u64> {
         let id: u64 = id.trim().parse().ok()?;
-        let received = self.received.lock();
-        let counter = received.get(&id)?;
+        let counters = self.counters.lock();
+        let counter = counters.get(&id)?;
         Some(counter.load(Ordering::Relaxed))
     }
 }
 
-/// Keeps an upload visible to probes until it is dropped.
+/// Counts the bytes of one upload. Probes can see the upload until the counter is dropped.
 pub struct UploadCounter {
     /// The table in which the upload is registered, and its ID there.
-    entry: Option<(web::Data<OpenUploads>, u64)>,
-    received: Arc<AtomicU64>,
+    registration: Option<(web::Data<OpenUploads>, u64)>,
+    received_bytes: Arc<AtomicU64>,
 }
 
 impl UploadCounter {
     /// Registers the upload of `request`. A request without a valid ID is not reported.
     pub fn new(request: &HttpRequest) -> UploadCounter {
-        let mut counter = UploadCounter { entry: None, received: Arc::default() };
+        let mut counter = UploadCounter { registration: None, received_bytes: Arc::default() };
         if let Some(id) = upload_id(request)
             && let Some(uploads) = request.app_data::<web::Data<OpenUploads>>()
         {
-            uploads.received.lock().insert(id, Arc::clone(&counter.received));
-            counter.entry = Some((uploads.clone(), id));
+            uploads.counters.lock().insert(id, Arc::clone(&counter.received_bytes));
+            counter.registration = Some((uploads.clone(), id));
         }
         counter
     }
@@ -63,15 +63,15 @@ impl UploadCounter {
     /// Wraps `body`, so that each chunk is counted as it is read.
     pub fn count(&self, body: web::Payload) -> impl UploadBody {
         body.inspect_ok(|chunk| {
-            self.received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            self.received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         })
     }
 }
 
 impl Drop for UploadCounter {
     fn drop(&mut self) {
-        if let Some((uploads, id)) = &self.entry {
-            uploads.received.lock().remove(id);
+        if let Some((uploads, id)) = &self.registration {
+            uploads.counters.lock().remove(id);
         }
     }
 }
@@ -88,7 +88,7 @@ pub fn report(probe: &HttpRequest) -> Option<String> {
     let ids = id_list.split(',').take(MAX_QUERIED_UPLOADS);
     let received: Vec<Option<u64>> = ids.map(|id| uploads.received_bytes(id)).collect();
 
-    // Probes need no credentials, so only a client with an open upload learns the limits.
+    // Anyone can send a probe without credentials, so reveal the time limits only to a client with an open upload.
     let has_open_upload = received.iter().any(Option::is_some);
     let limits = if has_open_upload { Some(uploads.limits) } else { None };
     serde_json::to_string(&UploadReport { received, limits }).ok()

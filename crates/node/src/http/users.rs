@@ -48,8 +48,8 @@ pub async fn identity(
     request: HttpRequest,
 ) -> Result<HttpResponse, ApiError> {
     let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.rules.url(&address));
-    let nodes = urls.map(|url| lan_addresses::url_for_client(&request, url)).collect();
-    Ok(HttpResponse::Ok().json(node.rights.identity(requires_invitation(&access), nodes)?))
+    let node_urls = urls.map(|url| lan_addresses::url_for_client(&request, url)).collect();
+    Ok(HttpResponse::Ok().json(node.rights.identity(requires_invitation(&access), node_urls)?))
 }
 
 /// List users in ID order
@@ -82,12 +82,12 @@ pub async fn register(
     request: HttpRequest,
     body: body_limits::SmallRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    // The signer is not registered yet, so the service verifies the signature (`claim`) with the keys in the body.
-    let claim = signature_auth::require_claim(&request)?;
-    signature_auth::check_body(&claim, &body.0)?;
+    // The signer is not registered yet, so the service verifies the signature with the keys in the body.
+    let signature = signature_auth::require_signature(&request)?;
+    signature_auth::check_body(&signature, &body.0)?;
     let registration: RegisterUserRequest = signature_auth::parse_json(&body.0)?;
     check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
-    json(&node.rights.register(claim, registration, requires_invitation(&access)).await?, &request)
+    json(&node.rights.register(signature, registration, requires_invitation(&access)).await?, &request)
 }
 
 /// Whether registration requires an invitation. That is so on the listeners that require credentials for every call:
@@ -129,17 +129,17 @@ pub async fn invite(
 ) -> Result<HttpResponse, ApiError> {
     let InvitationRequest { for_ms: lifetime_ms, name } = invitation_request.0;
     if lifetime_ms == 0 || lifetime_ms > MAX_INVITATION_TTL_MS {
-        let max_ttl = format_duration(Duration::from_millis(MAX_INVITATION_TTL_MS));
+        let max_lifetime = format_duration(Duration::from_millis(MAX_INVITATION_TTL_MS));
         let requested = format_duration(Duration::from_millis(lifetime_ms));
-        let detail = format!("the invitation lifetime must be between 1ms and {max_ttl}, found {requested}");
+        let detail = format!("the invitation lifetime must be between 1ms and {max_lifetime}, found {requested}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
 
     let id = request_id(&node, &request)?;
-    let nodes = lan_addresses::external_addresses(&node, &access);
+    let node_addresses = lan_addresses::external_addresses(&node, &access);
     if let Some(name) = &name {
         check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
-        if nodes.is_empty() {
+        if node_addresses.is_empty() {
             let detail = "the nodes have no address that other machines can reach (local users need no invitation); hint: \
                  start the nodes with `cloud-node up --home` and retry; if they are behind a proxy, run `client \
                  invite` without a name";
@@ -147,11 +147,13 @@ pub async fn invite(
         }
     }
 
-    let (secret, until) = node.rights.invite(id, lifetime_ms, name.as_deref()).await?;
-    let authority = access.authority;
+    let (secret, expires_at) = node.rights.invite(id, lifetime_ms, name.as_deref()).await?;
+    let ca_fingerprint = access.authority;
     // Only a named invitation has a code for `client join`. The API calls that code `line`.
-    let code = name.map(|name| InvitationCode { name, secret, until, authority, nodes }.to_string());
-    json(&InvitationResponse { invitation: encode_secret(&secret), until, line: code }, &request)
+    let code = name.map(|name| {
+        InvitationCode { name, secret, until: expires_at, authority: ca_fingerprint, nodes: node_addresses }.to_string()
+    });
+    json(&InvitationResponse { invitation: encode_secret(&secret), until: expires_at, line: code }, &request)
 }
 
 /// Remove a user

@@ -1,8 +1,9 @@
 //! The image job queue: admits jobs (`job_admission.rs` in the core crate), passes them to the workers in a fair order
 //! (`job_scheduler.rs`) and caches responses for retried requests. It also measures the node's load.
 //!
-//! A job is admitted, uploads its image, waits for its *turn* and runs on a worker. Until its turn comes, the job can
-//! still be rejected, e.g. *evicted* to make room for another client. `queue_state.rs` makes these decisions.
+//! A job is admitted, uploads its image, waits for its *turn* and runs on a worker. A [`Turn`] is the decision of
+//! `queue_state.rs` on an admitted job: either a worker is free for it, or it is rejected after all, e.g. *evicted* to
+//! make room for another client.
 //!
 //! The state is behind a mutex, because an actor would cost each upload two thread switches for a few map operations.
 //! A job enters the workers' mailbox only when its turn has come, because a mailbox is unbounded and cannot be reordered.
@@ -59,7 +60,7 @@ impl JobQueue {
         JobQueue {
             shared: Arc::new(Mutex::new(SharedQueue {
                 state: JobQueueState::new(settings, time::now()),
-                waiting: BTreeMap::new(),
+                turn_senders: BTreeMap::new(),
             })),
             job_ended: Arc::new(Notify::new()),
             decode_memory: Arc::new(Semaphore::new((decode_budget_bytes / BYTES_PER_MEMORY_UNIT) as usize)),
@@ -116,15 +117,7 @@ impl JobQueue {
             let job_ended = self.job_ended.notified();
             let admitted_at = time::now();
             let (turn_sender, turn_receiver) = oneshot::channel();
-            let outcome = {
-                let mut shared = self.shared.lock();
-                let outcome = shared
-                    .update_and_notify(|state| state.admit(admitted_at, request.id, request.memory_and_work(), terms));
-                if let AdmissionOutcome::Admitted(ticket) = outcome {
-                    shared.waiting.insert(ticket, turn_sender);
-                }
-                outcome
-            };
+            let outcome = self.shared.lock().try_admit(admitted_at, &request, terms, turn_sender);
 
             match outcome {
                 AdmissionOutcome::Admitted(ticket) => {
@@ -139,11 +132,11 @@ impl JobQueue {
                     return Ok(Admission::Admitted(Box::new(job)));
                 }
                 AdmissionOutcome::Repeated(cached) => {
-                    let is_same_job = cached.task == request.work && cached.bytes == request.bytes;
+                    let is_same_job = cached.task == request.work && cached.input_bytes == request.bytes;
                     if !is_same_job {
                         return Err(ProblemDetails::reused_id(request.id));
                     }
-                    return Ok(Admission::Repeated { output: cached.output, checksum: cached.checksum });
+                    return Ok(Admission::Repeated { output: cached.output, checksum: cached.input_checksum });
                 }
                 AdmissionOutcome::Rejected(error) => return Err(error),
                 // A job with the same ID has not ended yet. Check again whenever a job ends.
@@ -249,22 +242,37 @@ pub struct QueuedImageJob {
 struct CachedJobResponse {
     output: CompletedJob,
     task: ImageTask,
-    bytes: u64,
-    checksum: u32,
+    input_bytes: u64,
+    input_checksum: u32,
 }
 
 /// The queue's state, and the requests that wait for their turn.
 struct SharedQueue {
     state: JobQueueState<CachedJobResponse>,
-    waiting: BTreeMap<Ticket, oneshot::Sender<Turn>>,
+    turn_senders: BTreeMap<Ticket, oneshot::Sender<Turn>>,
 }
 
 impl SharedQueue {
+    /// Makes one attempt to admit a job. If the job is admitted, its turn will be sent to `turn_sender`.
+    fn try_admit(
+        &mut self,
+        now: MonotonicTime,
+        request: &JobAdmissionRequest,
+        terms: JobTerms,
+        turn_sender: oneshot::Sender<Turn>,
+    ) -> AdmissionOutcome<CachedJobResponse> {
+        let outcome = self.update_and_notify(|state| state.admit(now, request.id, request.memory_and_work(), terms));
+        if let AdmissionOutcome::Admitted(ticket) = outcome {
+            self.turn_senders.insert(ticket, turn_sender);
+        }
+        outcome
+    }
+
     /// Changes the state, and then notifies each request whose job may now start or has been rejected.
     fn update_and_notify<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
         let result = change(&mut self.state);
         for (ticket, turn) in self.state.take_turns() {
-            if let Some(turn_sender) = self.waiting.remove(&ticket) {
+            if let Some(turn_sender) = self.turn_senders.remove(&ticket) {
                 // Sending fails if the request was cancelled. Dropping its `JobPermit` then ends the job.
                 let _ = turn_sender.send(turn);
             }
@@ -291,8 +299,8 @@ impl AdmittedJob {
 
         let image = tokio::select! {
             biased;
-            // A job cannot start before its upload is complete, so a decision at this point is always a rejection.
-            Ok(Err(eviction)) = &mut turn_receiver => return Err(eviction.into()),
+            // A job cannot start before its upload is complete, so a turn that arrives now is always a rejection.
+            Ok(Err(rejection)) = &mut turn_receiver => return Err(rejection.into()),
             image = upload => image?,
         };
         let memory_units = queue.memory_units_needed(&task, &image)?;
@@ -313,11 +321,12 @@ impl AdmittedJob {
         let admitted_at = job_permit.admitted_at;
         let started_at_cell = job_permit.started_at.clone();
         let job = QueuedImageJob { ticket: job_permit, work: task, image, permit: memory_permit };
-        let result = queue.workers.send(job).await.map_err(|_| stopping_error())?;
-        let output = result?;
+        let job_result = queue.workers.send(job).await.map_err(|_| stopping_error())?;
+        let output = job_result?;
 
         let started_at = started_at_cell.get().copied().unwrap_or(queued_at);
-        let finished_at = admitted_at + output.took;
+        let time_since_admission = output.took;
+        let finished_at = admitted_at + time_since_admission;
         let times = JobStageTimes { queue: started_at.since(queued_at), work: finished_at.since(started_at) };
         Ok((output, times))
     }
@@ -341,6 +350,7 @@ pub struct JobPermit {
     queue: JobQueue,
     ticket: Ticket,
     admitted_at: MonotonicTime,
+    /// Set by the worker. It is shared with the request, which reads it after the worker has consumed the permit.
     started_at: Arc<OnceLock<MonotonicTime>>,
     /// The response to cache when the slot is released. `None` unless the job has completed.
     response_to_cache: Option<CachedJobResponse>,
@@ -357,9 +367,9 @@ impl JobPermit {
     /// Completes the job. The permit is dropped on return, which caches the output for retries with the same input.
     pub fn finish(mut self, output_image: Bytes, task: ImageTask, input_image: &[u8]) -> CompletedJob {
         let output = CompletedJob { image: output_image, took: time::now().since(self.admitted_at) };
-        let bytes = input_image.len() as u64;
-        let checksum = crc32fast::hash(input_image);
-        self.response_to_cache = Some(CachedJobResponse { output: output.clone(), task, bytes, checksum });
+        let input_bytes = input_image.len() as u64;
+        let input_checksum = crc32fast::hash(input_image);
+        self.response_to_cache = Some(CachedJobResponse { output: output.clone(), task, input_bytes, input_checksum });
         output
     }
 }
@@ -372,7 +382,7 @@ impl Drop for JobPermit {
         });
 
         let mut shared = self.queue.shared.lock();
-        shared.waiting.remove(&self.ticket);
+        shared.turn_senders.remove(&self.ticket);
         shared.update_and_notify(|state| state.end(time::now(), self.ticket, response_with_size));
         drop(shared);
         self.queue.job_ended.notify_waiters();

@@ -19,7 +19,7 @@ use image_cloud_core::job_admission::{
 use image_cloud_core::job_scheduler::{JobScheduler, JobTerms, SchedulerEffect, Ticket};
 use image_cloud_core::service_time::ServiceTimeEstimator;
 
-const TOO_LATE: &str = "the job would not finish before its deadline";
+const MISSED_DEADLINE_REASON: &str = "the job would not finish before its deadline";
 
 /// The decision on an admitted job: `Ok` if a worker is free for it, or `Err` if it is rejected after all.
 pub type Turn = Result<(), ProblemDetails>;
@@ -63,7 +63,7 @@ pub struct JobQueueState<R> {
     service_time: ServiceTimeEstimator,
     jobs: BTreeMap<Ticket, OpenJob>,
     workers: u32,
-    /// A constant artificial load from the settings.
+    /// A constant artificial load from the settings. The load that `admission` reports includes it.
     simulated_load: NodeLoad,
     /// The workers' time on the jobs that have ended.
     ended_jobs_time: Duration,
@@ -112,7 +112,7 @@ impl<R: Clone> JobQueueState<R> {
         (bytes, work): (u64, JobWork),
         terms: JobTerms,
     ) -> AdmissionOutcome<R> {
-        let is_too_late = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
+        let would_miss_deadline = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
 
         // Take a slot. While the queue is full, make room by evicting jobs of the client that has the most jobs.
         loop {
@@ -124,19 +124,19 @@ impl<R: Clone> JobQueueState<R> {
             };
             let error = busy_error(&format!("limit on {} reached", busy.bound), busy.retry_after);
             // Evict nothing for a job that would miss its deadline anyway.
-            let victim = if is_too_late { None } else { self.job_to_evict(terms.client, bytes) };
+            let victim = if would_miss_deadline { None } else { self.job_to_evict(terms.client, bytes) };
             let Some(victim) = victim else { return AdmissionOutcome::Rejected(error) };
-            // The evicted job gets the busy error in place of the new one.
+            // Reject the victim instead of the new job, and try again.
             self.reject_admitted(now, victim, error);
         }
 
         // The deadline is enforced only now, so that a late retry still gets its cached response above.
-        if is_too_late {
+        if would_miss_deadline {
             // Release the slot that the job has just taken.
             let response = None;
             self.admission.finish(now, id, bytes, JobPhase::Queued, response);
             let retry_after = self.admission.record_rejection();
-            return AdmissionOutcome::Rejected(busy_error(TOO_LATE, retry_after));
+            return AdmissionOutcome::Rejected(busy_error(MISSED_DEADLINE_REASON, retry_after));
         }
 
         let ticket = self.scheduler.add(now, terms, work);
@@ -200,8 +200,7 @@ impl<R: Clone> JobQueueState<R> {
 
     /// Returns the load report for a client process. Its backlog omits that process's own jobs.
     pub fn report_to(&self, now: MonotonicTime, process: u64, is_active: bool) -> NodeReport {
-        let excluded_process = None;
-        let open_jobs = u64::from(self.scheduler.backlog(now, excluded_process).jobs);
+        let open_jobs = self.open_job_count(now);
         NodeReport {
             is_active,
             workers: self.workers,
@@ -210,6 +209,11 @@ impl<R: Clone> JobQueueState<R> {
             extra_load: self.non_job_load(now).total(),
             jobs_ended: self.admission.counters().accepted - open_jobs,
         }
+    }
+
+    fn open_job_count(&self, now: MonotonicTime) -> u64 {
+        let excluded_process = None;
+        u64::from(self.scheduler.backlog(now, excluded_process).jobs)
     }
 
     fn backlog(&self, now: MonotonicTime, excluded_process: Option<u64>) -> WorkReport {
@@ -232,7 +236,7 @@ impl<R: Clone> JobQueueState<R> {
                 SchedulerEffect::Start(ticket) => self.turns.push((ticket, Ok(()))),
                 SchedulerEffect::Reject(ticket) => {
                     let retry_after = self.admission.record_rejection();
-                    self.reject_admitted(now, ticket, busy_error(TOO_LATE, retry_after));
+                    self.reject_admitted(now, ticket, busy_error(MISSED_DEADLINE_REASON, retry_after));
                 }
             }
         }
@@ -244,7 +248,8 @@ impl<R: Clone> JobQueueState<R> {
         let tickets = self.scheduler.evictable_jobs(client);
         let evictable_bytes: u64 = tickets.iter().filter_map(|ticket| self.jobs.get(ticket)).map(|job| job.bytes).sum();
         let first = *tickets.first()?;
-        if evictable_bytes >= self.admission.missing_bytes(bytes) { Some(first) } else { None }
+        let bytes_to_free = self.admission.missing_bytes(bytes);
+        if evictable_bytes >= bytes_to_free { Some(first) } else { None }
     }
 
     /// Rejects a job that has been admitted.
@@ -267,7 +272,8 @@ impl<R: Clone> JobQueueState<R> {
             self.ended_jobs_time += took;
         }
 
-        // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
+        // Two kinds of job are left out of the node's speed estimate. A failed job may end early, so a broken node would
+        // seem the fastest. A job that ran while the process was paused would make a healthy node seem slow.
         let has_succeeded = response.is_some();
         let was_paused = job.started_at.is_some_and(|started_at| self.external_load.was_paused_since(now, started_at));
         let counts_toward_speed = has_succeeded && !was_paused;

@@ -76,15 +76,15 @@ impl ImageWorker {
         let started = time::now();
 
         // `isolate` turns a panic into `None`, so a decoder that panics on a malicious file fails only this request.
-        let result = isolate(|| self.process(&task, &image, &mut shared_buffer_pool()).map(buffers::freeze));
+        let outcome = isolate(|| self.process(&task, &image, &mut shared_buffer_pool()).map(buffers::freeze));
         drop(memory_permit);
-        let Some(result) = result else {
-            return Err(ProblemDetails::new(
-                ProblemCode::BadImage,
-                "cannot decode the file: it is corrupt or malicious",
-            ));
+        let output = match outcome {
+            Some(result) => result?,
+            None => {
+                let detail = "cannot decode the file: it is corrupt or malicious";
+                return Err(ProblemDetails::new(ProblemCode::BadImage, detail));
+            }
         };
-        let output = result?;
 
         let elapsed = time::now().since(started);
         let remaining_delay = self.worker_context.simulated_delay.saturating_sub(elapsed);
@@ -103,13 +103,13 @@ impl ImageWorker {
         Ok(job_permit.finish(output, task, &image))
     }
 
-    fn process(&self, task: &ImageTask, file: &[u8], buffers: &mut BufferPool) -> Result<Vec<u8>, ProblemDetails> {
+    fn process(&self, task: &ImageTask, file: &[u8], pool: &mut BufferPool) -> Result<Vec<u8>, ProblemDetails> {
         panic_if_requested("decoder");
         let worker_context = &self.worker_context;
         let image_error = |error: ImageError| error.problem();
         match task {
             ImageTask::Label { label, form } => {
-                image_cloud_image::label(file, label, &worker_context.limits, *form, buffers).map_err(image_error)
+                image_cloud_image::label(file, label, &worker_context.limits, *form, pool).map_err(image_error)
             }
             ImageTask::Seal { form, name, terms } => {
                 let Some(cluster_id) = worker_context.cluster_id.get() else {
@@ -123,8 +123,7 @@ impl ImageWorker {
                     data_key: DataKey(random_bytes()?),
                 };
                 let options = SealOptions { cover: worker_context.cover.clone(), form: *form, terms: terms.clone() };
-                image_cloud_image::seal(file, name, &keys, &options, &worker_context.limits, buffers)
-                    .map_err(image_error)
+                image_cloud_image::seal(file, name, &keys, &options, &worker_context.limits, pool).map_err(image_error)
             }
         }
     }

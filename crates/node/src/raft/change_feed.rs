@@ -40,14 +40,14 @@ pub struct RevisionCompacted {
 #[derive(Clone)]
 pub(crate) struct ChangeFeed {
     recent: Arc<Mutex<RecentChanges>>,
-    revision: Arc<watch::Sender<u64>>,
+    latest_revision: Arc<watch::Sender<u64>>,
 }
 
 impl ChangeFeed {
     /// Creates an empty feed for a ledger at `revision`.
     pub fn new(revision: u64) -> ChangeFeed {
         let recent = RecentChanges { complete_after: revision, ..RecentChanges::default() };
-        ChangeFeed { recent: Arc::new(Mutex::new(recent)), revision: Arc::new(watch::Sender::new(revision)) }
+        ChangeFeed { recent: Arc::new(Mutex::new(recent)), latest_revision: Arc::new(watch::Sender::new(revision)) }
     }
 
     fn lock_recent(&self) -> MutexGuard<'_, RecentChanges> {
@@ -61,13 +61,13 @@ impl ChangeFeed {
         recent.push(revision, changes);
         recent.evict();
         drop(recent);
-        self.revision.send_replace(revision);
+        self.latest_revision.send_replace(revision);
     }
 
     /// Clears the feed after a snapshot has replaced the ledger, which is now at `revision`.
     pub fn reset(&self, revision: u64) {
         *self.lock_recent() = RecentChanges { complete_after: revision, ..RecentChanges::default() };
-        self.revision.send_replace(revision);
+        self.latest_revision.send_replace(revision);
     }
 
     /// Returns the changes after `revision` whose keys start with `prefix`, and the revision up to which the result is
@@ -99,8 +99,8 @@ impl ChangeFeed {
     }
 
     /// Subscribes to the revision of the latest change.
-    pub fn revision(&self) -> watch::Receiver<u64> {
-        self.revision.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.latest_revision.subscribe()
     }
 }
 
@@ -109,8 +109,7 @@ struct RecentChanges {
     changes: VecDeque<KvChange>,
     /// The log entries that `changes` came from, oldest first.
     entries: VecDeque<RetainedEntry>,
-    /// The sum of the entries' weights.
-    weight: Weight,
+    total_weight: Weight,
     /// The buffer holds all changes after this revision.
     complete_after: u64,
 }
@@ -130,6 +129,18 @@ struct Weight {
 }
 
 impl Weight {
+    fn of_entry(changes: &[KvChange]) -> Weight {
+        let bytes: usize = changes.iter().map(KvChange::size_bytes).sum();
+        Weight {
+            changes: changes.len().min(RETAINED_CHANGES / MIN_RETAINED_ENTRIES),
+            bytes: bytes.min(RETAINED_BYTES / MIN_RETAINED_ENTRIES),
+        }
+    }
+
+    fn without(self, part: Weight) -> Weight {
+        Weight { changes: self.changes - part.changes, bytes: self.bytes - part.bytes }
+    }
+
     fn reaches_limit(self) -> bool {
         self.changes >= RETAINED_CHANGES || self.bytes >= RETAINED_BYTES
     }
@@ -137,13 +148,9 @@ impl Weight {
 
 impl RecentChanges {
     fn push(&mut self, revision: u64, changes: Vec<KvChange>) {
-        let bytes: usize = changes.iter().map(KvChange::size_bytes).sum();
-        let weight = Weight {
-            changes: changes.len().min(RETAINED_CHANGES / MIN_RETAINED_ENTRIES),
-            bytes: bytes.min(RETAINED_BYTES / MIN_RETAINED_ENTRIES),
-        };
-        self.weight.changes += weight.changes;
-        self.weight.bytes += weight.bytes;
+        let weight = Weight::of_entry(&changes);
+        self.total_weight.changes += weight.changes;
+        self.total_weight.bytes += weight.bytes;
         self.entries.push_back(RetainedEntry { revision, change_count: changes.len(), weight });
         self.changes.extend(changes);
     }
@@ -152,14 +159,13 @@ impl RecentChanges {
     /// that a watcher never mistakes a partial revision for a complete one.
     fn evict(&mut self) {
         while let Some(&RetainedEntry { revision, change_count, weight }) = self.entries.front() {
-            let rest =
-                Weight { changes: self.weight.changes - weight.changes, bytes: self.weight.bytes - weight.bytes };
-            if !rest.reaches_limit() {
+            let remaining_weight = self.total_weight.without(weight);
+            if !remaining_weight.reaches_limit() {
                 break;
             }
             self.entries.pop_front();
             self.changes.drain(..change_count);
-            self.weight = rest;
+            self.total_weight = remaining_weight;
             self.complete_after = revision;
         }
 

@@ -1,5 +1,5 @@
 //! Cluster time, derived from the clocks of a majority of the members. The leader timestamps log entries with it, and
-//! every node checks signatures against it.
+//! every node checks signatures against it. [`ProposalClocks`] calls it the *quorum time*.
 
 use std::sync::Arc;
 
@@ -31,27 +31,27 @@ impl ClusterClock {
 
     /// Records that `member`'s wall clock read `reading` at local monotonic time `received_at`.
     pub fn record_reading(&self, member: MemberId, reading: UnixMillis, received_at: MonotonicTime) {
-        self.clocks().observe(member, reading, received_at);
+        self.lock_clocks().observe(member, reading, received_at);
     }
 
-    /// Returns the cluster time, or `None` until a majority has reported its clocks. `last_applied` is the timestamp of
-    /// the last applied entry. See [`MajorityClock::cluster_time`].
-    pub fn now(&self, last_applied: UnixMillis) -> Option<UnixMillis> {
-        let now = time::now();
+    /// Returns the cluster time, or `None` until a majority has reported its clocks. `last_applied_time` is the
+    /// timestamp of the last applied entry. See [`MajorityClock::cluster_time`].
+    pub fn now(&self, last_applied_time: UnixMillis) -> Option<UnixMillis> {
+        let monotonic_now = time::now();
         let membership = self.memberships.borrow();
-        let mut clocks = self.clocks();
+        let mut clocks = self.lock_clocks();
         // This node's own clock also counts toward the majority, so record a current reading of it first.
-        clocks.observe(self.local_member, UnixMillis(time::unix_millis()), now);
-        clocks.cluster_time(now, &membership.voters, last_applied)
+        clocks.observe(self.local_member, UnixMillis(time::unix_millis()), monotonic_now);
+        clocks.cluster_time(monotonic_now, &membership.voters, last_applied_time)
     }
 
     /// Returns the members whose clocks are persistently skewed. Empty while the cluster time is unknown.
-    pub fn skewed_clocks(&self, last_applied: UnixMillis) -> Vec<ClockSkew> {
-        let Some(cluster_time) = self.now(last_applied) else { return Vec::new() };
-        self.clocks().skewed_clocks(time::now(), cluster_time)
+    pub fn skewed_clocks(&self, last_applied_time: UnixMillis) -> Vec<ClockSkew> {
+        let Some(cluster_time) = self.now(last_applied_time) else { return Vec::new() };
+        self.lock_clocks().skewed_clocks(time::now(), cluster_time)
     }
 
-    fn clocks(&self) -> MutexGuard<'_, MajorityClock> {
+    fn lock_clocks(&self) -> MutexGuard<'_, MajorityClock> {
         self.clocks.lock()
     }
 }
@@ -65,8 +65,8 @@ impl ProposalClocks for ClusterClock {
         UnixMillis(time::unix_millis())
     }
 
-    fn quorum_time(&self, last_applied: UnixMillis) -> Option<UnixMillis> {
-        self.now(last_applied)
+    fn quorum_time(&self, last_applied_time: UnixMillis) -> Option<UnixMillis> {
+        self.now(last_applied_time)
     }
 
     fn observe_pauses(&self) -> PauseDetector {

@@ -1,8 +1,11 @@
 //! Log compaction: triggers a snapshot when the log is too large or the last snapshot too old, then purges the entries
 //! that it covers. `core::log_compaction` holds the policy.
 //!
-//! This bounds a node's disk usage to the log size that triggers a snapshot, the entries written while the snapshot is
-//! built, and two snapshots, because the new one is written before the old one is removed.
+//! This bounds a node's disk usage to the sum of:
+//!
+//! - the log size that triggers a snapshot,
+//! - the entries written while the snapshot is built, and
+//! - two snapshots, because the new one is written before the old one is removed.
 
 use std::time::Duration;
 
@@ -39,11 +42,11 @@ impl From<&RaftConfig> for SnapshotThresholds {
 pub(crate) async fn run_compaction(
     group: RaftGroup<Tokio>,
     log_store: WeakLogStore,
-    limits: SnapshotThresholds,
+    thresholds: SnapshotThresholds,
     keep_bytes: u64,
 ) {
     let Some(initial) = measure(&group, &log_store) else { return };
-    let mut scheduler = SnapshotScheduler::new(limits, time::now(), initial.stats);
+    let mut scheduler = SnapshotScheduler::new(thresholds, time::now(), initial.stats);
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     let mut metrics = group.raft().data_metrics();
     loop {
@@ -52,13 +55,14 @@ pub(crate) async fn run_compaction(
         ticker.tick().await;
         // This periodic loop also frees an incoming snapshot that the leader has stopped sending.
         group.expire_partial_snapshot();
-        let Some(log) = measure(&group, &log_store) else { return };
+        let Some(measurement) = measure(&group, &log_store) else { return };
 
-        let is_snapshot_due = scheduler.step(time::now(), log.stats);
+        let is_snapshot_due = scheduler.step(time::now(), measurement.stats);
+        // The two triggers below fail only if Raft has stopped.
         if is_snapshot_due {
             let Ok(()) = group.raft().trigger().snapshot().await else { return };
         }
-        if let Some(index) = last_index_to_purge(&log_store, &log, keep_bytes) {
+        if let Some(index) = last_index_to_purge(&log_store, &measurement, keep_bytes) {
             let Ok(()) = group.raft().trigger().purge_log(index).await else { return };
         }
     }
@@ -85,14 +89,14 @@ fn measure(group: &RaftGroup<Tokio>, log_store: &WeakLogStore) -> Option<LogMeas
 }
 
 /// Returns the index up to which the log should be purged, if any. Only entries in the snapshot can be purged.
-fn last_index_to_purge(log_store: &WeakLogStore, log: &LogMeasurement, keep_bytes: u64) -> Option<u64> {
-    let log_bytes = log.stats.held;
-    let snapshot_entries = log.stats.snapshot;
+fn last_index_to_purge(log_store: &WeakLogStore, measurement: &LogMeasurement, keep_bytes: u64) -> Option<u64> {
+    let log_bytes = measurement.stats.held;
+    let snapshot_entries = measurement.stats.snapshot;
     if snapshot_entries == 0 || log_bytes <= keep_bytes {
         return None;
     }
     let last_snapshot_index = snapshot_entries - 1;
     let index = log_store.last_purgeable_index(keep_bytes, last_snapshot_index)?;
-    let is_already_purged = index < log.purged_entries;
+    let is_already_purged = index < measurement.purged_entries;
     if is_already_purged { None } else { Some(index) }
 }

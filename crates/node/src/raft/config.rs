@@ -13,6 +13,9 @@ use super::error::RaftError;
 use super::log_store::SEGMENT_BYTES;
 use super::network::MAX_APPEND_ENTRIES;
 
+/// Lower bound on openraft's election timeout, which leaves room for a heartbeat interval of one millisecond.
+const SHORTEST_ELECTION_TIMEOUT: Duration = Duration::from_millis(3);
+
 /// Raft configuration for one node.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {
@@ -45,9 +48,9 @@ pub struct RaftConfig {
     /// Maximum ledger size, as measured by `Ledger::footprint_bytes` (default: 512 MiB). The whole ledger is held in
     /// memory and written to every snapshot.
     pub ledger_bytes: u64,
-    /// Size of the deduplication table above which new requests are rejected (default: 256 MiB). Results are retained
-    /// for a minute, so this supports 46,000 writes/s, more than the highest measured throughput. A full table and a
-    /// full ledger still fit in one snapshot.
+    /// Size limit of the deduplication table, which caches the results of writes for retries (default: 256 MiB). Above
+    /// it, new requests are rejected. Results are retained for a minute, so this supports 46,000 writes/s, more than
+    /// the highest measured throughput. A full table and a full ledger still fit in one snapshot.
     pub answers_bytes: u64,
     /// Size of each log segment (default: 8 MiB). Only whole segments are deleted.
     pub segment_bytes: usize,
@@ -94,9 +97,13 @@ pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolic
     let millis = |duration: Duration| duration.as_millis() as u64;
     // openraft requires heartbeat < minimum timeout < maximum timeout, in whole milliseconds. The bounds below preserve
     // that order even for the very short timings of tests.
-    let min_timeout = (settings.election_min / 2).max(Duration::from_millis(3));
-    let heartbeat = settings.heartbeat.min(min_timeout / 2);
-    let max_timeout_ms = millis(settings.lease()).max(millis(min_timeout) + 1);
+    let min_timeout = (settings.election_min / 2).max(SHORTEST_ELECTION_TIMEOUT);
+
+    let longest_heartbeat = min_timeout / 2;
+    let heartbeat = settings.heartbeat.min(longest_heartbeat);
+
+    let just_above_min_timeout_ms = millis(min_timeout) + 1;
+    let max_timeout_ms = millis(settings.lease()).max(just_above_min_timeout_ms);
 
     let config = Config {
         cluster_name: format!("node {}", settings.member.node),
@@ -105,8 +112,8 @@ pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolic
         election_timeout_max: max_timeout_ms,
         enable_elect: settings.native_elections,
         enable_pre_vote: Some(true),
-        // A restarted leader must campaign like any other node. It may have lost unsynced entries that it sent in the
-        // same term and that a quorum has since committed.
+        // A leader sends entries before it has synced them. After a crash, it may therefore lack entries of its own
+        // term that a quorum has committed. It must not resume as leader, but campaign like any other node.
         enable_leader_restore: Some(false),
         max_payload_entries: MAX_APPEND_ENTRIES,
         snapshot_policy,

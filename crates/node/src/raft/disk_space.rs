@@ -2,7 +2,7 @@
 //! the next snapshot. `core::disk_headroom` extends the reserve to the followers' disks.
 //!
 //! *Spare* space is the free space above the reserve. *Headroom* is the spare space minus the size of the next
-//! snapshot.
+//! snapshot, which is about as large as the *ledger* (the replicated state).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub fn reserved_bytes(disk_bytes: u64) -> u64 {
 
 /// Minimum interval between measurements. In between, each admitted write is deducted from the measured space.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
-/// Additional delay between measurements while the log is idle. [`DiskSpace::refresh`] ends it early.
+/// Additional delay between measurements while the log is idle. [`DiskSpace::request_measurement`] ends it early.
 const IDLE_DELAY: Duration = Duration::from_millis(200);
 
 /// Monitors the free space on the disks that hold the members' logs.
@@ -47,7 +47,7 @@ impl DiskSpace {
     /// so it has its own thread.
     pub fn monitor(directory: PathBuf) -> io::Result<Arc<DiskSpace>> {
         let space = Arc::new(DiskSpace {
-            spare_bytes: measure(&directory).into(),
+            spare_bytes: measure_spare_bytes(&directory).into(),
             peers: Mutex::default(),
             sampler: OnceLock::new(),
         });
@@ -60,8 +60,8 @@ impl DiskSpace {
         Ok(space)
     }
 
-    /// Requests a new measurement, because the log may grow.
-    pub fn refresh(&self) {
+    /// Wakes the measuring thread. Call it whenever the log may grow.
+    pub fn request_measurement(&self) {
         if let Some(sampler) = self.sampler.get() {
             sampler.unpark();
         }
@@ -78,10 +78,10 @@ impl DiskSpace {
         self.peers.lock().observe(now(), member, bytes);
     }
 
-    /// Tries to claim `bytes` for a write, and returns whether both this node and a majority of `voters` have that much
-    /// headroom. If only the other voters lack it, the bytes stay deducted here until the next measurement.
-    pub fn admit(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
-        self.refresh();
+    /// Tries to reserve `bytes` for a write, and returns whether both this node and a majority of `voters` have that
+    /// much headroom. If only the other voters lack it, the bytes stay deducted here until the next measurement.
+    pub fn try_reserve(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
+        self.request_measurement();
         let deducted = self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spare| {
             let headroom = spare.saturating_sub(ledger_bytes);
             if headroom > bytes { Some(spare - bytes) } else { None }
@@ -95,14 +95,13 @@ impl DiskSpace {
 
 fn sample_until_dropped(space: &Weak<DiskSpace>, directory: &Path) {
     while let Some(space) = space.upgrade() {
-        space.spare_bytes.store(measure(directory), Ordering::Relaxed);
+        space.spare_bytes.store(measure_spare_bytes(directory), Ordering::Relaxed);
         thread::sleep(SAMPLE_INTERVAL);
         thread::park_timeout(IDLE_DELAY);
     }
 }
 
-/// Returns the free space above the reserve.
-fn measure(directory: &Path) -> u64 {
+fn measure_spare_bytes(directory: &Path) -> u64 {
     match disk_space(directory) {
         Ok(disk) => disk.free_bytes.saturating_sub(reserved_bytes(disk.total_bytes)),
         // Assume unlimited space. A full disk is then detected only when a write to the log fails.

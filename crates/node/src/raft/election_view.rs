@@ -50,12 +50,14 @@ fn view_from_metrics<R: AsyncRuntime>(
         }
         matched.insert(server.id, log_position(data.last_log));
     }
+
+    let last_committed = data.cluster_committed.max(data.local_committed);
     RaftView {
         term,
         leader: leader.map(|leader| leader.node),
         last_log: log_position(data.last_log),
         voters,
-        commit: log_position(data.cluster_committed.max(data.local_committed)).length,
+        commit: log_position(last_committed).length,
         applied: log_position(data.last_applied).length,
         votes,
         matched,
@@ -64,7 +66,8 @@ fn view_from_metrics<R: AsyncRuntime>(
 
 /// Returns the leader of `term`, if this node knows it.
 fn current_leader<R: AsyncRuntime>(term: Term, server: &RaftServerMetrics<TypeConfig<R>>) -> Option<MemberId> {
-    // A vote is committed once a quorum has granted it. `server.vote` is the persisted vote, so `term` may be later.
+    // A vote is committed once a quorum has granted it. `server.vote` changes only when a vote has been persisted, so it
+    // may still belong to an earlier term.
     let has_committed_vote = server.vote.is_committed() && server.vote.leader_id().term == term.0;
     if !has_committed_vote {
         return None;
@@ -77,8 +80,8 @@ fn current_leader<R: AsyncRuntime>(term: Term, server: &RaftServerMetrics<TypeCo
     }
     let is_other_incarnation = elected.node == server.id.node && elected != server.id;
     if is_other_incarnation {
-        // A view holds only the leader's node ID, so this node would mistake itself for the leader. While another
-        // incarnation with its node ID leads, this node is at most a learner and does not need to know the leader.
+        // The leader is a different member with the same node ID as this one. A view holds only the node ID, so this
+        // node would mistake itself for the leader. Omitting the leader is harmless: this node is at most a learner.
         return None;
     }
     Some(elected)

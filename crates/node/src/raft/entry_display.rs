@@ -33,11 +33,12 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<RaftLogEntry
             format!("voters set to nodes {}", format_list(&voters))
         }
         Payload::Normal(RaftCommand::RecordElection(result)) => {
-            let (node, term) = (result.coordinator.node, result.coordinator.term);
+            let node = result.coordinator.node;
+            let term = result.coordinator.term;
             format!("node {node} was elected in term {term}: {}", result.cause)
         }
         Payload::Normal(RaftCommand::ProveLeadership) => "leader confirmed its quorum".to_owned(),
-        Payload::Normal(RaftCommand::Level(level)) => format!("cluster version set to {level}"),
+        Payload::Normal(RaftCommand::Level(version)) => format!("cluster version set to {version}"),
         Payload::Normal(RaftCommand::Ledger { writes, .. }) => {
             let is_tick = writes.is_empty();
             if is_tick && !include_ticks {
@@ -92,9 +93,9 @@ const fn describe_image_action(action: &ImageRightsAction) -> &'static str {
 
 /// Joins the first few changes and appends the count of the rest.
 fn join_truncated(changes: impl ExactSizeIterator<Item = String>, separator: &str) -> String {
-    let more = changes.len().saturating_sub(MAX_LISTED_CHANGES);
-    let first = changes.take(MAX_LISTED_CHANGES).collect::<Vec<_>>().join(separator);
-    if more > 0 { format!("{first} and {more} more") } else { first }
+    let omitted = changes.len().saturating_sub(MAX_LISTED_CHANGES);
+    let listed = changes.take(MAX_LISTED_CHANGES).collect::<Vec<_>>().join(separator);
+    if omitted > 0 { format!("{listed} and {omitted} more") } else { listed }
 }
 
 fn describe_operation(operation: &KvOperation) -> String {
@@ -122,12 +123,14 @@ fn describe_operation(operation: &KvOperation) -> String {
 /// Formats a truncated key or value, quoted unless it is a single word. Invisible characters are escaped, because they
 /// could reorder the surrounding text or control the terminal.
 fn format_bytes(bytes: &[u8]) -> String {
+    // A value can be large, so decode only as many bytes as the displayed characters can occupy.
     let decoded_length = bytes.len().min(MAX_BYTES_PER_CHAR * MAX_DISPLAY_CHARS);
     let text = String::from_utf8_lossy(&bytes[..decoded_length]);
     let is_word = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
-    let prefix: String = text.chars().take(MAX_DISPLAY_CHARS).map(escape).collect();
-    let prefix = if is_word { prefix } else { format!("\"{prefix}\"") };
-    if text.chars().count() > MAX_DISPLAY_CHARS { format!("{prefix}… ({} bytes)", bytes.len()) } else { prefix }
+    let escaped: String = text.chars().take(MAX_DISPLAY_CHARS).map(escape).collect();
+    let shown = if is_word { escaped } else { format!("\"{escaped}\"") };
+    let is_truncated = text.chars().count() > MAX_DISPLAY_CHARS;
+    if is_truncated { format!("{shown}… ({} bytes)", bytes.len()) } else { shown }
 }
 
 fn escape(c: char) -> String {

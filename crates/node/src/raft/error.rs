@@ -30,15 +30,16 @@ pub enum RaftError {
     Stopped { node: MemberId, error: String },
 }
 
-/// Failure to start a campaign: Raft was unavailable or rejected the request immediately.
+/// Failure to start a campaign, this node's attempt to become leader. Raft was unavailable or rejected the request
+/// immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ElectionCampaignError {
     #[error("Raft did not respond within {} ms", .0.as_millis())]
     Hung(Duration),
     #[error(transparent)]
     Stopped(#[from] RaftError),
-    #[error("a campaign after a confirmed failure must specify the failed leader")]
     /// The campaign lacks its *vacancy*: the leader and term whose failure a quorum has confirmed.
+    #[error("a campaign after a confirmed failure must specify the failed leader")]
     NoVacancy,
     /// The confirmed failure is outdated: there is already a later term or a different leader.
     #[error("the confirmed failure of node {} in term {} is outdated (this node has seen term {latest})", .vacancy.node, .vacancy.term)]
@@ -95,7 +96,7 @@ pub enum ProposeError {
     /// Too many writes are pending. The command was not accepted.
     #[error("too many pending writes")]
     Overloaded,
-    /// The ledger or the disk is full. The command was not accepted.
+    /// The ledger (the replicated state) or the disk is full. The command was not accepted.
     #[error("{}", full_message(*.limit))]
     Full {
         /// The ledger's size limit in bytes, or 0 if the disk is full.

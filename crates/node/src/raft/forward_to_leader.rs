@@ -1,7 +1,8 @@
 //! Forwards requests to the leader, so that clients can use any node.
 //!
-//! The leader orders writes and provides the read index for reads. The node that received the request verifies
-//! signatures and builds the response. The simulator runs the same code, on its own [`ForwardingHost`].
+//! The leader orders writes. For a read, it provides the *read index*: the number of entries that a node must apply
+//! before it serves the read. The node that received the request verifies signatures and builds the response. The
+//! simulator runs the same code, on its own [`ForwardingHost`].
 
 use std::sync::atomic::Ordering;
 
@@ -91,7 +92,10 @@ pub async fn read_barrier(node: &impl ForwardingHost) -> Result<(), ProposeError
     let group = node.raft();
     let Some(leader) = remote_leader(group) else { return group.read_barrier().await };
     match call_leader(node, leader, RaftRpcRequest::ReadIndex).await {
-        CallOutcome::Responded(RaftRpcResponse::ReadIndex(entries)) => group.wait_until_applied(entries?).await,
+        CallOutcome::Responded(RaftRpcResponse::ReadIndex(result)) => {
+            let read_index = result?;
+            group.wait_until_applied(read_index).await
+        }
         // ReadIndex has no side effects, so the caller can retry on the next leader.
         _ => Err(ProposeError::NotLeader { leader: None }),
     }
@@ -138,6 +142,7 @@ async fn call_leader(node: &impl ForwardingHost, leader: MemberId, request: Raft
             Ok(response) => CallOutcome::Responded(response),
             Err(error) => CallOutcome::Failed(error),
         },
+        // This yields `false` if Raft stops, in which case only the call is awaited.
         true = node.wait_for_other_leader(leader.node) => CallOutcome::LeaderChanged,
     }
 }
@@ -157,7 +162,10 @@ async fn write_locally(node: &impl ForwardingHost, write: LedgerWriteCommand) ->
     let caller = write.caller;
     let result = node.commit(write).await?;
     let keys = match caller {
-        CommandCaller::User(user) => node.raft().machine().applied().state.ledger().user(user).map(|user| user.keys),
+        CommandCaller::User(user_id) => {
+            let applied = node.raft().machine().applied();
+            applied.state.ledger().user(user_id).map(|user| user.keys)
+        }
         CommandCaller::Anyone | CommandCaller::Administrator => None,
     };
     Ok(AppliedWrite { answer: result, keys })

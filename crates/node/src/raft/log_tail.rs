@@ -1,7 +1,7 @@
 //! Human-readable tail of the Raft log, read from a running node or from a data directory.
 //!
 //! Entries are shown with numbers that start at 1, while Raft's indexes start at 0. Entries that only advance the
-//! ledger time are omitted unless `include_all` is set.
+//! time of the ledger (the replicated state) are omitted unless `include_all` is set.
 
 use std::io;
 use std::path::Path;
@@ -28,11 +28,11 @@ pub(super) async fn tail_from_running_node(
     limit: usize,
     include_all: bool,
 ) -> io::Result<LogTail> {
-    let length = view.last_log.length;
+    let log_length = view.last_log.length;
     // Scan backward from the end of the log.
-    let mut first_scanned_index = length;
+    let mut first_scanned_index = log_length;
     let mut entries = Vec::new();
-    while entries.len() < limit && length - first_scanned_index < MAX_SCANNED_ENTRIES {
+    while entries.len() < limit && log_length - first_scanned_index < MAX_SCANNED_ENTRIES {
         let batch_start = first_scanned_index.saturating_sub(READ_BATCH_SIZE);
         let batch = log.entries(batch_start..first_scanned_index).await?;
         // An empty batch means that there are no earlier entries, or that they have been compacted into a snapshot.
@@ -40,8 +40,9 @@ pub(super) async fn tail_from_running_node(
         first_scanned_index = first.log_id.index();
         entries.extend(batch.iter().rev().filter_map(|entry| describe_entry(entry, include_all)));
     }
-    // Applied entries are known to be committed. Later entries may conflict with the majority's log.
-    Ok(build_tail(node, view.applied, first_scanned_index, length, entries, limit))
+    // Report only the applied entries as committed, because this node's later entries may differ from the majority's.
+    let commit = view.applied;
+    Ok(build_tail(node, commit, first_scanned_index, log_length, entries, limit))
 }
 
 /// Describes up to `limit` of the most recent log entries in a data directory. Read-only, and safe to call while the
@@ -51,13 +52,14 @@ pub(super) async fn tail_from_running_node(
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn tail_from_directory(directory: &Path, node: NodeId, limit: usize, include_all: bool) -> io::Result<LogTail> {
     let LogDump { committed, purged, entries } = read_files(&directory.join("log"))?;
+    // `purged` is the last entry that was compacted into a snapshot. If no entries remain, the log ends there.
     let last_log_id = entries.last().map(|entry: &Entry| entry.log_id).or(purged);
     let descriptions =
         entries.iter().rev().filter_map(|entry| describe_entry(entry, include_all)).take(limit).collect();
     let commit = log_position(committed).length;
     let first_scanned_index = log_position(purged).length;
-    let length = log_position(last_log_id).length;
-    Ok(build_tail(node, commit, first_scanned_index, length, descriptions, limit))
+    let log_length = log_position(last_log_id).length;
+    Ok(build_tail(node, commit, first_scanned_index, log_length, descriptions, limit))
 }
 
 /// Describes the term and vote stored in a data directory. Read-only, and safe to call while the node is running.
@@ -76,20 +78,20 @@ fn build_tail(
     node: NodeId,
     commit: u64,
     first_scanned_index: u64,
-    length: u64,
+    log_length: u64,
     mut entries: Vec<RaftLogEntrySummary>,
     limit: usize,
 ) -> LogTail {
-    let is_full = entries.len() >= limit;
+    let has_reached_limit = entries.len() >= limit;
     entries.truncate(limit);
     entries.reverse();
     let first_covered_number = match entries.first() {
         // The limit may have cut off scanned entries, so the tail covers nothing before its oldest entry.
-        Some(oldest) if is_full => oldest.entry,
+        Some(oldest) if has_reached_limit => oldest.entry,
         // Convert the 0-based index to a 1-based entry number.
         _ => first_scanned_index + 1,
     };
-    LogTail { node, commit, from: first_covered_number, length, entries }
+    LogTail { node, commit, from: first_covered_number, length: log_length, entries }
 }
 
 #[cfg(test)]

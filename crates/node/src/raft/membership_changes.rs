@@ -66,9 +66,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let server_metrics = self.raft().server_metrics().borrow_watched().clone();
         let effective = &server_metrics.membership_config;
         let committed = &server_metrics.committed_membership_config;
-        let configs = effective.get_joint_config();
-        // `configs` has one set of voters, or the old and then the new set in a joint configuration.
-        let next_voters = configs.last().cloned().unwrap_or_default();
+        let voter_sets = effective.get_joint_config();
+        // There is one set of voters, or the old and then the new set in a joint configuration.
+        let next_voters = voter_sets.last().cloned().unwrap_or_default();
         // Include the committed members, so that a member keeps its address until its removal is committed.
         let addresses =
             committed.nodes().chain(effective.nodes()).map(|(member, address)| (*member, address.clone())).collect();
@@ -118,7 +118,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// # Errors
     /// Returns [`MembershipError::Behind`] on timeout, or [`MembershipError::NotLeader`].
     pub async fn wait_until_caught_up(&self, member: MemberId, timeout: Duration) -> Result<(), MembershipError> {
-        let mut matched = 0;
+        // The last known progress, which the error reports after a timeout.
+        let mut replicated = 0;
         let mut log_length = 0;
         let poll = async {
             loop {
@@ -128,11 +129,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     return Err(MembershipError::NotLeader { leader });
                 }
                 if let Some(progress) = self.progress(member) {
-                    (matched, log_length) = progress;
+                    (replicated, log_length) = progress;
                 }
                 // In a short log, even a member that has never responded would be within the permitted lag.
-                let has_replicated_any = matched > 0;
-                if has_replicated_any && matched + MAX_CATCH_UP_LAG >= log_length {
+                let has_replicated_any = replicated > 0;
+                if has_replicated_any && replicated + MAX_CATCH_UP_LAG >= log_length {
                     return Ok(());
                 }
                 TypeConfig::<R>::sleep(CATCH_UP_POLL_INTERVAL).await;
@@ -140,7 +141,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         };
         match TypeConfig::<R>::timeout(timeout, poll).await {
             Ok(result) => result,
-            Err(_) => Err(MembershipError::Behind { member, has: matched, of: log_length, limit: timeout }),
+            Err(_) => Err(MembershipError::Behind { member, has: replicated, of: log_length, limit: timeout }),
         }
     }
 
@@ -174,11 +175,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Completes the membership changes that a previous leader left unfinished. Runs until Raft stops.
     pub async fn finish_abandoned_changes(self) {
-        let mut changes = ServerChanges::new(&self);
+        let mut server_changes = ServerChanges::new(&self);
         loop {
             let mut membership = self.membership();
             while !membership.is_changing() {
-                let is_raft_running = changes.next().await;
+                let is_raft_running = server_changes.wait_for_change().await;
                 if !is_raft_running {
                     return;
                 }
@@ -207,20 +208,20 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         membership: &Membership,
         changes: ChangeMembers<MemberId, MemberAddresses>,
     ) -> Result<(), MembershipError> {
-        let current: StoredMembership = {
+        let effective: StoredMembership = {
             let server_metrics = self.raft().server_metrics().borrow_watched().clone();
             server_metrics.membership_config.as_ref().clone()
         };
         // The change was validated against `membership` and must not be applied to any other. A membership is
         // identified by `log_length`, the position of its entry.
-        if log_position(*current.log_id()).length != membership.log_length {
+        if log_position(*effective.log_id()).length != membership.log_length {
             return Err(MembershipError::Changed);
         }
 
-        let last_membership_log_id = *current.log_id();
+        let last_membership_log_id = *effective.log_id();
         let lease_deadline = self.lease_deadline();
         let keep_removed_as_learners = false;
-        let request = async {
+        let retry_loop = async {
             loop {
                 let precondition = Precondition::LastMembershipLogId { last_membership_log_id };
                 let attempt =
@@ -231,11 +232,13 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     Err(ApiError::APIError(ClientWriteError::ForwardToLeader(rejection))) => rejection,
                     Err(ApiError::APIError(error)) => return Err(Self::to_membership_error(error)),
                 };
-                // openraft rejected an entry because this node is not the leader or its lease has expired. If the
-                // membership has changed nevertheless, the first entry of a joint change may already be in the log.
-                // `finish_abandoned_changes` completes such a change later, so the outcome is unknown.
-                let effective = self.raft().with_raft_state(|state| *state.membership_state.effective().log_id()).await;
-                let may_have_changed = effective != Ok(last_membership_log_id);
+
+                // openraft rejected an entry because this node is not the leader or its lease has expired. That may
+                // have been the second entry of a joint change, whose first entry is already in the log. In that case
+                // `finish_abandoned_changes` may still complete the change, so the outcome is unknown.
+                let effective_log_id =
+                    self.raft().with_raft_state(|state| *state.membership_state.effective().log_id()).await;
+                let may_have_changed = effective_log_id != Ok(last_membership_log_id);
                 if may_have_changed {
                     return Err(MembershipError::Unknown("the change was interrupted".to_owned()));
                 }
@@ -246,8 +249,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 self.renew_lease().await;
             }
         };
-        let timeout_error = |_| MembershipError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()));
-        TypeConfig::<R>::timeout(CHANGE_TIMEOUT, request).await.map_err(timeout_error)?
+        match TypeConfig::<R>::timeout(CHANGE_TIMEOUT, retry_loop).await {
+            Ok(result) => result,
+            Err(_) => Err(MembershipError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()))),
+        }
     }
 
     fn to_membership_error(error: ClientWriteError<TypeConfig<R>>) -> MembershipError {

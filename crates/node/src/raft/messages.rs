@@ -1,6 +1,9 @@
 //! Wire format of the messages between Raft members. openraft has types for most of them, but those may change between
 //! its versions, and nodes on different releases must interoperate.
 //!
+//! A [`Vote`] is a term together with the member that was voted for. A leader or candidate sends its own vote where the
+//! Raft paper sends only the term.
+//!
 //! The `serde(rename)` attributes keep the names under which the types were released.
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
@@ -84,6 +87,7 @@ pub enum AppendResponse {
     UpTo(Option<LogId>),
     /// The follower's log does not contain [`AppendRequest::previous`].
     Conflict,
+    /// The follower has seen a later vote than the sender's.
     HigherVote(Vote),
 }
 
@@ -126,7 +130,9 @@ pub enum LeaderTransferRejection {
 pub struct SnapshotChunk {
     pub vote: Vote,
     pub meta: SnapshotMeta,
+    /// The position of `bytes` in the snapshot.
     pub offset: u64,
+    /// The size of the whole snapshot in bytes.
     pub total: u64,
     pub bytes: OpaqueBytes,
 }

@@ -1,10 +1,12 @@
 //! The Raft layer, which confirms the coordinator and orders the log. This is the only module that depends on openraft.
 //!
 //! ```text
-//! RaftNode ──── Group ──┬── Network ── RaftTransport (the node's connections)
-//!   tokio  │    any     ├── LogStore       raft/log/        (writer thread, compaction)
-//!          │    runtime └── StateMachine   raft/snapshot/   (pure state, snapshot file, change feed)
-//!          └─ proposal queue (batches pending writes into one entry)
+//! RaftNode                 runs on tokio
+//! ├── ProposalQueue        batches pending writes into one log entry
+//! └── RaftGroup            wraps openraft, and runs on any runtime
+//!     ├── RaftTransport    the node's connections
+//!     ├── log store        files in raft/log/, with a writer thread
+//!     └── state machine    the pure state, its change feed, and the file in raft/snapshot/
 //! ```
 //!
 //! The *ledger* is the replicated state: users, permissions and key-value data.
@@ -36,7 +38,9 @@ mod change_feed;
 mod cluster_clock;
 mod compaction;
 mod config;
+mod election_view;
 mod entry_display;
+mod forward_response;
 pub mod forward_to_leader;
 mod membership_changes;
 pub mod messages;
@@ -53,9 +57,6 @@ mod tests;
 mod view_publisher;
 mod vote_tracker;
 mod writes;
-
-mod election_view;
-mod forward_response;
 
 use std::io;
 use std::sync::Arc;
@@ -188,7 +189,7 @@ impl RaftNode {
 
     /// Returns the timestamp of the last locally applied entry.
     fn last_applied_time(&self) -> UnixMillis {
-        let (_, date) = self.read(Ledger::date);
+        let (_applied_entries, date) = self.read(Ledger::date);
         date
     }
 
@@ -199,7 +200,7 @@ impl RaftNode {
 
     /// Returns how much the local log can grow before it uses reserved disk space.
     pub(crate) fn disk_headroom(&self) -> u64 {
-        let (_, ledger_bytes) = self.read(Ledger::footprint_bytes);
+        let (_applied_entries, ledger_bytes) = self.read(Ledger::footprint_bytes);
         self.disk_space.headroom(ledger_bytes)
     }
 
@@ -229,11 +230,11 @@ impl RaftNode {
         log_tail::tail_from_running_node(&self.log, self.group.me().node, &self.group.view(), limit, include_all).await
     }
 
-    /// Runs `read` on the local ledger and returns the number of applied entries with its result. `read` must be fast,
-    /// because it blocks applying entries.
-    pub fn read<T>(&self, read: impl FnOnce(&Ledger) -> T) -> (u64, T) {
+    /// Runs `query` on the local ledger and returns the number of applied entries with its result. `query` must be
+    /// fast, because it blocks applying entries.
+    pub fn read<T>(&self, query: impl FnOnce(&Ledger) -> T) -> (u64, T) {
         let applied = self.group.machine().applied();
-        (log_position(applied.last).length, read(applied.state.ledger()))
+        (log_position(applied.last).length, query(applied.state.ledger()))
     }
 
     /// Returns the number of applied entries and a clone of the local ledger, for long reads. The clone copies only a
@@ -258,7 +259,7 @@ impl RaftNode {
 
     /// Subscribes to the latest ledger revision.
     pub fn ledger_revision(&self) -> watch::Receiver<u64> {
-        self.group.machine().feed().revision()
+        self.group.machine().feed().subscribe()
     }
 
     /// Returns the number of applied entries and the BLAKE3-256 hash of the state. Nodes that have applied the same
@@ -269,16 +270,16 @@ impl RaftNode {
     /// the state.
     pub fn state_hash(&self) -> Result<(u64, [u8; 32]), StateHashError> {
         let _guard = self.hash_lock.try_lock().ok_or(StateHashError::Busy)?;
-        let (length, state) = {
+        let (applied_entries, state) = {
             let applied = self.group.machine().applied();
             (log_position(applied.last).length, applied.state.clone())
         };
-        Ok((length, codec::hash(&state)?))
+        Ok((applied_entries, codec::hash(&state)?))
     }
 
     /// Handles a request that `caller` sent through its [`RaftTransport`].
     pub async fn receive(&self, caller: MemberId, request: Vec<u8>) -> Vec<u8> {
-        self.disk_space.refresh();
+        self.disk_space.request_measurement();
         self.group.receive(caller, request, |write| forward_to_leader::handle_forwarded_write(self, write)).await
     }
 

@@ -68,10 +68,11 @@ const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// attempt.
 const MAX_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a commit notification waits to piggyback on an append with entries. Without this delay, a leader with a
-/// single writer would send every commit in a separate message just before the next entry. Clients are unaffected:
-/// followers only apply the entry slightly later. On high-latency links the delay grows to a quarter of the response
-/// time, because the next entry would otherwise queue behind the separate message.
+/// How long a *commit notification*, an append without entries, waits for an append with entries that can replace it.
+///
+/// Without this delay, a leader with a single writer would send every commit in a separate message just before the next
+/// entry. Clients are unaffected: followers only apply the entry slightly later. On slow links the delay grows to a
+/// quarter of the round trip, because the next entry would otherwise queue behind the separate message.
 const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(5);
 
 /// The `timeout` argument of `to_rpc_error` for an error that cannot be a timeout.
@@ -106,8 +107,8 @@ pub(crate) struct RaftClientFactory {
     pub local_id: MemberId,
     pub transport: Arc<dyn RaftTransport>,
     /// Records the votes that this node receives and counts the election messages that it sends.
-    pub ballot: Arc<VoteTracker>,
-    /// While set, this node sends no appends. See `RaftGroup::set_muted`.
+    pub vote_tracker: Arc<VoteTracker>,
+    /// While set, this node sends no appends. See `RaftGroup::set_silent`.
     pub is_muted: Arc<AtomicBool>,
     /// Round-trip time of the latest heartbeat.
     pub round_trip_micros: Arc<AtomicU64>,
@@ -132,8 +133,9 @@ pub(crate) struct ReplicationLinkHealth {
 
 impl RaftClientFactory {
     fn client(&self, to: MemberId, append_lane: RaftConnectionKind) -> RaftPeerClient {
-        // Only heartbeats measure the round-trip time for the whole node. Other clients keep their latency private.
-        let latency_micros = match append_lane {
+        // Each client stores its latest round-trip time. Heartbeat clients store it in the value that the rest of the
+        // node reads. Every other client gets a value of its own.
+        let round_trip_micros = match append_lane {
             RaftConnectionKind::Lease => self.round_trip_micros.clone(),
             _ => Arc::default(),
         };
@@ -142,10 +144,10 @@ impl RaftClientFactory {
             target: to,
             append_lane,
             transport: self.transport.clone(),
-            vote_tracker: self.ballot.clone(),
+            vote_tracker: self.vote_tracker.clone(),
             is_muted: self.is_muted.clone(),
             replication_health: self.replication_health.clone(),
-            latency_micros,
+            round_trip_micros,
             is_unreachable: false,
         }
     }
@@ -177,10 +179,17 @@ pub(crate) struct RaftPeerClient {
     vote_tracker: Arc<VoteTracker>,
     is_muted: Arc<AtomicBool>,
     replication_health: ReplicationHealth,
-    /// Response time of the last append.
-    latency_micros: Arc<AtomicU64>,
+    /// Round-trip time of the last append.
+    round_trip_micros: Arc<AtomicU64>,
     /// Whether the last append failed because there was no connection.
     is_unreachable: bool,
+}
+
+/// Whether the peer responded to an append or a heartbeat.
+#[derive(Clone, Copy)]
+enum Delivery {
+    Responded { round_trip: Duration },
+    Failed,
 }
 
 /// A failed RPC to another member. `RaftPeerClient::to_rpc_error` converts it to openraft's error type.
@@ -257,6 +266,7 @@ impl RaftPeerClient {
                 return Err(RaftRpcError::Muted);
             }
             copies.push(self.send_timed::<R>(envelope.clone(), MAX_HEARTBEAT_INTERVALS * interval));
+            // Wait one interval for any of the copies that have been sent so far.
             if let Ok(Some(result)) = R::timeout(interval, copies.next()).await {
                 return result;
             }
@@ -313,8 +323,8 @@ impl RaftPeerClient {
         RESPONSE_TIMEOUT + round_trip.unwrap_or_default() + max_transfer_time(bytes)
     }
 
-    /// Fails if this leader is muted or the peer is still unreachable. Checking first avoids reading all the entries
-    /// the peer has missed from the log.
+    /// Fails if this leader is muted or the peer is still unreachable. Without this check, openraft would read the
+    /// entries that the peer lacks from the log, only for the append to fail.
     async fn check_can_append(&self) -> Result<(), RaftRpcError> {
         if self.is_muted.load(Ordering::Relaxed) {
             return Err(RaftRpcError::Muted);
@@ -330,15 +340,18 @@ impl RaftPeerClient {
         }
     }
 
-    /// Updates the link's health after an append or a heartbeat. `latency` is `None` if the request failed.
-    /// Any request without entries counts as a heartbeat, but only the `Lease` lane measures the round trip.
-    fn record_append_result(&self, sent_at: MonotonicTime, has_entries: bool, latency: Option<Duration>) {
+    /// Updates the link's health after an append or a heartbeat. Any request without entries counts as a heartbeat,
+    /// but only the `Lease` lane measures the round trip.
+    fn record_append_result(&self, sent_at: MonotonicTime, has_entries: bool, delivery: Delivery) {
         let mut health_by_member = self.replication_health.lock();
         let health = health_by_member.entry(self.target).or_default();
         if self.append_lane == RaftConnectionKind::Lease {
-            health.round_trip = latency.unwrap_or_default();
+            health.round_trip = match delivery {
+                Delivery::Responded { round_trip } => round_trip,
+                Delivery::Failed => Duration::ZERO,
+            };
         }
-        let has_succeeded = latency.is_some();
+        let has_succeeded = matches!(delivery, Delivery::Responded { .. });
         let is_heartbeat = !has_entries;
         if is_heartbeat {
             if has_succeeded {
@@ -388,7 +401,7 @@ type AppendOutcome<R> = Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<
 /// request that arrives in that time carries the same or a later commit index and replaces it.
 fn coalesce_commit_notifications<R, S>(
     requests: S,
-    latency_micros: Arc<AtomicU64>,
+    round_trip_micros: Arc<AtomicU64>,
 ) -> BoxStream<'static, AppendEntriesRequest<TypeConfig<R>>>
 where
     R: AsyncRuntime,
@@ -396,11 +409,11 @@ where
 {
     // The state between two items is the input stream, or `None` once it has ended.
     let coalesced = futures::stream::unfold(Some(requests), move |remaining: Option<S>| {
-        let latency_micros = latency_micros.clone();
+        let round_trip_micros = round_trip_micros.clone();
         async move {
             let mut requests = remaining?;
             let mut request = requests.next().await?;
-            let deadline = TypeConfig::<R>::now() + commit_notify_delay(&latency_micros);
+            let deadline = TypeConfig::<R>::now() + commit_notify_delay(&round_trip_micros);
             while request.entries.is_empty() {
                 match TypeConfig::<R>::timeout_at(deadline, requests.next()).await {
                     Ok(Some(newer)) => request = newer,
@@ -416,9 +429,9 @@ where
 }
 
 /// Returns how long to hold a commit notification. See [`COMMIT_NOTIFY_DELAY`].
-fn commit_notify_delay(latency_micros: &AtomicU64) -> Duration {
-    let quarter_of_latency = Duration::from_micros(latency_micros.load(Ordering::Relaxed) / 4);
-    COMMIT_NOTIFY_DELAY.max(quarter_of_latency)
+fn commit_notify_delay(round_trip_micros: &AtomicU64) -> Duration {
+    let quarter_round_trip = Duration::from_micros(round_trip_micros.load(Ordering::Relaxed) / 4);
+    COMMIT_NOTIFY_DELAY.max(quarter_round_trip)
 }
 
 /// Returns how long a follower may take to install a snapshot of this size.
@@ -455,12 +468,15 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
             _ => self.send_timed::<R>(bytes, timeout).await,
         };
         self.is_unreachable = response.as_ref().is_err_and(RaftRpcError::is_unreachable);
-        let latency = response.as_ref().ok().map(|(_, latency)| *latency);
-        self.record_append_result(sent_at, has_entries, latency);
+        let delivery = match &response {
+            Ok((_, round_trip)) => Delivery::Responded { round_trip: *round_trip },
+            Err(_) => Delivery::Failed,
+        };
+        self.record_append_result(sent_at, has_entries, delivery);
 
         match response {
-            Ok((RaftRpcResponse::Append(append_response), latency)) => {
-                self.latency_micros.store(latency.as_micros() as u64, Ordering::Relaxed);
+            Ok((RaftRpcResponse::Append(append_response), round_trip)) => {
+                self.round_trip_micros.store(round_trip.as_micros() as u64, Ordering::Relaxed);
                 range
                     .to_result(append_response)
                     .ok_or_else(|| self.to_rpc_error(self.unexpected_response(), action, timeout))
@@ -478,12 +494,12 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
     {
-        let latency_micros = self.latency_micros.clone();
+        let round_trip_micros = self.round_trip_micros.clone();
         Box::pin(async move {
             if let Err(error) = self.check_can_append().await {
                 return Err(self.to_rpc_error(error, RPCTypes::AppendEntries, UNUSED_TIMEOUT));
             }
-            let coalesced = coalesce_commit_notifications::<R, S>(requests, latency_micros);
+            let coalesced = coalesce_commit_notifications::<R, S>(requests, round_trip_micros);
             stream_append_sequential(self, coalesced, option).await
         })
     }
@@ -532,9 +548,9 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         if self.is_muted.load(Ordering::Relaxed) {
             return Err(self.to_rpc_error(RaftRpcError::Muted, RPCTypes::InstallSnapshot, UNUSED_TIMEOUT).into());
         }
-        let send = std::pin::pin!(self.send_snapshot::<R>(vote, &snapshot));
+        let transfer = std::pin::pin!(self.send_snapshot::<R>(vote, &snapshot));
         let cancel = std::pin::pin!(cancel);
-        match futures::future::select(send, cancel).await {
+        match futures::future::select(transfer, cancel).await {
             futures::future::Either::Left((result, _)) => result,
             futures::future::Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),
         }

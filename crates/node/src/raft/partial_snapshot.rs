@@ -13,8 +13,8 @@ use crate::raft::types::{Snapshot, SnapshotMeta, Vote};
 /// Maximum size of a snapshot accepted from a leader.
 const MAX_SNAPSHOT_BYTES: u64 = codec::MAX_SNAPSHOT_BYTES as u64;
 
-/// How long to wait for the next chunk. The leader allows a little more than the transfer time of one chunk, so its
-/// request has timed out after the transfer time of two.
+/// How long to wait for the next chunk: the transfer time of two chunks. The leader's own timeout is only a little more
+/// than the transfer time of one, so the leader has given up by then.
 const CHUNK_TIMEOUT: Duration = max_transfer_time(2 * SNAPSHOT_CHUNK_BYTES);
 
 /// Receives one snapshot at a time.
@@ -45,7 +45,8 @@ impl SnapshotReceiver {
             _ => return Err(format!("snapshot chunk at offset {offset} is out of sequence")),
         };
         received.snapshot.extend_from_slice(&bytes.0);
-        if received.snapshot.len() as u64 >= total {
+        let received_bytes = received.snapshot.len() as u64;
+        if received_bytes >= total {
             return Ok(Some((vote, received)));
         }
         self.partial = Some(PartialSnapshot { vote, received, last_chunk_at: now });
@@ -87,7 +88,8 @@ mod tests {
             total: 4,
             bytes: OpaqueBytes(vec![offset as u8]),
         };
-        let (mut receiver, mut now) = (SnapshotReceiver::default(), MonotonicTime(0));
+        let mut receiver = SnapshotReceiver::default();
+        let mut now = MonotonicTime(0);
         for offset in 0..3 {
             assert!(receiver.append(now, chunk(offset)).unwrap().is_none());
             now = now + CHUNK_TIMEOUT / 2;

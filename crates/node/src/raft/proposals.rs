@@ -1,5 +1,6 @@
-//! Batches ledger writes into log entries. Writes that arrive while an entry is being committed go into the next one,
-//! which also waits briefly for clients that are expected to write again ([`GroupCommitPolicy`]).
+//! Batches writes to the *ledger* (the replicated state) into log entries. Writes that arrive while an entry is being
+//! committed go into the next one, which also waits briefly for clients that are expected to write again
+//! ([`GroupCommitPolicy`]).
 //!
 //! A lone write is proposed immediately, while hundreds of concurrent writes share one entry, its fsync and its
 //! messages.
@@ -213,10 +214,10 @@ struct ProposalBatcher<R: AsyncRuntime> {
 /// The two timestamps of an entry.
 #[derive(Clone, Copy)]
 struct EntryTimestamps {
-    /// Ledger time, which follows the leader's monotonic clock and is used for durations.
-    stamp: LedgerTime,
-    /// Cluster wall-clock time, used for signatures and absolute expiry times.
-    date: UnixMillis,
+    /// Follows the leader's monotonic clock, and is used for durations.
+    ledger_time: LedgerTime,
+    /// The wall-clock time of a quorum, used for signatures and absolute expiry times.
+    cluster_time: UnixMillis,
 }
 
 impl<R: AsyncRuntime> ProposalBatcher<R> {
@@ -258,9 +259,9 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
                 }
                 timestamps
             });
-            // The timestamps must be taken before this check. If the process pauses after the check, the entry still
-            // has timestamps from before the pause, so it cannot evict the cached results that identify these writes
-            // as duplicates.
+            // This check catches every pause up to now. A later pause is harmless, because the timestamps have already
+            // been taken: an entry with timestamps from before the pause cannot evict the cached results that identify
+            // these writes as duplicates. The two steps must therefore stay in this order.
             reject_stale_writes(&mut batch, self.clocks.observe_pauses());
 
             if batch.is_empty() {
@@ -330,26 +331,28 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             (metrics.state == ServerState::Leader, Term(metrics.vote.leader_id().term))
         };
         if !is_leader {
-            // `LeaderClock` restarts when it is given a new term. That is not enough, because the metrics may still
-            // show the old term when this node next becomes leader.
+            // The clock must restart each time this node becomes leader. It restarts by itself on a new term, but the
+            // metrics may still show the old term at that moment, so reset it now.
             self.leader_clock = LeaderClock::default();
         }
 
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
-        let quorum_time = self.clocks.quorum_time(ledger.date());
-        // While the quorum time is unknown, the two timestamps have different fallbacks. `stamp` uses the local clock,
-        // whose skew barely affects it. `date` stands still, because a wrong date would cause expiries that cannot be
-        // undone.
+        let last_ledger_time = ledger.stamp();
+        let last_cluster_time = ledger.date();
+        let quorum_time = self.clocks.quorum_time(last_cluster_time);
+
+        // While the quorum time is unknown, the ledger time uses the local clock, whose skew barely affects it.
         let wall_time = quorum_time.unwrap_or_else(|| self.clocks.wall_time());
-        let stamp =
-            self.leader_clock.stamp(term, self.clocks.monotonic_time(), LedgerTime(wall_time.0), ledger.stamp());
-        let date = quorum_time.unwrap_or(ledger.date());
-        read(ledger, EntryTimestamps { stamp, date }, is_leader)
+        let ledger_time =
+            self.leader_clock.stamp(term, self.clocks.monotonic_time(), LedgerTime(wall_time.0), last_ledger_time);
+        // The cluster time stands still instead, because a wrong value would cause expiries that cannot be undone.
+        let cluster_time = quorum_time.unwrap_or(last_cluster_time);
+        read(ledger, EntryTimestamps { ledger_time, cluster_time }, is_leader)
     }
 
     /// Commits a batch as one entry and sends the results. An empty batch only advances the ledger time.
-    async fn commit(&mut self, EntryTimestamps { stamp, date }: EntryTimestamps, batch: Vec<WriteProposal>) {
+    async fn commit(&mut self, timestamps: EntryTimestamps, batch: Vec<WriteProposal>) {
         let bytes: u64 = batch.iter().map(|proposal| proposal.reservation.bytes).sum();
         let mut writes = Vec::new();
         let mut waiters = Vec::with_capacity(batch.len());
@@ -364,12 +367,13 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
 
         let start = TypeConfig::<R>::now();
         let group = self.group.clone();
-        let command = RaftCommand::Ledger { stamp, date, writes: writes.into() };
+        let command =
+            RaftCommand::Ledger { stamp: timestamps.ledger_time, date: timestamps.cluster_time, writes: writes.into() };
         let mut commit = pin!(group.propose_timed(command, bytes as usize));
         // A proposed entry is never abandoned. The timeout only wakes this task to check for a stall.
-        let applied = loop {
+        let commit_result = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
-                Ok(applied) => break applied,
+                Ok(commit_result) => break commit_result,
                 Err(_timeout) => {
                     if start.elapsed() >= self.stall_timeout() {
                         self.reject_queued();
@@ -379,15 +383,17 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         };
 
         let is_empty_entry = waiters.is_empty();
-        self.may_have_more_to_expire = is_empty_entry && applied.is_ok();
+        self.may_have_more_to_expire = is_empty_entry && commit_result.is_ok();
         if !is_empty_entry {
-            let mut queued = self.queue.len();
-            if self.carry_over.is_some() {
-                queued += 1;
-            }
+            let queued = self.queued_proposal_count();
             self.group_commit.entry_done(waiters.len(), start.elapsed(), queued);
         }
-        self.send_results(waiters, applied.map(|applied| applied.outcome));
+        self.send_results(waiters, commit_result.map(|applied| applied.outcome));
+    }
+
+    fn queued_proposal_count(&self) -> usize {
+        let in_channel = self.queue.len();
+        if self.carry_over.is_some() { in_channel + 1 } else { in_channel }
     }
 
     /// Returns how long an entry may take to commit before it counts as stalled.
@@ -447,9 +453,11 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// [`IDLE_TICK_INTERVAL_MS`].
     fn empty_entry_timestamps(&mut self) -> Option<EntryTimestamps> {
         self.with_next_timestamps(|ledger, timestamps, is_leader| {
-            let EntryTimestamps { stamp, date } = timestamps;
-            let is_tick_due = ledger.has_pending_expiry() && stamp.0 >= ledger.stamp().0 + IDLE_TICK_INTERVAL_MS;
-            let is_expiry_due = ledger.has_expired_keys(stamp) || ledger.is_expiry_due(date);
+            let EntryTimestamps { ledger_time, cluster_time } = timestamps;
+            let last_ledger_time = ledger.stamp();
+            let is_tick_due =
+                ledger.has_pending_expiry() && ledger_time.0 >= last_ledger_time.0 + IDLE_TICK_INTERVAL_MS;
+            let is_expiry_due = ledger.has_expired_keys(ledger_time) || ledger.is_expiry_due(cluster_time);
             if is_leader && (is_tick_due || is_expiry_due) { Some(timestamps) } else { None }
         })
     }

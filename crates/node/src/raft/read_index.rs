@@ -33,8 +33,8 @@ pub(crate) struct ReadIndexBatcher {
 }
 
 impl ReadIndexBatcher {
-    /// Waits for the result of a round that starts after this call. Calls `confirm` only if no such round is pending
-    /// yet.
+    /// Waits for the result of a round that starts after this call. `confirm` performs a round, and is called only if
+    /// no such round is pending yet.
     pub async fn join_round<R: AsyncRuntime, F>(
         &self,
         confirm: impl FnOnce() -> F + Send + 'static,
@@ -44,11 +44,10 @@ impl ReadIndexBatcher {
     {
         let round = {
             let mut next_round = self.next_round.lock();
-            // A round removes itself from `next_round` when it starts. If it is still there and already has a result,
-            // its task was dropped by a runtime that stopped, and a new round must replace it.
-            if let Some(round) = &*next_round
-                && round.peek().is_some()
-            {
+            // A round removes itself from `next_round` when it starts, so it normally has no result while it is there.
+            // The exception is the error that appears when a stopping runtime drops the round's task.
+            let is_cancelled = next_round.as_ref().is_some_and(|round| round.peek().is_some());
+            if is_cancelled {
                 *next_round = None;
             }
             next_round.get_or_insert_with(|| self.spawn_round::<R, F>(confirm)).clone()
@@ -64,8 +63,9 @@ impl ReadIndexBatcher {
     {
         let (sender, receiver) = oneshot::channel();
         let batcher = self.clone();
-        // The round runs on the thread of this read, so Raft wakes only one task across threads, and that task wakes
-        // the other reads cheaply. Threads that serve reads do no long computations that could delay it.
+        // The task is spawned on this read's thread. Waking a task on another thread is expensive, and this way Raft
+        // does so only once per round. The task then wakes the other reads of its thread cheaply. It runs promptly,
+        // because threads that serve reads do no long computations.
         let _detached = R::spawn(async move {
             // After a timeout, the round proceeds without the lock.
             let _guard = R::timeout(MAX_ROUND_DELAY, batcher.in_flight.lock()).await;
@@ -104,7 +104,8 @@ mod tests {
     /// Reads that arrive during a round must not use its result: leadership may have been lost before they arrived.
     #[tokio::test]
     async fn reads_join_only_rounds_that_start_after_they_arrive() {
-        let (batcher, rounds) = (ReadIndexBatcher::default(), Arc::<AtomicU32>::default());
+        let batcher = ReadIndexBatcher::default();
+        let rounds = Arc::<AtomicU32>::default();
         let read = |receiver: oneshot::Receiver<()>| {
             let rounds = rounds.clone();
             batcher.join_round::<Tokio, _>(move || async move {

@@ -31,7 +31,7 @@ pub struct ReplicatedState {
     cluster_id: Option<ClusterId>,
     elections: VecDeque<ElectionResult>,
     ledger: Ledger,
-    /// The last [`MAX_REMOVED_MEMBERS`] incarnations removed from the membership. If one of them connects, it is
+    /// The last [`MAX_REMOVED_MEMBERS`] members that were removed. If one of them connects, it is
     /// notified of its removal and stops. None of them can rejoin.
     removed: VecDeque<MemberId>,
 }
@@ -39,12 +39,16 @@ pub struct ReplicatedState {
 /// The snapshot format that predates the inbox. Current snapshots start with the same fields.
 type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
-/// Snapshot formats by cluster version. Each contains the previous one. The named versions in this file are
-/// `UNVERSIONED` (7), `WITHDRAWALS` and `IMAGE_TOMBSTONES` (both 9), and `WRITE_HISTORY` (13).
+// The snapshot formats by cluster version. Each contains the previous one.
+
+/// The format of [`ClusterVersion::UNVERSIONED`].
 type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
+/// The first field is [`VERSIONED_SNAPSHOT_TAG`].
 type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobTable, ShareLinkTable, UserKeyResetTable);
 type TablesV9 = (WithdrawnBlobTable, UploadTable, ImageTombstoneTable);
+/// The format since [`ClusterVersion::WITHDRAWALS`], which equals [`ClusterVersion::IMAGE_TOMBSTONES`].
 type SnapshotV9 = (SnapshotV8, TablesV9);
+/// The format since [`ClusterVersion::WRITE_HISTORY`].
 type SnapshotV13 = (SnapshotV9, WriteHistory);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
@@ -148,13 +152,14 @@ impl ReplicatedState {
     }
 
     /// Makes `member` the only member, for disaster recovery. The old cluster may have made later writes that are now
-    /// lost, so the ledger skips their revisions, based on the time of the recovery, `unix_ms`.
+    /// lost. Their revision numbers must not be reused, so the ledger jumps to a higher revision, which it derives from
+    /// `unix_ms`, the time of the recovery.
     pub fn reset_to_sole_member(&mut self, old_members: &BTreeSet<MemberId>, member: MemberId, unix_ms: u64) {
         self.apply_membership(old_members, &[member].into());
         self.ledger.skip_lost_revisions(unix_ms);
     }
 
-    /// Returns the most recently removed incarnations.
+    /// Returns the most recently removed members.
     pub fn removed(&self) -> impl Iterator<Item = MemberId> {
         self.removed.iter().copied()
     }
@@ -181,12 +186,12 @@ impl ReplicatedState {
 
 /// Decodes a snapshot into the newest format. The tables that its version lacks are empty.
 fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV13, CodecError> {
-    let [VERSIONED_SNAPSHOT_TAG, version, ..] = *bytes else {
+    let [VERSIONED_SNAPSHOT_TAG, version_byte, ..] = *bytes else {
         let v8 = decode_unversioned(bytes)?;
         let v9 = (v8, TablesV9::default());
         return Ok((v9, WriteHistory::default()));
     };
-    let version = ClusterVersion(version.into());
+    let version = ClusterVersion(version_byte.into());
     // Check the version first, because the rest of a newer snapshot has an unknown format.
     if version > max_supported_version() {
         return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
@@ -232,8 +237,8 @@ fn decode_v9(bytes: &[u8]) -> Result<SnapshotV9, CodecError> {
         return Err(v9_error);
     };
 
-    // This shorter format has no tombstones, which record the removed images. A version 8 ledger has none either, so
-    // obtain the initial table in the same way: by upgrading a copy of the ledger.
+    // This shorter format lacks the tombstone table, which records the removed images. Its initial value is not the
+    // default, but depends on the latest entry's timestamp. `Ledger::upgrade` computes it, so run that on a copy.
     let (_tag, _version, v7, ..) = &v8;
     let (pre_inbox, _inbox) = v7;
     let (_cluster_id, _elections, ledger, _removed) = pre_inbox;

@@ -28,14 +28,14 @@ pub(super) async fn log_role_changes(group: RaftGroup<Tokio>) {
     }
 }
 
-/// Derives role changes from samples of Raft's state. A short candidacy can fall between two samples, but it leaves a
-/// vote for this node in a new term.
+/// Derives role changes from samples of Raft's state. A short candidacy can fall between two samples, so a candidacy
+/// is detected by what it leaves behind: a vote for this node in a new term.
 struct RoleTracker {
     me: MemberId,
     /// The stored term at startup. A vote for this node in that term was cast before the restart.
     initial_term: Term,
-    logged: Option<LoggedRole>,
-    last_candidacy: Term,
+    last_logged: Option<LoggedRole>,
+    last_candidacy_term: Term,
 }
 
 /// What a log line said about this node's role.
@@ -49,7 +49,7 @@ struct LoggedRole {
 
 impl RoleTracker {
     fn new(me: MemberId, initial_term: Term) -> RoleTracker {
-        RoleTracker { me, initial_term, logged: None, last_candidacy: initial_term }
+        RoleTracker { me, initial_term, last_logged: None, last_candidacy_term: initial_term }
     }
 
     /// Returns a line for each change since the previous sample.
@@ -61,10 +61,10 @@ impl RoleTracker {
     ) -> Vec<String> {
         let term = Term(vote.leader_id().term);
         let mut lines = Vec::new();
-        let is_new_candidacy = vote.leader_id().voted_for == self.me && term > self.last_candidacy;
+        let is_new_candidacy = vote.leader_id().voted_for == self.me && term > self.last_candidacy_term;
         if is_new_candidacy {
-            self.last_candidacy = term;
-            self.logged = Some(LoggedRole { role: RaftRole::Candidate, term, leader: None });
+            self.last_candidacy_term = term;
+            self.last_logged = Some(LoggedRole { role: RaftRole::Candidate, term, leader: None });
             lines.push(format!("became candidate for term {term}: {}", candidacy_reason()));
         }
 
@@ -76,7 +76,7 @@ impl RoleTracker {
                 Some(leader) => format!("became {role} in term {term}; the leader is node {leader}"),
                 None => format!("became {role} in term {term}"),
             });
-            self.logged = Some(current);
+            self.last_logged = Some(current);
         }
         lines
     }
@@ -102,11 +102,11 @@ impl RoleTracker {
 
     /// Winning an election and stepping down are logged immediately. Other changes are logged once the leader is known.
     fn should_log(&self, current: LoggedRole) -> bool {
-        if self.logged == Some(current) {
+        if self.last_logged == Some(current) {
             return false;
         }
         let was_leader_or_candidate =
-            self.logged.is_some_and(|logged| matches!(logged.role, RaftRole::Leader | RaftRole::Candidate));
+            self.last_logged.is_some_and(|logged| matches!(logged.role, RaftRole::Leader | RaftRole::Candidate));
         current.role == RaftRole::Leader || was_leader_or_candidate || current.leader.is_some()
     }
 }

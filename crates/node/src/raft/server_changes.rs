@@ -14,21 +14,23 @@ use super::types::{TypeConfig, Vote, log_position};
 
 pub(super) struct ServerChanges<R: AsyncRuntime> {
     metrics: WatchReceiverOf<TypeConfig<R>, RaftServerMetrics<TypeConfig<R>>>,
-    seen: Summary,
+    last_seen: Summary,
 }
 
 impl<R: AsyncRuntime> ServerChanges<R> {
     pub fn new(group: &RaftGroup<R>) -> Self {
         let metrics = group.raft().server_metrics();
-        let seen = summarize(&metrics.borrow_watched());
-        ServerChanges { metrics, seen }
+        let last_seen = summarize(&metrics.borrow_watched());
+        ServerChanges { metrics, last_seen }
     }
 
     /// Waits for a change since the last call, and returns `false` if Raft stops instead. Cancel safe.
-    pub async fn next(&mut self) -> bool {
-        let seen = self.seen;
-        let Ok(metrics) = self.metrics.wait_until(|metrics| summarize(metrics) != seen).await else { return false };
-        self.seen = summarize(&metrics);
+    pub async fn wait_for_change(&mut self) -> bool {
+        let last_seen = self.last_seen;
+        let Ok(metrics) = self.metrics.wait_until(|metrics| summarize(metrics) != last_seen).await else {
+            return false;
+        };
+        self.last_seen = summarize(&metrics);
         true
     }
 }

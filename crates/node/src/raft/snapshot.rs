@@ -45,7 +45,8 @@ impl FileSnapshotStore {
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = FileSnapshotStore { directory: directory.to_owned() };
         // Remove any partially written snapshot to reclaim its space.
-        match remove_file(&Staging::Exclusive.path(&store.path())) {
+        let temporary_path = Staging::Exclusive.path(&store.path());
+        match remove_file(&temporary_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -62,8 +63,8 @@ impl FileSnapshotStore {
 
 impl SnapshotStore for FileSnapshotStore {
     fn save(&self, meta: &[u8], state: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(meta.len()).map_err(io::Error::other)?.to_be_bytes();
-        let parts = [&length, meta, state];
+        let meta_length = u32::try_from(meta.len()).map_err(io::Error::other)?.to_be_bytes();
+        let parts = [&meta_length, meta, state];
         let mut hasher = blake3::Hasher::new();
         for part in parts {
             hasher.update(part);
@@ -92,20 +93,20 @@ impl SnapshotStore for FileSnapshotStore {
             return Err(corrupt("not a snapshot, or an unsupported format version"));
         }
 
-        let mut hash = [0; HASH_BYTES];
+        let mut stored_hash = [0; HASH_BYTES];
         let mut length_bytes = [0; LENGTH_BYTES];
         let truncated = |_| corrupt("snapshot is truncated");
-        file.read_exact(&mut hash).map_err(truncated)?;
+        file.read_exact(&mut stored_hash).map_err(truncated)?;
         file.read_exact(&mut length_bytes).map_err(truncated)?;
-        let length = u64::from(u32::from_be_bytes(length_bytes));
-        // `length` is untrusted until the hash is verified, so do not preallocate from it.
+        let meta_length = u64::from(u32::from_be_bytes(length_bytes));
+        // `meta_length` is untrusted until the hash is verified, so do not preallocate from it.
         let mut meta = Vec::new();
-        (&file).take(length).read_to_end(&mut meta)?;
+        (&file).take(meta_length).read_to_end(&mut meta)?;
         let mut state = Vec::new();
         file.read_to_end(&mut state)?;
 
         let actual_hash = blake3::Hasher::new().update(&length_bytes).update(&meta).update(&state).finalize();
-        if *actual_hash.as_bytes() != hash {
+        if *actual_hash.as_bytes() != stored_hash {
             return Err(corrupt("checksum mismatch"));
         }
         Ok(Some(StoredSnapshot { description: meta, state }))

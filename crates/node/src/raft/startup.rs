@@ -90,7 +90,8 @@ pub(super) fn open_stores(
     let machine = FileSnapshotStore::open(&snapshot_directory)
         .and_then(|snapshots| StateMachine::load(Arc::new(snapshots)))
         .map_err(|error| storage_error(node, "read", &snapshot_directory, &error))?;
-    // The marker records that this node has voted. It is outside `directory`, so that it reveals a lost log.
+    // The marker file records that this node has voted. It is outside `directory`, so it survives if the log is lost,
+    // and the node does not mistake that loss for a first start.
     let vote_marker_path = directory.with_extension("begun");
     let log_store = LogStore::open(&log_directory, &vote_marker_path, segment_bytes)
         .map_err(|error| storage_error(node, "open", &log_directory, &error))?;

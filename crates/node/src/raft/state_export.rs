@@ -1,5 +1,5 @@
-//! An exported copy of the replicated state, also called a *replica*. It is used for backups and for restoring a
-//! single-member cluster after a majority of the disks is lost.
+//! An exported copy of the replicated state. It is used for backups and for restoring a single-member cluster after
+//! a majority of the disks is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,7 +26,7 @@ pub struct ExportedState {
     pub position: LogPosition,
     /// The cluster members and their addresses.
     pub members: BTreeMap<MemberId, MemberAddresses>,
-    /// The voting members. Backups do not record roles, so every member of a replica read from a backup is a voter.
+    /// The voting members. Backups do not record roles, so in a state read from a backup, every member is a voter.
     pub voters: BTreeSet<MemberId>,
     state: ReplicatedState,
 }
@@ -46,7 +46,7 @@ impl RaftNode {
 }
 
 impl ExportedState {
-    /// Decodes a replica from the state stored in a backup.
+    /// Decodes the state stored in a backup.
     ///
     /// # Errors
     /// Fails if `state` is not a valid encoded state.
@@ -113,14 +113,15 @@ impl ExportedState {
             last_log_id: Some(last_log_id),
             last_membership: StoredMembership::new(Some(last_log_id), membership),
         };
-        let state = codec::encode_snapshot(&self.state).map_err(|error| write_error(std::io::Error::other(error)))?;
+        let encoded_state =
+            codec::encode_snapshot(&self.state).map_err(|error| write_error(std::io::Error::other(error)))?;
         // Only the encoded state is needed from here on, so free the memory of the original.
         drop(self.state);
 
         let (mut log, machine) = open_stores(member, directory, SEGMENT_BYTES)?;
         // The vote's term must be at least the last entry's term.
         log.save_vote(&Vote::new(term, member)).await.map_err(write_error)?;
-        machine.save_snapshot(&meta, &state).map_err(write_error)
+        machine.save_snapshot(&meta, &encoded_state).map_err(write_error)
     }
 
     /// Returns the cluster ID, or `None` if the cluster was never initialized.

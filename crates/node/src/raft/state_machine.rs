@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use futures::{Stream, TryStreamExt};
+use futures::{Stream, StreamExt};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::codec::{self, CodecError};
@@ -52,10 +52,10 @@ impl StateMachine {
     /// Returns any error from the snapshot store, or `InvalidData` if the snapshot cannot be decoded.
     pub fn load(snapshots: Arc<dyn SnapshotStore>) -> io::Result<StateMachine> {
         let applied = match load_snapshot(snapshots.as_ref())? {
-            Some(snapshot) => AppliedState {
-                last: snapshot.meta.last_log_id,
-                membership: snapshot.meta.last_membership,
-                state: ReplicatedState::from_snapshot(&snapshot.snapshot).map_err(invalid_data)?,
+            Some(Snapshot { meta, snapshot: encoded_state }) => AppliedState {
+                last: meta.last_log_id,
+                membership: meta.last_membership,
+                state: ReplicatedState::from_snapshot(&encoded_state).map_err(invalid_data)?,
             },
             None => AppliedState::default(),
         };
@@ -121,9 +121,9 @@ impl StateMachine {
     fn create_snapshot(&self) -> io::Result<Snapshot> {
         let applied = self.applied().clone();
         let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
-        let snapshot = codec::encode_snapshot(&applied.state).map_err(snapshot_too_large)?;
-        self.save_snapshot(&meta, &snapshot)?;
-        Ok(Snapshot { meta, snapshot })
+        let encoded_state = codec::encode_snapshot(&applied.state).map_err(snapshot_too_large)?;
+        self.save_snapshot(&meta, &encoded_state)?;
+        Ok(Snapshot { meta, snapshot: encoded_state })
     }
 }
 
@@ -168,7 +168,8 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig<R>>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some((entry, responder)) = entries.try_next().await? {
+        while let Some(next) = entries.next().await {
+            let (entry, responder) = next?;
             panic_if_requested("state-machine");
             let mut changes = Vec::new();
             let outcome = self.apply_entry(entry, &mut changes)?;

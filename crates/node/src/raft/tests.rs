@@ -115,7 +115,7 @@ async fn appends_from_the_same_leader_are_no_server_change() {
         raft.receive(leader, forged_append(leader, leader, local_id)).await;
         // On this test's single thread, Raft publishes its metrics before it yields.
         raft.group().log_end().await.unwrap();
-        assert_eq!(changes.next().now_or_never(), is_new_leader.then_some(true));
+        assert_eq!(changes.wait_for_change().now_or_never(), is_new_leader.then_some(true));
     }
     raft.shutdown().await;
 }

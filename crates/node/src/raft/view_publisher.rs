@@ -29,15 +29,15 @@ pub(super) async fn watch_metrics(
 ) {
     let mut metrics = group.raft().metrics();
     let mut server_changes = ServerChanges::new(&group);
-    let mut last_positions = None;
+    let mut last_membership_positions = None;
     let mut last_leader = None;
     loop {
         let running_state = metrics.borrow_watched().running_state.clone();
-        // Publish the membership before the view, so that a new voter is reachable by the time it appears. Rebuild it
-        // only if it may have changed.
-        let positions = group.membership_positions();
-        if last_positions != Some(positions) {
-            last_positions = Some(positions);
+        // Publish the membership before the view, so that a new voter is reachable by the time it appears. The
+        // membership changes only when its log positions do, so it is rebuilt only then.
+        let membership_positions = group.membership_positions();
+        if last_membership_positions != Some(membership_positions) {
+            last_membership_positions = Some(membership_positions);
             publish_if_changed(&memberships, group.membership());
         }
         let leader = group.raft().server_metrics().borrow_watched().current_leader;
@@ -67,7 +67,7 @@ pub(super) async fn watch_metrics(
         };
         // Vote, leader and membership changes bypass the throttle.
         let is_alive = tokio::select! {
-            is_alive = server_changes.next() => is_alive,
+            is_alive = server_changes.wait_for_change() => is_alive,
             is_alive = progress => is_alive,
         };
         // Raft normally records why it stopped in its final metrics, which the next iteration handles. If Raft is gone

@@ -51,11 +51,11 @@ use super::error::stale_write_error;
 use super::{AppliedWrite, ProposeError, RaftNode, forward_to_leader};
 use crate::pause;
 
-/// Image views may exceed the ledger's size limit by the limit divided by this number.
+/// Image views may exceed the ledger's size limit by 1/16 of it.
 const VIEW_HEADROOM_DIVISOR: u64 = 16;
 
-/// The ledger's size limit while the disks are full. It admits only the writes that a full ledger accepts, such as
-/// deletions and duplicates. [`ProposeError::Full`] reports this limit as a full disk.
+/// The ledger's size limit while the disks are full. With a limit of zero, the ledger counts as full and accepts only
+/// writes such as deletions and duplicates. A [`ProposeError::Full`] with this limit is displayed as a full disk.
 const DISK_FULL_LIMIT: u64 = 0;
 
 impl RaftNode {
@@ -137,7 +137,7 @@ impl RaftNode {
     fn reserve_disk_space(&self, write: &LedgerWriteCommand, ledger: &Ledger) -> Result<(), ProposeError> {
         let has_disk_space = {
             let membership = self.memberships.borrow();
-            self.disk_space.admit(write.size_bytes() as u64, ledger.footprint_bytes(), &membership.voters)
+            self.disk_space.try_reserve(write.size_bytes() as u64, ledger.footprint_bytes(), &membership.voters)
         };
         if has_disk_space || ledger.has_capacity_for(write, DISK_FULL_LIMIT) {
             Ok(())

@@ -36,28 +36,27 @@ pub(crate) async fn start_backup_with_references(
     node: &Node,
 ) -> Result<(BackupStream, BTreeSet<BlobRef>), ProblemDetails> {
     node.ledger.read_barrier().await?;
-    // The replica is a point-in-time copy of the replicated state.
-    let replica = node.ledger.raft.replica();
-    let cluster = replica.cluster_id().ok_or_else(|| node.ledger.no_cluster_id())?;
+    let state_copy = node.ledger.raft.replica();
+    let cluster = state_copy.cluster_id().ok_or_else(|| node.ledger.no_cluster_id())?;
     let members =
-        replica.members.iter().map(|(member, addresses)| BackupMember { member: *member, place: addresses.clone() });
+        state_copy.members.iter().map(|(member, addresses)| BackupMember { member: *member, place: addresses.clone() });
     let metadata = BackupMetadata {
         cluster,
-        position: replica.position,
+        position: state_copy.position,
         made_unix_ms: unix_millis(),
-        keys: node.rights.tools.keys.ring().keys().map(ClusterKey::id).collect(),
+        keys: node.rights.worker_context().keys.ring().keys().map(ClusterKey::id).collect(),
         members: members.collect(),
-        amount: replica.ledger().record_counts(),
+        amount: state_copy.ledger().record_counts(),
     };
 
-    let ledger_copy = replica.ledger().clone();
+    let ledger_copy = state_copy.ledger().clone();
     let blobs = spawn_blocking(move || ledger_copy.referenced_blobs())
         .await
         .map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
 
     let (sender, receiver) = channel(MAX_QUEUED_CHUNKS);
     let _detached = spawn_blocking(move || {
-        if let Err(error) = backup::write(&metadata, replica.state(), ChannelWriter(&sender)) {
+        if let Err(error) = backup::write(&metadata, state_copy.state(), ChannelWriter(&sender)) {
             // Report the error, or the client would mistake a truncated backup for a complete one. Sending fails only
             // if the client has disconnected.
             let _ = sender.blocking_send(Err(error));

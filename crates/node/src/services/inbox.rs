@@ -4,8 +4,8 @@
 //! cluster key, so that only items about authentic images reach the log. It then encrypts the image name for the
 //! recipient.
 //!
-//! In the protocol's names, a `letter` is an inbox item, `matter` is its kind, and `kept` refers to the blob storage
-//! that holds an offered image.
+//! In the protocol's names, a `letter` is an inbox item, `matter` is its kind, and `kept` is the blob in which the
+//! cluster stores an offered image.
 //!
 //! An image's *terms* are the owner, initial rights and expiry in its wrap. A *read barrier* waits until this node's
 //! ledger has caught up with the leader's.
@@ -47,7 +47,8 @@ impl RightsService {
             InboxRequest::Request { header, views } => {
                 let image_header = self.open_base64_header(&header).await?;
                 let owner = image_header.terms.owner;
-                InboxAction::Write(self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?)
+                let item = self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?;
+                InboxAction::Write(item)
             }
             InboxRequest::Offer { header, to, bytes, hash, kept: offer_blob } => {
                 let image_header = self.open_base64_header(&header).await?;
@@ -59,9 +60,10 @@ impl RightsService {
                     // The cluster does not store the image, so the recipient fetches it from the sender.
                     None => InboxAction::Write(item),
                     Some(blob) => {
-                        check_key(&blob)?;
-                        self.kept.check_exists(blob.file).await?;
-                        InboxAction::OfferKept { letter: item, kept: blob, most_bytes: self.kept.most_user_bytes }
+                        check_sealed_key(&blob)?;
+                        self.blobs().check_exists(blob.file).await?;
+                        let quota_bytes = self.blobs().most_user_bytes;
+                        InboxAction::OfferKept { letter: item, kept: blob, most_bytes: quota_bytes }
                     }
                 }
             }
@@ -105,10 +107,10 @@ impl RightsService {
             self.user(to).ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
         let cluster = self.cluster_id()?;
         let purpose = HpkeBinding::Letter { cluster, image, user: to };
-        let Some(name) = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose) else {
+        let Some(encrypted_name) = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose) else {
             return Err(ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key"));
         };
-        Ok(NewInboxItem { to, image, terms, name, matter: kind })
+        Ok(NewInboxItem { to, image, terms, name: encrypted_name, matter: kind })
     }
 
     /// Returns up to `limit` of the signer's inbox items with a number greater than `after`.
@@ -149,16 +151,8 @@ impl RightsService {
 
     fn offer_state(&self, user: UserId, number: u64, now: UnixMillis) -> OfferState {
         let (_, ledger) = self.ledger.raft.ledger();
-        match ledger.inbox().get_for_user(user, number) {
-            None => OfferState::Unknown,
-            Some(record) => {
-                if is_hidden_from(user, &ledger, now, record) {
-                    OfferState::Ended
-                } else {
-                    OfferState::Open
-                }
-            }
-        }
+        let Some(record) = ledger.inbox().get_for_user(user, number) else { return OfferState::Unknown };
+        if is_hidden_from(user, &ledger, now, record) { OfferState::Ended } else { OfferState::Open }
     }
 }
 
@@ -172,8 +166,8 @@ enum OfferState {
 
 /// When the item ends. An offer ends no later than its image's current expiry time, which the owner can change.
 fn end_time(ledger: &Ledger, record: &InboxRecord) -> UnixMillis {
-    let NewInboxItem { image, terms, matter, .. } = &record.letter;
-    let image_expiry = match matter {
+    let NewInboxItem { image, terms, matter: kind, .. } = &record.letter;
+    let image_expiry = match kind {
         InboxItemKind::Offer { .. } => ledger.image(*image).map_or(terms.expires, |image_record| image_record.expires),
         InboxItemKind::Request { .. } => None,
     };
@@ -191,7 +185,7 @@ fn is_hidden_from(user: UserId, ledger: &Ledger, now: UnixMillis, record: &Inbox
 }
 
 /// Rejects a malformed key, which the ledger would otherwise retain for a month.
-fn check_key(blob: &OfferBlob) -> Result<(), ProblemDetails> {
+fn check_sealed_key(blob: &OfferBlob) -> Result<(), ProblemDetails> {
     let is_valid = BASE64_STANDARD.decode(&blob.key).is_ok_and(|key| key.len() == SEALED_KEY_BYTES);
     let detail = "kept.key must be a base64-encoded 32-byte key, encrypted for the recipient";
     if is_valid { Ok(()) } else { Err(ProblemDetails::new(ProblemCode::BadRequest, detail)) }
@@ -205,8 +199,8 @@ fn to_inbox_item(
     number: u64,
     record: &InboxRecord,
 ) -> Option<InboxItem> {
-    let NewInboxItem { to, image, terms, name, matter } = &record.letter;
-    let is_offer = matches!(matter, InboxItemKind::Offer { .. });
+    let NewInboxItem { to, image, terms, name: encrypted_name, matter: kind } = &record.letter;
+    let is_offer = matches!(kind, InboxItemKind::Offer { .. });
     // Possessing an image must not reveal its owner, and the recipient of a request is the owner. So a requester sees
     // the recipient only after approval.
     let can_see_recipient = is_offer || user == *to || matches!(record.state, InboxItemState::Approved { .. });
@@ -226,9 +220,9 @@ fn to_inbox_item(
         image: *image,
         at: record.at,
         until,
-        matter: *matter,
+        matter: *kind,
         state: record.state,
-        name: BASE64_STANDARD.encode(name),
+        name: BASE64_STANDARD.encode(encrypted_name),
         left: is_offer.then_some(views_left),
         presence: if is_offer { ledger.inbox().presence(record.from, now).cloned() } else { None },
         kept: ledger.inbox().offer_blobs().offer(number).cloned(),

@@ -3,11 +3,9 @@
 //!
 //! At most one code is valid at a time, and only under the admin token that issued it.
 //!
-//! The state is kept in the ledger's invitation table, which maps a hash to an expiry time. Each fact is stored as one
-//! *entry*: the hash of a text that states the fact. The `*_entry` functions at the end of this file define the facts.
-//!
-//! A code is *current* if its entry has the same expiry time as `current_code_entry`. Expiry times are in cluster time,
-//! which `rights.date()` returns.
+//! The state is a set of *facts*, such as "a code with this secret exists". They are stored in the ledger's table of
+//! user invitations, which maps a hash to an expiry time: the `Invite` command records the hash of the fact's text.
+//! A node can therefore check whether a given fact is recorded, but cannot read a secret from the table.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -38,6 +36,46 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// `Retry-After` value while a new cluster raises its version, in milliseconds.
 const VERSION_RETRY_AFTER_MS: u64 = 100;
 
+/// A statement that the ledger can record, together with an expiry time.
+#[derive(Clone, Copy)]
+enum Fact<'a> {
+    /// A code with this secret was created. The fact remains after the code is replaced or revoked.
+    CodeExists { secret: &'a str },
+    /// Only the code with this fact's expiry time is *current*. Overwriting that time replaces or revokes the code.
+    CurrentCode,
+    /// The ledger records which admin token issued the code. Releases before 0.5.0 record no issuer.
+    IssuerKnown { secret: &'a str },
+    /// `token` issued the code with this secret.
+    IssuedWithSecret { token: &'a AdminToken, secret: &'a str },
+    /// `token` issued the code that expires at `until`. A node can check this without the secret.
+    IssuedWithExpiry { token: &'a AdminToken, until: UnixMillis },
+    /// The ID is reserved for some joining node.
+    IdReserved { id: NodeId },
+    /// The node at `address` holds the reservation, and so gets the same ID if it asks again.
+    IdHeldBy { id: NodeId, address: &'a HostAndPort },
+}
+
+impl Fact<'_> {
+    /// Returns the fact's key in the invitation table.
+    fn key(self) -> InvitationId {
+        match self {
+            Fact::CodeExists { secret } => hash_fact(&format!("code {secret}")),
+            Fact::CurrentCode => hash_fact("current"),
+            Fact::IssuerKnown { secret } => hash_fact(&format!("bound {secret}")),
+            Fact::IssuedWithSecret { token, secret } => hash_fact(&format!("token {} for {secret}", token.secret())),
+            Fact::IssuedWithExpiry { token, until } => {
+                hash_fact(&format!("token {} until {}", token.secret(), until.0))
+            }
+            Fact::IdReserved { id } => hash_fact(&format!("node {id}")),
+            Fact::IdHeldBy { id, address } => hash_fact(&format!("node {id} at {address}")),
+        }
+    }
+}
+
+fn hash_fact(text: &str) -> InvitationId {
+    InvitationId(blake3::derive_key("image-cloud 2026 join v1", text.as_bytes()))
+}
+
 impl Node {
     /// Creates a join code, which replaces the previous one and is valid for `lifetime_ms`, or until `token` is
     /// replaced. Returns its secret and expiry time.
@@ -52,52 +90,53 @@ impl Node {
             return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
         }
         let secret = random_bytes().map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
-        let until = UnixMillis(self.rights.date().0.saturating_add(lifetime_ms));
+        let until = UnixMillis(self.ledger.raft.cluster_time().0.saturating_add(lifetime_ms));
         let encoded_secret = encode_secret(&secret);
-        // The entries are committed one by one. Those about the token come first, so that a lagging replica never sees
+        // The facts are committed one by one. Those about the token come first, so that a lagging replica never sees
         // the code without knowing which token issued it.
-        let entries = [
-            issuer_by_expiry_entry(until, token),
-            issuer_by_secret_entry(&encoded_secret, token),
-            has_issuer_entry(&encoded_secret),
-            code_exists_entry(&encoded_secret),
-            current_code_entry(),
+        let facts = [
+            Fact::IssuedWithExpiry { token, until },
+            Fact::IssuedWithSecret { token, secret: &encoded_secret },
+            Fact::IssuerKnown { secret: &encoded_secret },
+            Fact::CodeExists { secret: &encoded_secret },
+            Fact::CurrentCode,
         ];
-        for invitation in entries {
-            self.submit(UserAccountCommand::Invite { invitation, until }).await?;
+        for fact in facts {
+            self.submit(UserAccountCommand::Invite { invitation: fact.key(), until }).await?;
         }
         self.ledger.read_barrier().await?;
-        self.shared.reachability.has_new_code.notify_one();
+        self.shared.reachability.join_code_created.notify_one();
         Ok((secret, until))
     }
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ProblemDetails> {
         let already_expired = UnixMillis(0);
-        self.submit(UserAccountCommand::Invite { invitation: current_code_entry(), until: already_expired }).await
+        self.submit(UserAccountCommand::Invite { invitation: Fact::CurrentCode.key(), until: already_expired }).await
     }
 
     /// Whether any join code is valid under `token`, according to the local state.
     pub(crate) fn has_join_code(&self, token: &AdminToken) -> bool {
-        let Some(until) = self.expiry(current_code_entry()) else { return false };
-        if until <= self.rights.date() {
+        let Some(until) = self.expiry(Fact::CurrentCode) else { return false };
+        if until <= self.ledger.raft.cluster_time() {
             return false;
         }
-        // Earlier releases record no issuer. But if the token has never been replaced, it must have issued the code.
+        // If the token has never been replaced, no other token can have issued the code. This also covers the codes of
+        // releases before 0.5.0, which record no issuer.
         if !token.is_replacement() {
             return true;
         }
-        self.has_entry(issuer_by_expiry_entry(until, token))
+        self.is_recorded(Fact::IssuedWithExpiry { token, until })
     }
 
     /// Returns the other members whose recorded address does not belong to this computer.
     pub(crate) fn remote_members(&self) -> Vec<MemberId> {
-        let mut members = self.ledger.raft.group().membership().places;
-        members.remove(&self.shared.member);
-        members.retain(|_, addresses| {
+        let mut addresses_by_member = self.ledger.raft.group().membership().places;
+        addresses_by_member.remove(&self.shared.member);
+        addresses_by_member.retain(|_, addresses| {
             let is_local = addresses.peer.to_socket_addr().is_some_and(|peer| net::is_local(peer.ip()));
             !is_local
         });
-        members.into_keys().collect()
+        addresses_by_member.into_keys().collect()
     }
 
     /// Records that a computer at `source` redeemed the code by contacting this node at `host`. If `host` is not the
@@ -111,33 +150,33 @@ impl Node {
             reachability.is_confirmed.store(true, Ordering::Relaxed);
             return;
         }
-        let is_confirmed = reachability.is_confirmed.load(Ordering::Relaxed);
-        let is_present_address_in_use = is_confirmed || !self.remote_members().is_empty();
+        let was_code_redeemed_here = reachability.is_confirmed.load(Ordering::Relaxed);
+        let is_present_address_in_use = was_code_redeemed_here || !self.remote_members().is_empty();
         if !is_present_address_in_use {
             // `daemon/discovery.rs` performs the move.
-            reachability.reached_at.send_replace(Some(host));
+            reachability.reached_address.send_replace(Some(host));
         }
     }
 
     /// Whether this is the secret of the valid join code, according to the local state.
     pub(crate) fn is_join_secret(&self, secret: &str) -> bool {
-        let Some(until) = self.expiry(code_exists_entry(secret)) else { return false };
-        if until <= self.rights.date() {
+        let Some(until) = self.expiry(Fact::CodeExists { secret }) else { return false };
+        if until <= self.ledger.raft.cluster_time() {
             return false;
         }
         // A code that was replaced or revoked is no longer current.
-        self.expiry(current_code_entry()) == Some(until)
+        self.expiry(Fact::CurrentCode) == Some(until)
     }
 
     /// Whether the local state knows this code, and shows that it was not issued under `token`.
     pub(crate) fn is_code_of_other_token(&self, secret: &str, token: &AdminToken) -> bool {
-        if !self.has_entry(code_exists_entry(secret)) {
+        if !self.is_recorded(Fact::CodeExists { secret }) {
             return false;
         }
-        if self.has_entry(issuer_by_secret_entry(secret, token)) {
+        if self.is_recorded(Fact::IssuedWithSecret { token, secret }) {
             return false;
         }
-        let has_other_issuer = self.has_entry(has_issuer_entry(secret));
+        let has_other_issuer = self.is_recorded(Fact::IssuerKnown { secret });
         if has_other_issuer {
             return true;
         }
@@ -155,7 +194,8 @@ impl Node {
                 node.release.escape_debug()
             )));
         }
-        if self.shared.place.http.is_loopback() != node.address.is_loopback() {
+        let own_address = &self.shared.place.http;
+        if own_address.is_loopback() != node.address.is_loopback() {
             let hint = if node.address.is_loopback() {
                 "omit --address"
             } else {
@@ -164,7 +204,7 @@ impl Node {
             return Err(conflict(format!(
                 "node {} is at {}, and a cluster cannot mix loopback and network addresses; hint: {hint}",
                 self.shared.node(),
-                self.shared.place.http
+                own_address
             )));
         }
         tokio::try_join!(self.check_ports(node), self.check_room_or_replacement(node.replaces))?;
@@ -196,7 +236,8 @@ impl Node {
     async fn check_room_or_replacement(&self, replaces: Option<NodeId>) -> Result<(), ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
         let Some(node) = replaces else {
-            if membership.places.len() < MAX_MEMBERS {
+            let member_count = membership.places.len();
+            if member_count < MAX_MEMBERS {
                 return Ok(());
             }
             let detail = format!("a cluster can have at most {MAX_MEMBERS} members; hint: remove a member first");
@@ -208,7 +249,9 @@ impl Node {
                 format_node_ids(membership.nodes())
             )));
         };
-        if member == self.shared.member || self.membership.links.is_at(member, &addresses.peer).await {
+        let is_running =
+            member == self.shared.member || self.membership.links.responds_at(member, &addresses.peer).await;
+        if is_running {
             return Err(conflict(format!(
                 "node {node} is still running at {}; hint: stop it first, or omit --replace to add a node",
                 addresses.http
@@ -220,31 +263,30 @@ impl Node {
     /// Reserves the lowest ID that no other node has had or reserved.
     async fn reserve_id(&self, address: &HostAndPort) -> Result<NodeId, ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
-        let used: Vec<NodeId> = membership.places.keys().chain(&membership.removed).map(|member| member.node).collect();
-        let until = UnixMillis(self.rights.date().0.saturating_add(RESERVATION_TTL_MS));
+        let current_members = membership.places.keys();
+        let used: Vec<NodeId> = current_members.chain(&membership.removed).map(|member| member.node).collect();
+        let until = UnixMillis(self.ledger.raft.cluster_time().0.saturating_add(RESERVATION_TTL_MS));
         for id in (1..=u16::MAX).map(NodeId).filter(|id| !used.contains(id)) {
-            let reserved = reserved_id_entry(id);
-            let holder = id_holder_entry(id, address);
-            if !self.has_entry(reserved) {
-                // The command writes both entries unless `reserved` exists, so only one of two competing nodes wins.
-                self.submit(UserAccountCommand::InviteOnce { invitation: holder, receipt: reserved, until }).await?;
+            if !self.is_recorded(Fact::IdReserved { id }) {
+                self.submit(reservation_command(id, address, until)).await?;
                 self.ledger.read_barrier().await?;
             }
             // The joining node holds the ID if it has just won, or if it reserved the ID in an earlier attempt.
-            if self.has_entry(holder) {
+            if self.is_recorded(Fact::IdHeldBy { id, address }) {
                 return Ok(id);
             }
         }
         Err(conflict("all node IDs are in use; hint: pass --replace".to_owned()))
     }
 
-    fn expiry(&self, entry: InvitationId) -> Option<UnixMillis> {
-        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(entry));
+    fn expiry(&self, fact: Fact<'_>) -> Option<UnixMillis> {
+        let key = fact.key();
+        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(key));
         expiry
     }
 
-    fn has_entry(&self, entry: InvitationId) -> bool {
-        self.expiry(entry).is_some()
+    fn is_recorded(&self, fact: Fact<'_>) -> bool {
+        self.expiry(fact).is_some()
     }
 
     async fn submit(&self, command: UserAccountCommand) -> Result<(), ProblemDetails> {
@@ -254,43 +296,14 @@ impl Node {
     }
 }
 
-/// Only the code with this entry's expiry time is valid. Overwriting the entry replaces or revokes the code.
-fn current_code_entry() -> InvitationId {
-    entry("current")
-}
-
-/// States that a code with this secret exists.
-fn code_exists_entry(secret: &str) -> InvitationId {
-    entry(&format!("code {secret}"))
-}
-
-/// States that the ledger records which admin token issued the code. Releases before 0.5.0 record no issuer.
-fn has_issuer_entry(secret: &str) -> InvitationId {
-    entry(&format!("bound {secret}"))
-}
-
-/// States that the code with this secret was issued under `token`.
-fn issuer_by_secret_entry(secret: &str, token: &AdminToken) -> InvitationId {
-    entry(&format!("token {} for {secret}", token.secret()))
-}
-
-/// States that the code that expires at `until` was issued under `token`. A node can check this without the secret.
-fn issuer_by_expiry_entry(until: UnixMillis, token: &AdminToken) -> InvitationId {
-    entry(&format!("token {} until {}", token.secret(), until.0))
-}
-
-/// States that the ID is reserved for a joining node.
-fn reserved_id_entry(id: NodeId) -> InvitationId {
-    entry(&format!("node {id}"))
-}
-
-/// States that the node at `address` holds the reservation, and so gets the same ID if it asks again.
-fn id_holder_entry(id: NodeId, address: &HostAndPort) -> InvitationId {
-    entry(&format!("node {id} at {address}"))
-}
-
-fn entry(key: &str) -> InvitationId {
-    InvitationId(blake3::derive_key("image-cloud 2026 join v1", key.as_bytes()))
+/// Returns the command that reserves `id` for the node at `address`, unless the ID is already reserved.
+///
+/// `InviteOnce` serves as an atomic "insert if absent": it records both `invitation` and `receipt`, unless `receipt`
+/// already exists. Nodes that compete for an ID have the same receipt, so only the first becomes the holder.
+fn reservation_command(id: NodeId, address: &HostAndPort, until: UnixMillis) -> UserAccountCommand {
+    let invitation = Fact::IdHeldBy { id, address }.key();
+    let receipt = Fact::IdReserved { id }.key();
+    UserAccountCommand::InviteOnce { invitation, receipt, until }
 }
 
 fn conflict(detail: String) -> ProblemDetails {

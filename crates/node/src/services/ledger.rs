@@ -61,8 +61,8 @@ const MAX_CONCURRENT_FALLBACK_WRITES: usize = 16;
 /// `Retry-After` value under overload, in milliseconds.
 const OVERLOAD_RETRY_AFTER_MS: u64 = 50;
 
-/// If ledger time lags the wall clock by more than this, it has stalled for lack of a leader. A leader advances it at
-/// least every [`IDLE_TICK_INTERVAL_MS`].
+/// *Ledger time* is the clock for key expiry. A leader advances it at least every [`IDLE_TICK_INTERVAL_MS`], so if
+/// it lags the wall clock by more than this, it has stalled for lack of a leader.
 const MAX_CLOCK_LAG_MS: u64 = 2 * IDLE_TICK_INTERVAL_MS;
 
 /// This node's access to the replicated ledger. Clones share the same state.
@@ -169,11 +169,13 @@ impl LedgerService {
                 }
             }
         });
-        if let Ok(results) = bulk_write.await {
-            return results;
+        match bulk_write.await {
+            Ok(results) => results,
+            Err(_timed_out) => {
+                let reason = request_timeout_error().to_string();
+                writes.iter().map(|write| Err(self.outcome_unknown(write.id, &reason))).collect()
+            }
         }
-        let reason = request_timeout_error().to_string();
-        writes.iter().map(|write| Err(self.outcome_unknown(write.id, &reason))).collect()
     }
 
     /// Retries one write after its bulk request failed with `error`, unless the error also applies to the write itself.
@@ -188,7 +190,8 @@ impl LedgerService {
             }
             // A single write can be forwarded to the leader, and may fit where the whole bulk request did not.
             ProposeError::NotLeader { .. } | ProposeError::Full { .. } => true,
-            // A duplicate has already been applied, so it must not be reported as rejected.
+            // A duplicate has already been applied, so it must not be reported as rejected. Sending it on its own asks
+            // for its original result.
             ProposeError::Overloaded => self.is_duplicate(write),
             ProposeError::NoQuorum | ProposeError::Stopped(_) => false,
         };
@@ -369,7 +372,8 @@ impl LedgerService {
     /// Returns a member's base URL: `http://host:port` or `https://host:port`.
     fn member_url(&self, member: MemberId) -> Option<String> {
         let address = self.raft.memberships().borrow().places.get(&member)?.http.clone();
-        Some(self.rules.url(&address))
+        let http_config = &self.rules;
+        Some(http_config.url(&address))
     }
 
     /// Returns the error that redirects the client to `leader`.
@@ -393,7 +397,8 @@ impl LedgerService {
             // No quorum has responded in time. If a quorum is reachable, the cause is a slow network, disk or CPU,
             // which is reported as overload.
             ProposeError::NoQuorum => {
-                self.no_quorum_or_overloaded(&self.slow_network_detail().unwrap_or_else(|| STALLED_DETAIL.to_owned()))
+                let detail = self.slow_network_detail().unwrap_or_else(|| STALLED_DETAIL.to_owned());
+                self.no_quorum_or_overloaded(&detail)
             }
             ProposeError::Overloaded => self.no_quorum_or_overloaded(OVERLOADED_DETAIL),
             ProposeError::Full { .. } => ProblemDetails::new(ProblemCode::StorageFull, error.to_string()),

@@ -60,20 +60,22 @@ where
     let context = MembershipContext { membership, me: group.me(), live: &live };
     let (change, node, addresses, catch_up_timeout) = match request {
         ValidatedMembershipChange::Remove { node } => return remove(group, context, node).await,
-        ValidatedMembershipChange::Admit { change, node, place, wait } => (change, node, place, wait),
+        ValidatedMembershipChange::Admit { change, node, place: addresses, wait: timeout } => {
+            (change, node, addresses, timeout)
+        }
     };
 
     // Reject an invalid change before contacting the joining node.
     precheck(context, change, node, Some(&addresses))?;
-    let peer = identify(node, addresses.clone()).await.map_err(ChangeError::Rejected)?;
+    let joining_node = identify(node, addresses.clone()).await.map_err(ChangeError::Rejected)?;
 
-    match plan_admission(context, change, node, addresses, &peer)? {
+    match plan_admission(context, change, node, addresses, &joining_node)? {
         MembershipChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
             let addresses = membership.with_timestamp(member, addresses, cluster_time().0);
             group.add_learner(membership, member, addresses.clone()).await?;
             detail!(Info, "node {}: added {member} at {} as a learner", group.me().node, addresses.http);
             group.wait_until_caught_up(member, catch_up_timeout).await?;
-            promote(group, change, addresses.clone(), &peer, &leaving).await?;
+            promote(group, change, addresses.clone(), &joining_node, &leaving).await?;
             let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
             Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
         }
@@ -108,13 +110,13 @@ async fn promote(
     group: &RaftGroup<impl AsyncRuntime>,
     change: MembershipChangeKind,
     addresses: MemberAddresses,
-    peer: &HandshakeNodeStatus,
+    joining_node: &HandshakeNodeStatus,
     leaving: &BTreeSet<MemberId>,
 ) -> Result<(), ChangeError> {
     let membership = group.membership();
     let live = group.reachable_members(&membership.voters).await;
     let context = MembershipContext { membership: &membership, me: group.me(), live: &live };
-    match plan_admission(context, change, peer.member.node, addresses, peer)? {
+    match plan_admission(context, change, joining_node.member.node, addresses, joining_node)? {
         MembershipChangePlan::TakeIn { member, leaves: now_leaving, .. } if now_leaving == *leaving => {
             Ok(group.change_voters(&membership, Some(member), leaving).await?)
         }

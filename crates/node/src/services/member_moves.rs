@@ -43,18 +43,19 @@ impl MembershipService {
     ///
     /// Unlike `members replace`, this accepts an address that is still recorded for another member, e.g. after two
     /// computers have swapped addresses.
-    pub(super) async fn record_move(&self, MemberMove { moved, to }: MemberMove) -> Result<bool, String> {
+    pub(super) async fn record_move(&self, report: MemberMove) -> Result<bool, String> {
+        let MemberMove { moved: member, to: new_addresses } = report;
         let group = self.ledger.raft.group();
-        let Some(recorded) = group.membership().places.get(&moved).cloned() else { return Ok(false) };
-        if recorded.has_same_addresses(&to) {
+        let Some(old_addresses) = group.membership().places.get(&member).cloned() else { return Ok(false) };
+        if old_addresses.has_same_addresses(&new_addresses) {
             return Ok(true);
         }
 
         // A member that responds at both addresses has not moved: it either has two addresses, or a second process is
         // running on a copy of its data directory.
         let (is_at_old_address, is_at_new_address) = tokio::join!(
-            self.links.is_eventually_at(moved, &recorded.peer),
-            self.links.is_eventually_at(moved, &to.peer)
+            self.links.eventually_responds_at(member, &old_addresses.peer),
+            self.links.eventually_responds_at(member, &new_addresses.peer)
         );
         let has_moved = is_at_new_address && !is_at_old_address;
         if !has_moved {
@@ -65,18 +66,18 @@ impl MembershipService {
         self.ledger.leader_read_barrier().await.map_err(|problem| problem.detail)?;
         let _guard = self.try_lock().map_err(|problem| problem.detail)?;
         let membership = group.membership();
-        let current = membership.places.get(&moved);
-        if current.is_some_and(|current| current.has_same_addresses(&to)) {
+        let current = membership.places.get(&member);
+        if current.is_some_and(|current| current.has_same_addresses(&new_addresses)) {
             return Ok(true);
         }
-        if current != Some(&recorded) || membership.is_changing() {
+        if current != Some(&old_addresses) || membership.is_changing() {
             return Err("the membership is changing".to_owned());
         }
 
-        let addresses = MemberAddresses { since_unix_ms: recorded.since_unix_ms, ..to };
-        let summary = format!("node {} ({moved}) moved to {}", moved.node, addresses.http);
+        let addresses = MemberAddresses { since_unix_ms: old_addresses.since_unix_ms, ..new_addresses };
+        let summary = format!("node {} ({member}) moved to {}", member.node, addresses.http);
         // For an existing member, `add_learner` only updates the addresses.
-        group.add_learner(&membership, moved, addresses).await.map_err(|error| error.to_string())?;
+        group.add_learner(&membership, member, addresses).await.map_err(|error| error.to_string())?;
         self.log_change(&summary);
         Ok(true)
     }

@@ -175,7 +175,7 @@ impl MembershipService {
         if_membership: Option<u64>,
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         let change = ConditionalChange { request, if_membership };
-        // On a follower, this attempt fails with an error that names the leader.
+        // On a follower, this attempt fails with a redirect: an error whose `leader_id` names the leader.
         let mut outcome = self.clone().change_as_leader(change.clone()).await;
         // A departing node stops before it could relay the leader's response, so it redirects the client instead.
         if change.request.node == self.ledger.shared.node() {
@@ -224,12 +224,12 @@ impl MembershipService {
     /// Handles a change forwarded by a peer. The request and response are JSON. The request has no type tag, so each
     /// format is tried in turn: a member's move, a plain change, and a change with a precondition.
     pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
-        if let Ok(report) = serde_json::from_slice(request) {
-            let outcome = self.record_move(report).await;
+        if let Ok(member_move) = serde_json::from_slice(request) {
+            let outcome = self.record_move(member_move).await;
             return serde_json::to_vec(&outcome).unwrap_or_default();
         }
         let change = match serde_json::from_slice::<MembershipChangeRequest>(request) {
-            Ok(request) => Ok(ConditionalChange { request, if_membership: None }),
+            Ok(plain_change) => Ok(ConditionalChange { request: plain_change, if_membership: None }),
             Err(_) => serde_json::from_slice::<ConditionalChange>(request),
         };
         let outcome = match change {
@@ -295,7 +295,7 @@ impl MembershipService {
         // Block membership changes, because a joining node might run an older binary.
         let _guard = self.try_lock()?;
         match raise_cluster_version(&self.ledger.raft, &self.links).await {
-            Ok(level) => Ok(ClusterUpgradeResponse { level }),
+            Ok(version) => Ok(ClusterUpgradeResponse { level: version }),
             Err(UpgradeError::NotCommitted(error)) => Err(self.ledger.problem(error)),
             Err(error) => Err(ProblemDetails::new(ProblemCode::Conflict, error.to_string())),
         }
@@ -346,10 +346,11 @@ impl MembershipService {
         if self.node.send(NodeCoreInput::Election(step_down)).await.is_err() {
             return ProblemDetails::new(ProblemCode::Internal, "the node is stopping");
         }
-        let new_leader = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id));
-        let leader = match tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, new_leader).await {
+        let leader_changed = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id));
+        let leader = match tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, leader_changed).await {
             Ok(Ok(view)) => view.leader,
-            _ => None,
+            Ok(Err(_raft_stopped)) => None,
+            Err(_timed_out) => None,
         };
         let Some(leader) = leader else {
             let detail = format!(
@@ -358,7 +359,7 @@ impl MembershipService {
             return ProblemDetails::new(ProblemCode::Conflict, detail);
         };
         match self.ledger.raft.group().membership().resolve_member(leader) {
-            Some(leader) => self.ledger.redirect_to(leader),
+            Some(member) => self.ledger.redirect_to(member),
             None => self.ledger.problem(ProposeError::NotLeader { leader: None }),
         }
     }

@@ -124,7 +124,8 @@ impl RequestLimits {
 impl Node {
     pub(crate) fn counters(&self) -> NodeCounters {
         let election_messages = self.ledger.raft.group().votes().sent_messages();
-        NodeCounters { worker_busy_ms: self.desk.busy_time().as_millis() as u64, election_messages }
+        let job_queue = &self.desk;
+        NodeCounters { worker_busy_ms: job_queue.busy_time().as_millis() as u64, election_messages }
     }
 
     /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
@@ -148,10 +149,13 @@ impl Node {
         RequestId(bytes)
     }
 
+    fn knows_cluster_id(&self) -> bool {
+        self.rights.worker_context().cluster_id.get().is_some()
+    }
+
     /// Fails while this node is still waiting for the cluster to form. The error names any unreachable nodes.
     fn check_formed(&self) -> Result<(), ProblemDetails> {
-        let is_waiting =
-            self.rights.tools.cluster_id.get().is_none() && self.shared.view().state == NodeState::Recovering;
+        let is_waiting = !self.knows_cluster_id() && self.shared.view().state == NodeState::Recovering;
         if is_waiting { Err(self.ledger.no_cluster_id()) } else { Ok(()) }
     }
 
@@ -185,10 +189,11 @@ impl Node {
         }
         // An encrypted (sealed) image embeds the cluster ID. If the ID is still unknown, reject the job before the
         // upload.
-        if matches!(job.work, ImageTask::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
+        if matches!(job.work, ImageTask::Seal { .. }) && !self.knows_cluster_id() {
             return Err(self.ledger.no_cluster_id());
         }
-        self.desk.admit(job, terms).await
+        let job_queue = &self.desk;
+        job_queue.admit(job, terms).await
     }
 
     /// Returns the node's status.
@@ -198,8 +203,9 @@ impl Node {
     pub async fn status(&self) -> Result<NodeStatus, ProblemDetails> {
         process_stats::refresh().await;
         let mut status = *self.actor.send(GetStatus).await.map_err(stopping_error)?;
-        status.warnings.extend(self.kept.report().warnings);
-        status.warnings.extend(self.kept.missing_key_warnings());
+        let blobs = &self.kept;
+        status.warnings.extend(blobs.report().warnings);
+        status.warnings.extend(blobs.missing_key_warnings());
         Ok(status)
     }
 
@@ -246,8 +252,9 @@ impl Node {
     }
 
     fn check_store_ready(&self) -> Result<(), ProblemDetails> {
+        let blobs = &self.kept;
         // While this node and a peer have different cluster keys, one of them cannot open some images.
-        if let Some(warning) = self.kept.missing_key_warnings().pop() {
+        if let Some(warning) = blobs.missing_key_warnings().pop() {
             return Err(ProblemDetails::new(ProblemCode::NotActive, warning.text).retry_after(RETRY_AFTER_MS));
         }
         if let Some(leaderless) = time_without_quorum(&self.shared) {

@@ -1,9 +1,12 @@
-//! Access control for images. The node verifies signatures, opens wraps and encrypts image keys for users. Changes go
-//! through the leader, because the log must order them.
+//! Access control for images. The node verifies a user's request, commits it to the ledger (the replicated state), and
+//! encrypts the image's data key for the user. Changes go through the leader, because the log must order them.
 //!
 //! A *sealed* image is an encrypted one. Its header contains a *wrap*: the image's data key and its *terms* (owner,
 //! initial rights and expiry), encrypted with the cluster key. To *open* a header is to decrypt its wrap. A user
 //! receives the data key by spending a view, or by taking a *lease*, which reserves views for offline use.
+//!
+//! The first authorized command for an image copies its terms into a *record* in the ledger. From then on, the record
+//! holds the current rights. The image's history is its *audit chain*, a list of entries that are linked by hashes.
 //!
 //! # Threat model
 //!
@@ -78,29 +81,48 @@ pub(super) struct DecryptedImageHeader {
     pub wrap: ImageKeyWrap,
 }
 
-/// When this node confirms, on an up-to-date ledger, that the user may still receive an image's data key.
+/// Identifies a user's request to act on an image.
+#[derive(Clone, Copy)]
+struct ImageAccess {
+    image: ImageId,
+    owner: UserId,
+    user: UserId,
+    request_id: RequestId,
+}
+
+/// The point in a request at which this node checks that the user may still receive the image's data key.
 ///
 /// The ledger rejects a new request after a revocation. But it answers a duplicate request with the original response,
 /// even if the right has been revoked since. The node must then withhold the key itself.
 #[derive(Clone, Copy, PartialEq)]
 enum RevocationCheck {
     NotNeeded,
+    /// The check comes first, so a rejected request creates no log entry.
     BeforeWrite,
+    /// The request is written first, so the ledger stores its response and repeats it for any duplicate.
     AfterWrite,
 }
 
 impl RightsService {
+    pub(super) fn worker_context(&self) -> &WorkerContext {
+        &self.tools
+    }
+
+    pub(super) fn blobs(&self) -> &Arc<BlobService> {
+        &self.kept
+    }
+
     pub(super) fn cluster_id(&self) -> Result<ClusterId, ProblemDetails> {
-        self.tools.cluster_id.get().copied().ok_or_else(|| self.ledger.no_cluster_id())
+        self.worker_context().cluster_id.get().copied().ok_or_else(|| self.ledger.no_cluster_id())
     }
 
     /// Commits a write through the leader, and converts a ledger rejection to an error.
-    pub(super) async fn write(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
-        let id = write.id;
-        let response = self.ledger.write(write).await?;
-        match response.answer.outcome {
-            Ok(_) => Ok(response),
-            Err(error) => Err(error.why.problem(id)),
+    pub(super) async fn write(&self, command: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
+        let request_id = command.id;
+        let applied = self.ledger.write(command).await?;
+        match applied.answer.outcome {
+            Ok(_) => Ok(applied),
+            Err(rejection) => Err(rejection.why.problem(request_id)),
         }
     }
 
@@ -111,15 +133,15 @@ impl RightsService {
     }
 
     pub(super) fn user(&self, user: UserId) -> Option<User> {
-        let (_, record) = self.ledger.raft.read(|ledger| ledger.user(user));
-        record
+        let (_, account) = self.ledger.raft.read(|ledger| ledger.user(user));
+        account
     }
 
     /// Parses and decrypts a header. Headers from other clusters are rejected here, before they can create a log entry.
     pub(super) async fn open_header(&self, header: &[u8]) -> Result<DecryptedImageHeader, ProblemDetails> {
         let cluster = self.cluster_id()?;
         let to_problem = |error: ImageError| error.problem();
-        let parsed = SealedImageHeader::read(header, &self.tools.limits).map_err(to_problem)?;
+        let parsed = SealedImageHeader::read(header, &self.worker_context().limits).map_err(to_problem)?;
         let has_trailing_bytes = parsed.as_bytes().len() != header.len();
         if has_trailing_bytes {
             return Err(to_problem(ImageError::Tampered { part: "header" }));
@@ -130,11 +152,11 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::WrongCluster, detail));
         }
 
-        let mut opened = self.tools.keys.open_header(&parsed);
+        let mut opened = self.worker_context().keys.open_header(&parsed);
         if let Err(ImageError::WrongKey { file: key_id, .. }) = opened {
             // This node may have missed a rotation of the cluster key.
-            self.kept.fetch_missing_key(|ring| ring.key(key_id).is_ok()).await?;
-            opened = self.tools.keys.open_header(&parsed);
+            self.blobs().fetch_missing_key(|ring| ring.key(key_id).is_ok()).await?;
+            opened = self.worker_context().keys.open_header(&parsed);
         }
         let wrap = opened.map_err(to_problem)?;
 
@@ -156,36 +178,42 @@ impl RightsService {
         signed_header: SignedImageHeader,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ProblemDetails> {
-        // `id` identifies the request, and `signed` holds the key and time of its signature.
-        let AuthenticatedUser { user, signed, id } = signed_header.signer;
+        let AuthenticatedUser { user, signed: signature, id: request_id } = signed_header.signer;
         if let ImageRightsAction::Lease { for_ms, .. } = action {
             check_lease_duration(Duration::from_millis(for_ms))?;
         }
         let DecryptedImageHeader { image, terms, wrap } = self.open_header(&signed_header.header).await?;
-        let owner = terms.owner;
-        let returns_key = releases_data_key(&action);
+        let access = ImageAccess { image, owner: terms.owner, user, request_id };
+        let releases_key = releases_data_key(&action);
 
-        let revocation_check = self.plan_revocation_check(&action, image, owner, user, id);
+        let revocation_check = self.plan_revocation_check(&action, access);
         if revocation_check == RevocationCheck::BeforeWrite {
-            self.catch_up_and_check_not_revoked(image, owner, user, id).await?;
+            self.catch_up_and_check_not_revoked(access).await?;
         }
 
         // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
         let (_, has_record) = self.ledger.raft.read(|ledger| ledger.has_image(image));
-        let terms = if has_record { None } else { Some(terms) };
-        let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
+        let terms_for_new_record = if has_record { None } else { Some(terms) };
+        let command = ImageRightsCommand {
+            image,
+            terms: terms_for_new_record,
+            node: self.ledger.shared.node(),
+            signed: signature,
+            action,
+        };
         let request = LedgerRequest::Image(Box::new(command));
-        let AppliedWrite { answer: result, keys: user_keys } =
-            self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = result else {
+        let applied =
+            self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id: request_id, request }).await?;
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = applied.answer
+        else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
 
         if revocation_check == RevocationCheck::AfterWrite {
-            // The ledger may have replayed a lease from before the revocation, which must not release the key again.
-            self.catch_up_and_check_not_revoked(image, owner, user, id).await?;
+            // The write may have succeeded only as a duplicate of a lease that was granted before the revocation.
+            self.catch_up_and_check_not_revoked(access).await?;
         }
-        let key = if returns_key { Some(self.seal_view_key(image, user, id, &wrap, user_keys)?) } else { None };
+        let key = if releases_key { Some(self.seal_view_key(access, &wrap, applied.keys)?) } else { None };
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key })
     }
 
@@ -200,7 +228,7 @@ impl RightsService {
         image: ImageId,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ProblemDetails> {
-        let AuthenticatedUser { user, signed, id } = signer;
+        let AuthenticatedUser { user, signed: signature, id: request_id } = signer;
         if !action.is_owner_only() {
             let detail = "this action requires the image's header; hint: send it to /api/v1/images/rights";
             return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
@@ -213,95 +241,83 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::NotFound, detail));
         };
 
-        let terms = if ledger.has_image(image) { None } else { Some(terms) };
-        let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
+        let terms_for_new_record = if ledger.has_image(image) { None } else { Some(terms) };
+        let command = ImageRightsCommand {
+            image,
+            terms: terms_for_new_record,
+            node: self.ledger.shared.node(),
+            signed: signature,
+            action,
+        };
         let request = LedgerRequest::Image(Box::new(command));
-        let written = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = written.answer
+        let applied =
+            self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id: request_id, request }).await?;
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = applied.answer
         else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key: None })
     }
 
-    fn plan_revocation_check(
-        &self,
-        action: &ImageRightsAction,
-        image: ImageId,
-        owner: UserId,
-        user: UserId,
-        id: RequestId,
-    ) -> RevocationCheck {
+    fn plan_revocation_check(&self, action: &ImageRightsAction, access: ImageAccess) -> RevocationCheck {
         if !releases_data_key(action) {
             return RevocationCheck::NotNeeded;
         }
-        let seems_revoked = self.local_revocation_error(image, owner, user, id).is_some();
+        let seems_revoked = self.local_revocation_error(access).is_some();
         if !seems_revoked {
             // If a revocation races with this request, the ledger decides which comes first.
             return RevocationCheck::NotNeeded;
         }
-        // A lease request is written despite the revocation, so that the ledger remembers rejecting it. Otherwise, a
-        // delayed copy of the request could spend views that the owner grants later. A banned owner cannot grant views,
-        // so in that case the request can be rejected before the write.
         let is_lease = matches!(action, ImageRightsAction::Lease { .. });
-        if is_lease && !self.is_expelled(owner) { RevocationCheck::AfterWrite } else { RevocationCheck::BeforeWrite }
+        if !is_lease {
+            return RevocationCheck::BeforeWrite;
+        }
+
+        // If the owner grants views again, a delayed copy of this lease request could spend them. Writing the request
+        // now prevents that: the ledger rejects it, and later rejects the copy as its duplicate.
+        let can_owner_grant_again = !self.is_banned(access.owner);
+        if can_owner_grant_again { RevocationCheck::AfterWrite } else { RevocationCheck::BeforeWrite }
     }
 
-    /// Whether the user was banned from the cluster.
-    fn is_expelled(&self, user: UserId) -> bool {
-        self.user(user).is_some_and(|user| user.is_expelled)
+    fn is_banned(&self, user: UserId) -> bool {
+        self.user(user).is_some_and(|account| account.is_expelled)
     }
 
-    async fn catch_up_and_check_not_revoked(
-        &self,
-        image: ImageId,
-        owner: UserId,
-        user: UserId,
-        id: RequestId,
-    ) -> Result<(), ProblemDetails> {
+    async fn catch_up_and_check_not_revoked(&self, access: ImageAccess) -> Result<(), ProblemDetails> {
         // The owner may have granted the right again, in an entry that this node has not applied yet.
         self.read_barrier().await?;
-        match self.local_revocation_error(image, owner, user, id) {
+        match self.local_revocation_error(access) {
             Some(problem) => Err(problem),
             None => Ok(()),
         }
     }
 
-    /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
-    fn local_revocation_error(
-        &self,
-        image: ImageId,
-        owner: UserId,
-        user: UserId,
-        id: RequestId,
-    ) -> Option<ProblemDetails> {
-        if self.is_expelled(owner) {
+    /// Returns an error if this node's ledger, which may lag, shows that the owner is banned or the right is revoked.
+    fn local_revocation_error(&self, access: ImageAccess) -> Option<ProblemDetails> {
+        if self.is_banned(access.owner) {
             let detail = "this image can no longer be opened because its owner was banned from the cluster";
             return Some(ProblemDetails::new(ProblemCode::Denied, detail));
         }
-        let (_, is_revoked) = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user));
-        is_revoked.then(|| LedgerError::RightRevoked.problem(id))
+        let (_, is_revoked) = self.ledger.raft.read(|ledger| ledger.is_revoked(access.image, access.user));
+        is_revoked.then(|| LedgerError::RightRevoked.problem(access.request_id))
     }
 
-    /// Encrypts the image key for the user's current public key.
+    /// Encrypts the *view key* (the image's data key, media type and name) for the user's current public key.
     fn seal_view_key(
         &self,
-        image: ImageId,
-        user: UserId,
-        id: RequestId,
+        access: ImageAccess,
         wrap: &ImageKeyWrap,
-        keys: Option<UserPublicKeys>,
+        user_keys: Option<UserPublicKeys>,
     ) -> Result<String, ProblemDetails> {
         let cluster = self.cluster_id()?;
         let internal = |detail: &str| ProblemDetails::new(ProblemCode::Internal, detail);
-        let keys = keys.ok_or_else(|| internal("the ledger did not return the requesting user's keys"))?;
+        let user_keys = user_keys.ok_or_else(|| internal("the ledger did not return the requesting user's keys"))?;
         let ImageKeyWrap { data_key, media_type, name, .. } = wrap;
         let view_key = ViewKey { data_key: data_key.0, media_type: media_type.clone(), name: name.clone() };
         let plaintext = codec::encode(&view_key).map_err(|error| internal(&error.to_string()))?;
-        let purpose = HpkeBinding::Release { cluster, image, user, id };
-        let sealed = identity::seal(&plaintext, &keys.agreement, &purpose);
-        let sealed =
-            sealed.ok_or_else(|| internal("cannot encrypt to the user's public key; hint: generate new keys"))?;
+        let purpose = HpkeBinding::Release { cluster, image: access.image, user: access.user, id: access.request_id };
+        let sealed = identity::seal(&plaintext, &user_keys.agreement, &purpose)
+            .ok_or_else(|| internal("cannot encrypt to the user's public key; hint: generate new keys"))?;
         Ok(BASE64_STANDARD.encode(sealed))
     }
 
@@ -314,21 +330,29 @@ impl RightsService {
         signed_header: SignedImageHeader,
         after: u64,
     ) -> Result<RightsInfo, ProblemDetails> {
-        let DecryptedImageHeader { image, terms, .. } = self.open_header(&signed_header.header).await?;
+        let DecryptedImageHeader { image, terms: header_terms, .. } = self.open_header(&signed_header.header).await?;
         self.read_barrier().await?;
         let user = signed_header.signer.user;
-        let is_owner = terms.owner == user;
+        let is_owner = header_terms.owner == user;
         let (commit, ledger) = self.ledger.raft.ledger();
         let audit = if is_owner { ledger.audit(image, after, MAX_AUDIT_ENTRIES_PER_PAGE) } else { Vec::new() };
-        let record =
-            ledger.effective_rights(image, &terms, user).map_err(|error| error.problem(signed_header.signer.id))?;
+        let record = ledger
+            .effective_rights(image, &header_terms, user)
+            .map_err(|error| error.problem(signed_header.signer.id))?;
 
-        let right = record.rights.get(&user).copied();
-        // `entries` is the length of the image's audit chain, and `link` is the chain's latest hash.
-        let ImageRightsRecord { terms, expires, rights, leases_returnable, entries, link } = record;
+        let own_right = record.rights.get(&user).copied();
+        let ImageRightsRecord {
+            terms,
+            expires,
+            rights,
+            leases_returnable,
+            entries: audit_length,
+            link: latest_audit_hash,
+        } = record;
         let owner = terms.owner;
-        let owner_details = is_owner.then_some(OwnerDetails { rights, terms, leases_returnable, audit, entries, link });
-        Ok(RightsInfo { commit, image, owner, expires, right, owned: owner_details })
+        let owner_details =
+            OwnerDetails { rights, terms, leases_returnable, audit, entries: audit_length, link: latest_audit_hash };
+        Ok(RightsInfo { commit, image, owner, expires, right: own_right, owned: is_owner.then_some(owner_details) })
     }
 
     /// Returns a page of the signer's images in ID order, starting after `after`.
@@ -361,7 +385,8 @@ impl RightsService {
         signer: AuthenticatedUser,
         request: SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
-        // A `data_key` that this node cannot decrypt is reported as a bad request, so only that error is retried.
+        // If this node lacks the cluster key, `create_header` cannot decrypt `data_key` and returns `BadRequest`. After
+        // any other result, fetching a key would not help.
         let first_attempt = self.create_header(signer, request.clone());
         let may_lack_key = first_attempt.as_ref().is_err_and(|problem| problem.code == ProblemCode::BadRequest);
         if !may_lack_key {
@@ -369,7 +394,8 @@ impl RightsService {
         }
         let Ok(sealed_key) = BASE64_STANDARD.decode(&request.data_key) else { return first_attempt };
         let cluster = self.cluster_id()?;
-        self.kept.fetch_missing_key(|ring| open_data_key(ring, cluster, signer, &sealed_key).is_some()).await?;
+        let can_open_data_key = |ring: &KeyRing| open_data_key(ring, cluster, signer, &sealed_key).is_some();
+        self.blobs().fetch_missing_key(can_open_data_key).await?;
         self.create_header(signer, request)
     }
 
@@ -383,12 +409,20 @@ impl RightsService {
         header_request: SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
         self.validate_header_request(&header_request)?;
-        let SealedImageHeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } =
-            header_request;
+        let SealedImageHeaderRequest {
+            payload_bytes,
+            media_type,
+            name,
+            rights,
+            expires,
+            leases_returnable,
+            data_key: sealed_key_base64,
+        } = header_request;
 
         let cluster = self.cluster_id()?;
-        let sealed_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
-        let ring = self.tools.keys.ring();
+        let sealed_key =
+            BASE64_STANDARD.decode(sealed_key_base64).map_err(|error| bad_request(format!("data_key: {error}")))?;
+        let ring = self.worker_context().keys.ring();
         let data_key = open_data_key(&ring, cluster, signer, &sealed_key).ok_or_else(|| {
             bad_request("cannot decrypt data_key; hint: encrypt it with the cluster's current public key".into())
         })?;
@@ -397,9 +431,15 @@ impl RightsService {
         let terms = ImageAccessTerms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
         let wrap = ImageKeyWrap { data_key: DataKey(data_key), terms, media_type, name };
         let nonce = ImageNonce(random_bytes()?);
-        let header =
-            SealedImageHeader::create(&wrap, ring.current(), cluster, nonce, payload_bytes, &self.tools.limits);
-        let header = header.map_err(|error| error.problem())?;
+        let header = SealedImageHeader::create(
+            &wrap,
+            ring.current(),
+            cluster,
+            nonce,
+            payload_bytes,
+            &self.worker_context().limits,
+        )
+        .map_err(|error| error.problem())?;
         Ok(SealedImageHeaderResponse { header: BASE64_STANDARD.encode(header.as_bytes()) })
     }
 
@@ -414,7 +454,7 @@ impl RightsService {
                 "name must be a file name without path separators or control characters".to_owned(),
             ));
         }
-        let limit = self.tools.limits.original_bytes;
+        let limit = self.worker_context().limits.original_bytes;
         if request.payload_bytes > limit {
             let detail = format!(
                 "the image size of {} exceeds the limit of {}",
@@ -458,8 +498,7 @@ fn owned_image_terms(ledger: &Ledger, user: UserId, image: ImageId) -> Option<Un
         Some(record) => record.terms,
         None => {
             let before_first_item = 0;
-            // A record's `letter` is the inbox item itself.
-            let mut items = ledger.inbox().list_after(user, before_first_item).map(|(_, record)| &record.letter);
+            let mut items = ledger.inbox().list_after(user, before_first_item).map(|(_number, stored)| &stored.letter);
             let item = items.find(|item| item.image == image)?;
             item.terms.clone()
         }

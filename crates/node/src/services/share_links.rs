@@ -1,8 +1,10 @@
 //! Share links: management by their owners, and access by recipients.
 //!
 //! The ledger treats a link like a user: the link's ID is a [`UserId`], which holds rights to the link's images. The
-//! encrypted images and the link's image list are stored as blobs, by the blob service `self.kept`. Owners refer to
-//! their links by number.
+//! encrypted images and the link's image list are stored as blobs. Owners refer to their links by number.
+//!
+//! Like an inbox item, which the ledger calls a *letter*, a link has a number and a state. The owner's commands
+//! therefore reuse the inbox's result types: `LedgerCommandOutput::Letter` and [`InboxResponse`].
 //!
 //! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
@@ -51,7 +53,8 @@ impl RightsService {
         request: CreateShareLinkRequest,
     ) -> Result<InboxResponse, ProblemDetails> {
         let link = self.validate_link(signer.user, request, MAX_IMAGES_PER_LINK).await?;
-        self.submit_link_action(signer, ShareLinkAction::Make { link, most_bytes: self.kept.most_user_bytes }).await
+        let action = ShareLinkAction::Make { link, most_bytes: self.user_quota_bytes() };
+        self.submit_link_action(signer, action).await
     }
 
     /// Creates or edits a share link. Fails like [`create_link`](Self::create_link), and also if the cluster version
@@ -74,8 +77,13 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
         }
         let link = self.validate_link(signer.user, link, MAX_IMAGES_PER_EDITABLE_LINK).await?;
-        let action = ShareLinkAction::Put { link, change, max_bytes: self.kept.most_user_bytes };
+        let action = ShareLinkAction::Put { link, change, max_bytes: self.user_quota_bytes() };
         self.submit_link_action(signer, action).await
+    }
+
+    /// Returns the storage quota per user. It is a setting of this node, so each command passes it to the ledger.
+    fn user_quota_bytes(&self) -> u64 {
+        self.blobs().most_user_bytes
     }
 
     pub(crate) fn are_links_editable(&self) -> bool {
@@ -90,9 +98,14 @@ impl RightsService {
         max_images: usize,
     ) -> Result<NewShareLink, ProblemDetails> {
         let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
-        let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = request;
+        let CreateShareLinkRequest { id, until, list: image_list, pictures: images, views, note } = request;
         // For an existing link, a request needs no new images.
-        let is_new_and_empty = images.is_empty() && self.catch_up_and_read_ledger().await?.active_link(id).is_none();
+        let is_new_and_empty = if images.is_empty() {
+            let ledger = self.catch_up_and_read_ledger().await?;
+            ledger.active_link(id).is_none()
+        } else {
+            false
+        };
         if is_new_and_empty || images.len() > max_images {
             return bad_request(format!("a share link must contain 1 to {max_images} images, found {}", images.len()));
         }
@@ -104,18 +117,18 @@ impl RightsService {
             _ => return bad_request(format!("note must be base64 and at most {MAX_NOTE_BYTES} bytes")),
         };
 
-        self.kept.check_exists(list).await?;
+        self.blobs().check_exists(image_list).await?;
         let checks = stream::iter(images).map(|ShareLinkImage { file, header }| async move {
             let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header).await?;
             if terms.owner != owner {
                 let detail = "only the owner of an image can create a share link for it";
                 return Err(ProblemDetails::new(ProblemCode::Denied, detail));
             }
-            self.kept.check_exists(file).await?;
+            self.blobs().check_exists(file).await?;
             Ok((file, image, terms))
         });
         let validated = checks.buffered(MAX_CONCURRENT_BLOB_CHECKS).try_collect().await?;
-        Ok(NewShareLink { id, until, list, pictures: validated, views, note })
+        Ok(NewShareLink { id, until, list: image_list, pictures: validated, views, note })
     }
 
     /// Revokes one of the signer's share links.
@@ -126,6 +139,7 @@ impl RightsService {
         self.submit_link_action(signer, ShareLinkAction::Close { number }).await
     }
 
+    /// Commits an owner's command. Returns the link's number and state, which the ledger reports as a `Letter`.
     async fn submit_link_action(
         &self,
         signer: AuthenticatedUser,
@@ -143,7 +157,6 @@ impl RightsService {
         else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
-        // Link commands share their output type with inbox items, which the ledger calls letters.
         let (number, state) = outcome.letter.unzip();
         Ok(InboxResponse { commit, number, state })
     }
@@ -164,8 +177,8 @@ impl RightsService {
         ledger.links().owned_by(owner).map(|(_, link)| (link.number, link.list.hash)).collect()
     }
 
-    /// Returns the images of a link to which the owner has revoked access, or that have expired.
-    pub(crate) fn revoked_link_images(&self, link_id: UserId) -> Vec<ImageId> {
+    /// Returns the link's images that its recipients may no longer access.
+    pub(crate) fn revoked_or_expired_images(&self, link_id: UserId) -> Vec<ImageId> {
         let (_, ledger) = self.ledger.raft.ledger();
         let Some(link) = ledger.active_link(link_id) else { return Vec::new() };
         let images = link.pictures.keys().copied();
@@ -181,7 +194,7 @@ impl RightsService {
             // The ledger deletes the record of a link's image only after the image has expired permanently.
             return Some(LedgerError::Expired);
         };
-        let has_expired = record.expires.is_some_and(|expiry| expiry <= self.date());
+        let has_expired = record.expires.is_some_and(|expiry| expiry <= self.ledger.raft.cluster_time());
         has_expired.then_some(LedgerError::Expired)
     }
 
@@ -229,7 +242,7 @@ impl RightsService {
             }
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
-        self.kept.open_linked(link_id, file).await
+        self.blobs().open_linked(link_id, file).await
     }
 
     /// Uses one view of a share link and returns the image's data key. That key alone does not decrypt the stored blob,
@@ -256,6 +269,7 @@ impl RightsService {
             }
         }
 
+        // The ledger rejects a revoked image even for a repeated request, so this node needs no revocation check.
         let action = ShareLinkAction::View { image };
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: None, action };
         let request = LedgerRequest::Link(Box::new(command));

@@ -33,13 +33,13 @@ pub struct ClusterKeyFileCache {
     cached: Mutex<CachedClusterKeys>,
 }
 
-/// The cached keys and the file versions that they were read from.
+/// The cached keys and the stamps of the two key files that they were read from.
 #[derive(Debug)]
 struct CachedClusterKeys {
     checked_at: MonotonicTime,
-    files: [FileChangeStamp; 2],
-    /// File versions whose read error has already been logged.
-    unreadable: Option<[FileChangeStamp; 2]>,
+    stamps: [FileChangeStamp; 2],
+    /// The stamps at the last failed reload, so that the same error is not logged again.
+    failed_stamps: Option<[FileChangeStamp; 2]>,
     ring: Arc<KeyRing>,
 }
 
@@ -72,8 +72,9 @@ impl ClusterKeyFileCache {
     /// Fails if a file is missing, corrupt or has insecure permissions, or if the current key is retired.
     pub fn open(directory: &Path) -> Result<ClusterKeyFileCache, SecretsError> {
         let checked_at = time::now();
-        let files = FileChangeStamp::stat_key_files(directory);
-        let cached = CachedClusterKeys { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
+        let stamps = FileChangeStamp::stat_key_files(directory);
+        let cached =
+            CachedClusterKeys { checked_at, stamps, failed_stamps: None, ring: Arc::new(read_ring(directory)?) };
         Ok(ClusterKeyFileCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
     }
 
@@ -100,26 +101,26 @@ impl ClusterKeyFileCache {
         }
         cached.checked_at = now;
         // Stat the files before reading them, so that the next check detects a concurrent change.
-        let files = FileChangeStamp::stat_key_files(&self.directory);
-        if files != cached.files {
-            self.reload(&mut cached, files);
+        let stamps = FileChangeStamp::stat_key_files(&self.directory);
+        if stamps != cached.stamps {
+            self.reload(&mut cached, stamps);
         }
         Arc::clone(&cached.ring)
     }
 
-    /// Reads the key files, whose versions are `files`. On failure, the old keys stay, and the next check retries.
-    fn reload(&self, cached: &mut CachedClusterKeys, files: [FileChangeStamp; 2]) {
+    /// Reads the key files, which now have `stamps`. On failure, the old keys stay, and the next check retries.
+    fn reload(&self, cached: &mut CachedClusterKeys, stamps: [FileChangeStamp; 2]) {
         match read_ring(&self.directory) {
             Ok(ring) => {
-                cached.files = files;
-                cached.unreadable = None;
+                cached.stamps = stamps;
+                cached.failed_stamps = None;
                 log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
                 cached.ring = Arc::new(ring);
             }
             Err(error) => {
-                let is_already_logged = cached.unreadable == Some(files);
+                let is_already_logged = cached.failed_stamps == Some(stamps);
                 if !is_already_logged {
-                    cached.unreadable = Some(files);
+                    cached.failed_stamps = Some(stamps);
                     log::error!("cannot reload the cluster keys, keeping the current ones: {error}");
                 }
             }

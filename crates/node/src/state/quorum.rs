@@ -10,21 +10,21 @@ use super::shared::SharedNodeState;
 use crate::raft::RaftNode;
 use crate::transport::PeerPool;
 
-/// Time without a leader after which requests fail with "no quorum". Before that, or while a quorum is reachable, they
-/// fail with "no leader".
+/// Time without a leader after which a request's error changes from "no leader" to "no quorum", unless a quorum is
+/// reachable.
 pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time without a leader after which the quorum is considered lost.
-const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time without a leader after which [`lost_majority`] trusts the reports of lost data.
+const DATA_LOSS_REPORT_DELAY: Duration = Duration::from_secs(3);
 
 /// Returns the members that lost their data, if the rest cannot form a quorum.
 ///
 /// A member appears to have lost its data when its node responds with a new data directory. But the member may also
 /// have been replaced properly while this node was offline, in which case a leader will soon send the new membership.
-/// The result is therefore empty unless there has been no leader for `QUORUM_LOSS_TIMEOUT`.
+/// The result is therefore empty unless there has been no leader for `DATA_LOSS_REPORT_DELAY`.
 pub fn lost_majority(peers: &PeerPool, raft: &RaftNode, shared: &SharedNodeState) -> Vec<NodeId> {
     match time_without_quorum(shared) {
-        Some(leaderless) if leaderless >= QUORUM_LOSS_TIMEOUT => {
+        Some(leaderless) if leaderless >= DATA_LOSS_REPORT_DELAY => {
             membership::lost_majority(&raft.group().membership().voters, &peers.lost_members().borrow())
         }
         _ => Vec::new(),

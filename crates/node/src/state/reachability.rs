@@ -12,10 +12,10 @@ use tokio::sync::{Notify, watch};
 pub struct Reachability {
     /// Whether the node also listens on its computer's other addresses when necessary.
     pub is_discoverable: AtomicBool,
-    /// Wakes the address discovery when a join code has been created.
-    pub has_new_code: Notify,
+    /// Wakes the address discovery.
+    pub join_code_created: Notify,
     /// Whether another computer has redeemed a join code at the node's own address.
     pub is_confirmed: AtomicBool,
     /// The address that the node should move to, because another computer has reached it there.
-    pub reached_at: watch::Sender<Option<IpAddr>>,
+    pub reached_address: watch::Sender<Option<IpAddr>>,
 }

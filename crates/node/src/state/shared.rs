@@ -45,11 +45,10 @@ pub struct SharedNodeState {
     /// The addresses that this node advertises. For an initial member, they are recorded in the membership.
     pub place: MemberAddresses,
     pub events: EventLog,
-    view: watch::Sender<NodeLeadershipView>,
-    /// Number of simulated failures so far.
-    failures: AtomicU64,
+    leadership: watch::Sender<NodeLeadershipView>,
+    simulated_failures: AtomicU64,
     /// Number of images viewed through share links on this node.
-    link_views: AtomicU64,
+    share_link_views: AtomicU64,
     /// Time at which the coordinator was lost (see `encode_leaderless_since`), or `HAS_COORDINATOR`.
     leaderless_since: AtomicU64,
     /// Arrival time of each peer's last heartbeat.
@@ -63,7 +62,7 @@ pub struct SharedNodeState {
     pub(crate) reachability: Reachability,
     /// Whether the state sync is incomplete. The node may accept jobs nevertheless.
     pub(crate) is_syncing: AtomicBool,
-    last_auth_failure: Mutex<Option<MonotonicTime>>,
+    auth_failure_logged_at: Mutex<Option<MonotonicTime>>,
     /// The breakdown of each candidate's load, for the latest elections that this node won.
     load_parts: Mutex<BTreeMap<ElectedCoordinator, Vec<CandidateLoadParts>>>,
     /// The latest resource measurements and the health warnings derived from them.
@@ -90,9 +89,9 @@ impl SharedNodeState {
             address,
             place: advertised,
             events,
-            view: watch::Sender::new(view),
-            failures: AtomicU64::new(0),
-            link_views: AtomicU64::new(0),
+            leadership: watch::Sender::new(view),
+            simulated_failures: AtomicU64::new(0),
+            share_link_views: AtomicU64::new(0),
             leaderless_since,
             last_heartbeats: Mutex::default(),
             heartbeat_acks: Mutex::default(),
@@ -100,7 +99,7 @@ impl SharedNodeState {
             quorum_round_trip: Mutex::default(),
             reachability: Reachability::default(),
             is_syncing: AtomicBool::new(false),
-            last_auth_failure: Mutex::default(),
+            auth_failure_logged_at: Mutex::default(),
             load_parts: Mutex::default(),
             signs: Mutex::default(),
             asked_ready: Mutex::default(),
@@ -112,7 +111,7 @@ impl SharedNodeState {
     }
 
     pub fn view(&self) -> NodeLeadershipView {
-        *self.view.borrow()
+        *self.leadership.borrow()
     }
 
     /// Returns the state that applies to requests that need the ledger. A node can be Active for jobs before its state
@@ -126,14 +125,14 @@ impl SharedNodeState {
 
     /// Subscribes to view changes.
     pub fn views(&self) -> watch::Receiver<NodeLeadershipView> {
-        self.view.subscribe()
+        self.leadership.subscribe()
     }
 
     pub fn publish(&self, view: NodeLeadershipView) {
-        self.view.send_if_modified(|old| {
+        self.leadership.send_if_modified(|old| {
             let is_new_failure = view.state == NodeState::Failed && old.state != NodeState::Failed;
             if is_new_failure {
-                self.failures.fetch_add(1, Ordering::Release);
+                self.simulated_failures.fetch_add(1, Ordering::Release);
             }
             if view.coordinator.is_some() {
                 self.leaderless_since.store(HAS_COORDINATOR, Ordering::Release);
@@ -185,16 +184,16 @@ impl SharedNodeState {
 
     /// Returns the number of simulated failures so far.
     pub fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Acquire)
+        self.simulated_failures.load(Ordering::Acquire)
     }
 
     pub(crate) fn record_link_view(&self) {
-        self.link_views.fetch_add(1, Ordering::Relaxed);
+        self.share_link_views.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of share link views that this node has served.
     pub(crate) fn link_views(&self) -> u64 {
-        self.link_views.load(Ordering::Relaxed)
+        self.share_link_views.load(Ordering::Relaxed)
     }
 
     /// If the node is Failed, returns a future that resolves when the failure ends.
@@ -202,7 +201,7 @@ impl SharedNodeState {
         if self.view().state != NodeState::Failed {
             return None;
         }
-        let mut views = self.view.subscribe();
+        let mut views = self.leadership.subscribe();
         let failure_ended = async move {
             // An error means that the node is stopping, which also ends the wait.
             let _ = views.wait_for(|view| view.state != NodeState::Failed).await;
@@ -212,7 +211,7 @@ impl SharedNodeState {
 
     /// Resolves once the node is stopping.
     pub fn until_stopping(&self) -> BoxFuture<'static, ()> {
-        let mut views = self.view.subscribe();
+        let mut views = self.leadership.subscribe();
         async move {
             let _ = views.wait_for(|view| view.state == NodeState::Stopping).await;
         }
@@ -223,9 +222,10 @@ impl SharedNodeState {
     /// event log.
     pub fn record_auth_failure(&self, client_ip: String) {
         let now = time::now();
-        let mut last = self.last_auth_failure.lock();
-        if last.is_none_or(|last| now.since(last) >= AUTH_FAILURE_LOG_INTERVAL) {
-            *last = Some(now);
+        let mut logged_at = self.auth_failure_logged_at.lock();
+        let is_due = logged_at.is_none_or(|previous| now.since(previous) >= AUTH_FAILURE_LOG_INTERVAL);
+        if is_due {
+            *logged_at = Some(now);
             self.record(log::Level::Warn, NodeEventKind::TokenRefused { from: client_ip });
         }
     }

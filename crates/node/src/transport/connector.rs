@@ -2,6 +2,8 @@
 //!
 //! An *incarnation* is a node with one particular data directory. A node has *stale data* if its log lacks entries that
 //! it once acknowledged, e.g. because it runs on an old copy of that directory.
+//!
+//! In the protocol's names, `level` is the cluster version, and `Unwelcome` is a rejected handshake.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Once, OnceLock};
@@ -59,7 +61,7 @@ pub(crate) struct PeerConnector {
     connected_at: MonotonicTime,
     /// Number of consecutive rejections and handshake errors. They may affect only this connection, so they do not
     /// delay the other connections to the peer.
-    failures: u32,
+    rejections: u32,
     next_attempt: MonotonicTime,
     /// The last logged error, used to suppress repeats.
     last_logged_error: Option<String>,
@@ -72,7 +74,7 @@ pub(crate) struct PeerDialContext {
     pub connect_timeout: Duration,
     pub tls: NodeTlsConfig,
     /// Provides the log positions and the cluster version for the handshake.
-    pub log_status: Arc<dyn LogPositionSource>,
+    pub raft_log: Arc<dyn LogPositionSource>,
     pub registry: PeerRegistry,
     /// Hosts at which to look for unreachable peers.
     pub search_hosts: Arc<Mutex<Vec<IpAddr>>>,
@@ -90,23 +92,24 @@ impl PeerDialContext {
         purpose: PeerTrafficClass,
         timeouts: DialTimeouts,
     ) -> Result<OutboundPeerConnection, DialError> {
-        let acked_positions = self.log_status.confirmed().await;
+        let acked_positions = self.raft_log.confirmed().await;
         let own_stale_data = self.registry.membership_status().borrow().stale_data();
         let address = target.address.clone();
-        let attempt =
+        let dial =
             |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, self.log_end(own_stale_data));
 
-        let connection = match attempt(target.clone()).await {
+        let connection = match dial(target.clone()).await {
             Ok(connection) => connection,
             Err(error) => {
                 let Some(version) = version_for_redial(&error) else { return Err(error) };
-                attempt(DialTarget { level: version, ..target }).await?
+                dial(DialTarget { level: version, ..target }).await?
             }
         };
 
         let HandshakeNodeStatus { member, last_log, .. } = connection.introduction;
-        // A peer in a later term may rightly have a shorter log, but the handshake response does not include the term.
-        // Rejecting such a peer is harmless: this node has then been deposed, and stops checking once it finds out.
+        // The check excuses a short log if the peer is in a later term, because a newer leader may have truncated it.
+        // The handshake response has no term, so such a peer is rejected too. That is harmless: this node is then no
+        // longer the leader, and stops checking once it finds out.
         let unknown_term = Term::default();
         match acked_positions.check_stale_data(member, unknown_term, last_log) {
             Some(refusal) => Err(DialError::Unwelcome { address, refusal }),
@@ -120,7 +123,7 @@ impl PeerDialContext {
             // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped,
             // so it reports no term, and the position at which its log ended (`has`).
             Some(stale_data) => (Term::default(), stale_data.has),
-            None => self.log_status.end().await,
+            None => self.raft_log.end().await,
         }
     }
 }
@@ -158,7 +161,7 @@ impl PeerConnector {
             dial_error,
             watchdog,
             connected_at: MonotonicTime(0),
-            failures: 0,
+            rejections: 0,
             next_attempt: MonotonicTime(0),
             last_logged_error: None,
         }
@@ -204,14 +207,14 @@ impl PeerConnector {
     pub async fn connect(&mut self) -> Result<OutboundPeerConnection, DialError> {
         let started_at = time::now();
         // Start over if the peer moves to another address during the attempt.
-        let (address, result) = loop {
+        let (address, dialed) = loop {
             let address = self.addresses.current();
             tokio::select! {
-                result = self.dial(address.clone()) => break (address, result),
+                dialed = self.dial(address.clone()) => break (address, dialed),
                 () = self.addresses.wait_until_moved_from(&address) => {}
             }
         };
-        let result = result.and_then(|connection| self.check_incarnation(connection, &address));
+        let result = dialed.and_then(|connection| self.check_incarnation(connection, &address));
 
         self.dialer.registry.record_handshake(self.peer_id, &result);
         if self.purpose == PeerTrafficClass::Heartbeat {
@@ -245,7 +248,7 @@ impl PeerConnector {
     }
 
     fn record_success(&mut self, peer: MemberId, address: HostAndPort) {
-        self.failures = 0;
+        self.rejections = 0;
         self.connected_to = address;
         self.connected_at = time::now();
         self.next_attempt = time::now() + RECONNECT_DELAY;
@@ -264,10 +267,11 @@ impl PeerConnector {
         if is_peer_down {
             self.availability.record_failure(started_at, self.dialer.limits.backoff());
         } else {
-            let doublings = self.failures.min(MAX_REJECTION_DOUBLINGS);
+            let doublings = self.rejections.min(MAX_REJECTION_DOUBLINGS);
             let delay = MIN_REJECTION_DELAY * 2_u32.pow(doublings);
-            self.next_attempt = time::now() + delay.min(self.dialer.limits.backoff());
-            self.failures = self.failures.saturating_add(1);
+            let max_delay = self.dialer.limits.backoff();
+            self.next_attempt = time::now() + delay.min(max_delay);
+            self.rejections = self.rejections.saturating_add(1);
         }
     }
 
@@ -282,7 +286,7 @@ impl PeerConnector {
             node: self.peer_id,
             incarnation: self.incarnation.get().copied(),
             address,
-            level: self.dialer.log_status.level(),
+            level: self.dialer.raft_log.level(),
         };
         self.dialer.connect(target, self.purpose, DialTimeouts::patient(timeout)).await
     }

@@ -156,9 +156,8 @@ pub(crate) async fn dial_within(
     let stream = connected?;
 
     let remaining = deadline.since(time::now());
-    match tokio::time::timeout(remaining, handshake(tls, local_id, target, purpose, stream, remaining, log_position))
-        .await
-    {
+    let pending_handshake = handshake(tls, local_id, target, purpose, stream, remaining, log_position);
+    match tokio::time::timeout(remaining, pending_handshake).await {
         Ok(result) => result,
         Err(_) => Err(DialError::Silent { address, limit: timeouts.total }),
     }
@@ -255,9 +254,12 @@ async fn connect_tcp(address: &HostAndPort) -> Result<TcpStream, DialError> {
 
 /// Checks whether `address` accepts TCP connections, without sending any data.
 pub async fn probe(address: &HostAndPort, timeout: Duration) -> PortProbeOutcome {
-    match tokio::time::timeout(timeout, connect_tcp(address)).await {
-        Ok(Ok(_)) => PortProbeOutcome::Connected,
-        Ok(Err(DialError::Refused { .. })) => PortProbeOutcome::Refused,
-        Ok(Err(_)) | Err(_) => PortProbeOutcome::NoAnswer,
+    let Ok(connected) = tokio::time::timeout(timeout, connect_tcp(address)).await else {
+        return PortProbeOutcome::NoAnswer;
+    };
+    match connected {
+        Ok(_) => PortProbeOutcome::Connected,
+        Err(DialError::Refused { .. }) => PortProbeOutcome::Refused,
+        Err(_) => PortProbeOutcome::NoAnswer,
     }
 }

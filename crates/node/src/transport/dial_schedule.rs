@@ -54,10 +54,8 @@ pub(crate) struct PeerAvailability(watch::Sender<Availability>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Availability {
-    /// When the backoff ends.
-    down_until: MonotonicTime,
-    /// When the backoff was last reset.
-    reset_at: MonotonicTime,
+    backoff_ends_at: MonotonicTime,
+    backoff_reset_at: MonotonicTime,
     has_heartbeat_connection: bool,
 }
 
@@ -65,20 +63,20 @@ impl PeerAvailability {
     /// Ends the backoff. Called when a connection to or from the peer was opened, or when the peer has a new address.
     pub fn reset_backoff(&self) {
         self.0.send_modify(|state| {
-            state.down_until = MonotonicTime::default();
-            state.reset_at = time::now();
+            state.backoff_ends_at = MonotonicTime::default();
+            state.backoff_reset_at = time::now();
         });
     }
 
     /// Records that the peer refused a connection or timed out. An attempt that started before the last reset is
     /// ignored, because the peer may have come up or moved since.
     pub fn record_failure(&self, started_at: MonotonicTime, backoff: Duration) {
-        let Availability { reset_at, has_heartbeat_connection, .. } = *self.0.borrow();
+        let Availability { backoff_reset_at, has_heartbeat_connection, .. } = *self.0.borrow();
         // A peer with an open heartbeat connection is probably up. Retry soon, because a vote or a write may need the
         // connection that has failed.
         let backoff = if has_heartbeat_connection { backoff.min(BACKOFF_PER_PEER) } else { backoff };
-        if started_at >= reset_at {
-            self.0.send_modify(|state| state.down_until = time::now() + backoff);
+        if started_at >= backoff_reset_at {
+            self.0.send_modify(|state| state.backoff_ends_at = time::now() + backoff);
         }
     }
 
@@ -87,7 +85,7 @@ impl PeerAvailability {
     }
 
     pub fn is_backing_off(&self) -> bool {
-        self.0.borrow().down_until > time::now()
+        self.0.borrow().backoff_ends_at > time::now()
     }
 
     /// Waits until the backoff has ended and, if required, the heartbeat connection is open.
@@ -96,13 +94,13 @@ impl PeerAvailability {
         loop {
             let state = *changes.borrow_and_update();
             let awaits_heartbeat = needs_heartbeat_connection && !state.has_heartbeat_connection;
-            let backoff = state.down_until.since(time::now());
-            if !awaits_heartbeat && backoff.is_zero() {
+            let remaining_backoff = state.backoff_ends_at.since(time::now());
+            if !awaits_heartbeat && remaining_backoff.is_zero() {
                 return;
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(backoff), if !awaits_heartbeat => {}
+                () = tokio::time::sleep(remaining_backoff), if !awaits_heartbeat => {}
             }
         }
     }

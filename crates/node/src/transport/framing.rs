@@ -89,6 +89,12 @@ pub struct FrameReader<R> {
     frame_timeout: Duration,
 }
 
+#[derive(PartialEq, Eq)]
+enum ReadOutcome {
+    ReceivedData,
+    EofBetweenFrames,
+}
+
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn new(stream: R) -> Self {
         FrameReader { stream, buffer: Vec::new(), frame_started_at: None, frame_timeout: FRAME_TIMEOUT }
@@ -104,8 +110,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads the preamble and returns its cluster version, or `None` on EOF before the first byte.
     pub async fn preamble(&mut self) -> Result<Option<ClusterVersion>, PeerProtocolError> {
         while self.buffer.len() < PREAMBLE_BYTES {
-            let is_open = self.fill(PREAMBLE_BYTES).await?;
-            if !is_open {
+            let outcome = self.read_more(PREAMBLE_BYTES).await?;
+            if outcome == ReadOutcome::EofBetweenFrames {
                 return Ok(None);
             }
         }
@@ -127,8 +133,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         decode: fn(&[u8]) -> Result<T, CodecError>,
     ) -> Result<Option<T>, PeerProtocolError> {
         while self.buffer.len() < PREFIX_BYTES {
-            let is_open = self.fill(PREFIX_BYTES).await?;
-            if !is_open {
+            let outcome = self.read_more(PREFIX_BYTES).await?;
+            if outcome == ReadOutcome::EofBetweenFrames {
                 return Ok(None);
             }
         }
@@ -141,16 +147,16 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
         let frame_end = PREFIX_BYTES + length;
         while self.buffer.len() < frame_end {
-            // The buffer already holds the prefix, so `fill` reports EOF as an error here.
-            self.fill(frame_end).await?;
+            // The buffer already holds the prefix, so `read_more` reports EOF as an error here.
+            self.read_more(frame_end).await?;
         }
         let message = decode(&self.buffer[PREFIX_BYTES..frame_end])?;
         self.consume(frame_end);
         Ok(Some(message))
     }
 
-    /// Performs one read toward a total of `needed` buffered bytes. Returns `false` on EOF with an empty buffer.
-    async fn fill(&mut self, needed: usize) -> Result<bool, PeerProtocolError> {
+    /// Performs one read toward a total of `needed` buffered bytes. EOF within a frame is an error.
+    async fn read_more(&mut self, needed: usize) -> Result<ReadOutcome, PeerProtocolError> {
         let read_size = (needed - self.buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         self.buffer.reserve(read_size);
         let mut stream = (&mut self.stream).take(read_size as u64);
@@ -158,26 +164,31 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             // Between frames, the connection may be idle for any length of time.
             None => stream.read_buf(&mut self.buffer).await?,
             Some(started_at) => {
-                let limit = self.frame_timeout + peer_frame::max_transfer_time(needed);
-                let remaining = limit.saturating_sub(time::now().since(started_at));
+                let timeout = self.frame_timeout + peer_frame::max_transfer_time(needed);
+                let remaining = timeout.saturating_sub(time::now().since(started_at));
                 match tokio::time::timeout(remaining, stream.read_buf(&mut self.buffer)).await {
                     Ok(result) => result?,
-                    Err(_) => return Err(PeerProtocolError::Slow { limit }),
+                    Err(_) => return Err(PeerProtocolError::Slow { limit: timeout }),
                 }
             }
         };
         if bytes_read == 0 {
-            return if self.buffer.is_empty() { Ok(false) } else { Err(PeerProtocolError::Truncated) };
+            return if self.buffer.is_empty() {
+                Ok(ReadOutcome::EofBetweenFrames)
+            } else {
+                Err(PeerProtocolError::Truncated)
+            };
         }
         if self.frame_started_at.is_none() {
             self.frame_started_at = Some(time::now());
         }
-        Ok(true)
+        Ok(ReadOutcome::ReceivedData)
     }
 
     fn consume(&mut self, length: usize) {
         self.buffer.drain(..length);
         self.buffer.shrink_to(MAX_READ_BYTES);
+        // Any bytes that remain are the start of the next frame.
         self.frame_started_at = if self.buffer.is_empty() { None } else { Some(time::now()) };
     }
 

@@ -12,22 +12,31 @@ const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct HeartbeatThrottle {
-    /// While muted, the time of muting or of the last heartbeat, whichever is later.
-    silent_since: Option<MonotonicTime>,
+    state: MuteState,
+}
+
+#[derive(Debug, Default)]
+enum MuteState {
+    #[default]
+    Unmuted,
+    Muted {
+        /// The time of muting or of the last heartbeat, whichever is later.
+        silent_since: MonotonicTime,
+    },
 }
 
 impl HeartbeatThrottle {
     pub fn set_muted(&mut self, now: MonotonicTime, is_muted: bool) {
-        self.silent_since = is_muted.then_some(now);
+        self.state = if is_muted { MuteState::Muted { silent_since: now } } else { MuteState::Unmuted };
     }
 
     /// Returns whether a heartbeat may be sent now, and if so, counts it as sent.
     pub fn admit(&mut self, now: MonotonicTime) -> bool {
-        let Some(since) = self.silent_since else { return true };
-        if now.since(since) < MUTED_HEARTBEAT_INTERVAL {
+        let MuteState::Muted { silent_since } = self.state else { return true };
+        if now.since(silent_since) < MUTED_HEARTBEAT_INTERVAL {
             return false;
         }
-        self.silent_since = Some(now);
+        self.state = MuteState::Muted { silent_since: now };
         true
     }
 }

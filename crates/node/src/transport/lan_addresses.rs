@@ -131,9 +131,9 @@ fn looks_like_bridge(interface_name: &str, ip: Ipv4Addr) -> bool {
 }
 
 fn is_public(ip: Ipv4Addr) -> bool {
-    // Mesh VPNs use 100.64.0.0/10, the shared address space of RFC 6598.
-    let is_shared_address_space = matches!(ip.octets(), [100, 64..128, ..]);
-    !ip.is_private() && !ip.is_link_local() && !is_shared_address_space
+    // Mesh VPNs use 100.64.0.0/10, the range that RFC 6598 reserves for carrier-grade NAT.
+    let is_carrier_grade_nat = matches!(ip.octets(), [100, 64..128, ..]);
+    !ip.is_private() && !ip.is_link_local() && !is_carrier_grade_nat
 }
 
 /// Returns the addresses at which other computers may reach this machine, likeliest first. Public ones are included
@@ -180,8 +180,8 @@ fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
         if !candidate.link.reaches_other_computers() {
             continue;
         }
-        let may_be_public = candidate.route == RouteKind::Default || is_default_unplugged;
-        if !candidate.is_public || may_be_public {
+        let is_public_allowed = candidate.route == RouteKind::Default || is_default_unplugged;
+        if !candidate.is_public || is_public_allowed {
             return Some(candidate.address);
         }
     }

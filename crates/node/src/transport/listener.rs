@@ -9,7 +9,9 @@
 //! In both cases, the peer must see only silence.
 //!
 //! A node has *stale data* if its log lacks entries that it once acknowledged. A node is *paused* while its process or
-//! computer is suspended. In the protocol's names, `Kept` and `Pieces` refer to blobs and their chunks.
+//! computer is suspended. An [`Arrival`] marks a moment, so that one can later ask whether there was a pause since.
+//!
+//! In the protocol's names, `Kept` and `Pieces` refer to blobs and their chunks.
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +44,7 @@ use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::membership::connection_policy::{AckedLogPositions, AdmissionContext, should_disconnect};
 use image_cloud_core::pause_detector::Arrival;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -158,6 +160,14 @@ enum HandshakeOutcome {
     CloseWithoutWarning,
 }
 
+/// What became of a frame from the peer.
+enum FrameOutcome {
+    NoResponseNeeded,
+    RequestAccepted { request: InboundPeerRequest, arrival: Arrival },
+    RequestDropped,
+    CloseConnection,
+}
+
 struct PeerListener<I> {
     config: PeerListenerConfig,
     gate: FailureGate,
@@ -173,10 +183,11 @@ struct PeerListener<I> {
     unauthenticated_warnings: WarningLimiter,
 }
 
-/// The current connection for a peer and purpose. Dropping the slot closes the connection.
+/// The current connection for a peer and purpose.
 struct ConnectionSlot {
     connection_id: u64,
-    _close_tx: oneshot::Sender<()>,
+    /// Nothing is ever sent. Replacing the slot drops this sender, which wakes the connection's task and ends it.
+    _close_on_drop: oneshot::Sender<()>,
 }
 
 /// Accepts connections until the returned future is dropped. Spawns tasks on the tokio runtime that polls it.
@@ -233,8 +244,9 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         }
 
         let start = time::now();
-        // Read what peers have acknowledged before this peer reads its own log position, which it does after the TLS
-        // handshake. In the other order, a healthy peer could appear to have stale data.
+        // The peer has stale data if its log ends before the position that it has acknowledged. It reads the end of its
+        // log after the TLS handshake, so read the acknowledged positions before that. Otherwise, an entry that is
+        // acknowledged between the two reads would look lost.
         let acked_positions = self.config.logs.confirmed().await;
         let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
         // The peer sends requests only after the handshake, so none on this connection can be older than this moment.
@@ -259,12 +271,11 @@ impl<I: PeerMessageHandler> PeerListener<I> {
 
         self.handler.connected(hello.member, remote_addr.ip().to_canonical());
         let key = (hello.member, hello.purpose);
-        let (close_tx, close_rx) = oneshot::channel();
-        self.lock_slots().insert(key, ConnectionSlot { connection_id, _close_tx: close_tx });
+        let (close_on_drop, slot_replaced) = oneshot::channel();
+        self.slots.lock().insert(key, ConnectionSlot { connection_id, _close_on_drop: close_on_drop });
         let result = tokio::select! {
             result = self.serve_frames(&hello, opened_at, reader, writer) => result,
-            // A newer connection has taken the slot.
-            _ = close_rx => Ok(()),
+            _ = slot_replaced => Ok(()),
             () = self.wait_for_eviction(&hello) => Err(ConnectionCloseReason::Evicted),
         };
         self.log_disconnect(&hello, remote_addr, result);
@@ -305,7 +316,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     /// Releases the slot. Returns `false` if a newer connection holds it, in which case this disconnect does not
     /// indicate a peer failure.
     fn release_slot(&self, key: (MemberId, PeerTrafficClass), connection_id: u64) -> bool {
-        let mut slots = self.lock_slots();
+        let mut slots = self.slots.lock();
         let is_latest = slots.get(&key).is_some_and(|slot| slot.connection_id == connection_id);
         if is_latest {
             slots.remove(&key);
@@ -313,27 +324,23 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         is_latest
     }
 
-    fn lock_slots(&self) -> MutexGuard<'_, BTreeMap<(MemberId, PeerTrafficClass), ConnectionSlot>> {
-        self.slots.lock()
-    }
-
     /// Performs the TLS handshake. Returns `None` if the peer is rejected, which is logged, or disconnects without
     /// sending data, as probes do.
     async fn authenticate(&self, stream: TcpStream, remote_addr: SocketAddr) -> Option<AuthenticatedStream> {
         let timeout = self.config.greeting_timeout;
-        match tokio::time::timeout(timeout, self.config.tls.accept(stream)).await {
-            Ok(Ok(accepted)) => accepted,
-            Ok(Err(rejected)) => {
+        let Ok(tls_result) = tokio::time::timeout(timeout, self.config.tls.accept(stream)).await else {
+            let reason = ConnectionCloseReason::HandshakeTimeout(timeout);
+            let warning_kind = "mute".to_owned();
+            self.warn_unauthenticated(remote_addr, warning_kind, &reason);
+            return None;
+        };
+        match tls_result {
+            Ok(accepted) => accepted,
+            Err(rejected) => {
                 if !may_be_local_search(remote_addr.ip(), &rejected.why) {
                     self.warn_unauthenticated(remote_addr, rejected.why.kind(), &rejected.why);
                 }
                 rejected.close_gracefully(WRITE_TIMEOUT).await;
-                None
-            }
-            Err(_) => {
-                let reason = ConnectionCloseReason::HandshakeTimeout(timeout);
-                let warning_kind = "mute".to_owned();
-                self.warn_unauthenticated(remote_addr, warning_kind, &reason);
                 None
             }
         }
@@ -423,12 +430,12 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             else => false,
         };
         if !is_evicted {
+            // Both channels have closed, so no eviction can follow.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Handles frames until the peer closes the connection. `opened_at` marks the start of the connection, to detect a
-    /// later pause of either node (see `peer_pauses.rs`).
+    /// Reads frames and writes the responses, until the peer disconnects or this node must close the connection.
     async fn serve_frames(
         &self,
         hello: &PeerHandshakeRequest,
@@ -438,52 +445,78 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     ) -> Result<(), ConnectionCloseReason> {
         let peer = hello.member.node;
         let mut injector = FaultInjector::new(self.faults.clone(), peer);
-        let mut responses = FuturesUnordered::new();
-        // Set when fault injection drops a request or response. The connection is closed once the fault is healed, so
-        // that the peer retries.
+        let mut running_requests = FuturesUnordered::new();
+        // Whether a simulated fault has dropped a request or a response. The peer then waits in vain, so the connection
+        // is closed once the fault is healed, which makes the peer retry.
         let mut has_dropped_frames = false;
         loop {
-            let has_capacity = responses.len() < MAX_CONCURRENT_REQUESTS;
-            // Each branch yields the frame to write now, if any.
-            let outgoing = tokio::select! {
-                frame = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if has_capacity => {
-                    let Some(frame) = frame? else { return Ok(()) };
-                    if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
-                        if is_request(&frame) {
-                            has_dropped_frames = true;
+            let has_capacity = running_requests.len() < MAX_CONCURRENT_REQUESTS;
+            tokio::select! {
+                received = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if has_capacity => {
+                    let Some(frame) = received? else { return Ok(()) };
+                    match self.receive_frame(hello, opened_at, frame)? {
+                        FrameOutcome::NoResponseNeeded => {}
+                        FrameOutcome::RequestAccepted { request, arrival } => {
+                            let response = self.handle_request(hello.member, request);
+                            running_requests.push(pause::serve_request(arrival, response));
                         }
-                        continue;
+                        FrameOutcome::RequestDropped => has_dropped_frames = true,
+                        FrameOutcome::CloseConnection => return Ok(()),
                     }
-                    // `arrival` lets the handler detect a pause of this node from now on.
-                    let arrival = pause::observe().fresh_arrival();
-                    // An earlier pause of either node shows as a long gap between the frames from the peer.
-                    let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened_at);
-                    if has_paused_since_opened && hello.purpose == FORWARDED_REQUESTS {
-                        // The request may have waited through a pause, so close the connection without executing it.
-                        // If it is in fact recent, the follower repeats it on a new connection.
-                        return Ok(());
-                    }
-                    if let Some(request) = self.dispatch(hello, frame)? {
-                        responses.push(pause::serve_request(arrival, self.handle_request(hello.member, request)));
-                    }
-                    continue;
                 }
                 () = self.faults.wait_until_healed(&self.gate, peer), if has_dropped_frames => return Ok(()),
-                Some(response) = responses.next() => {
+                Some(response) = running_requests.next() => {
                     if self.gate.is_closed() || self.faults.is_outbound_cut(peer) {
-                        // The peer will never receive this response.
+                        // The injector or `write_if_gate_is_open` is about to drop this response.
                         has_dropped_frames = true;
                     }
                     let frame = encode_frame(&response).map_err(PeerProtocolError::from)?;
-                    injector.submit(frame)
+                    drop(response);
+                    if let Some(undelayed_frame) = injector.submit(frame) {
+                        self.write_if_gate_is_open(&mut writer, &undelayed_frame).await?;
+                    }
                 }
-                delayed = injector.next_delayed() => Some(delayed),
-            };
-            if let Some(frame) = outgoing
-                && !self.gate.is_closed()
-            {
-                write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
+                delayed_frame = injector.next_delayed() => {
+                    self.write_if_gate_is_open(&mut writer, &delayed_frame).await?;
+                }
             }
+        }
+    }
+
+    async fn write_if_gate_is_open(&self, writer: &mut PeerWriteHalf, frame: &[u8]) -> Result<(), PeerProtocolError> {
+        if self.gate.is_closed() {
+            return Ok(());
+        }
+        write_with_timeout(writer, frame, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)
+    }
+
+    /// Dispatches a frame, unless a simulated fault or a pause prevents that. `opened_at` marks the start of the
+    /// connection.
+    fn receive_frame(
+        &self,
+        hello: &PeerHandshakeRequest,
+        opened_at: Arrival,
+        frame: ExtendedFrame,
+    ) -> Result<FrameOutcome, ConnectionCloseReason> {
+        let peer = hello.member.node;
+        if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
+            return Ok(if is_request(&frame) { FrameOutcome::RequestDropped } else { FrameOutcome::NoResponseNeeded });
+        }
+
+        // Mark this moment, so that the handler can tell whether this node is paused before it executes the request.
+        let arrival = pause::observe().fresh_arrival();
+
+        // A follower's forwarded write may also have waited in the socket while either node was paused. Its client may
+        // have completed it elsewhere by now, so executing it could apply it twice. Closing the connection is safe: if
+        // the write is in fact recent, the follower repeats it on a new connection.
+        let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened_at);
+        if has_paused_since_opened && hello.purpose == FORWARDED_REQUESTS {
+            return Ok(FrameOutcome::CloseConnection);
+        }
+
+        match self.dispatch(hello, frame)? {
+            Some(request) => Ok(FrameOutcome::RequestAccepted { request, arrival }),
+            None => Ok(FrameOutcome::NoResponseNeeded),
         }
     }
 
@@ -494,7 +527,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         frame: ExtendedFrame,
     ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
-        // `Later` holds the frame types that were added to the protocol after those in `PeerWireFrame`.
+        // `Released` holds the frame types up to cluster version 10, and `Later` those that were added since.
         let frame = match frame {
             ExtendedFrame::Released(frame) => frame,
             ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)) => {

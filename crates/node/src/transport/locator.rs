@@ -26,15 +26,18 @@ use super::{FailureGate, NetworkFaults};
 const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The peer did not respond at an address, or must not be dialed there.
+struct UnusableAddressError;
+
 /// Searches for the peer while it is unreachable, and when it connects from a new address. Never returns.
 pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: FailureGate, faults: NetworkFaults) {
     let mut interval = MIN_SEARCH_INTERVAL;
     loop {
         let has_new_source = tokio::select! {
-            () = peer.addresses.has_new_source.notified() => true,
+            () = peer.addresses.source_changed.notified() => true,
             () = sleep_until(now().next_multiple_of(interval)) => false,
         };
-        let is_needed = has_new_source || peer.dial_error.lock().is_some();
+        let is_needed = has_new_source || has_last_dial_failed(&peer);
         if !is_needed || !may_search(&peer, &gate, &faults) {
             interval = MIN_SEARCH_INTERVAL;
             continue;
@@ -45,9 +48,13 @@ pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: Failu
             peer.addresses.move_to(address);
             peer.availability.reset_backoff();
         } else {
-            interval = MAX_SEARCH_INTERVAL.min(2 * interval);
+            interval = (interval * 2).min(MAX_SEARCH_INTERVAL);
         }
     }
+}
+
+fn has_last_dial_failed(peer: &PeerEndpoint) -> bool {
+    peer.dial_error.lock().is_some()
 }
 
 /// Whether the peer is a known member, and no simulated fault separates this node from it.
@@ -60,8 +67,8 @@ fn may_search(peer: &PeerEndpoint, gate: &FailureGate, faults: &NetworkFaults) -
 /// Returns another address at which the peer responds, unless it still responds at the current one.
 async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAndPort> {
     let mut hosts = dialer.search_hosts.lock().clone();
-    // Within one computer, a connection's source address equals its destination address. It does not reveal where the
-    // peer listens, so try all plausible addresses of the computer.
+    // If the peer is on this computer, its source is merely the address at which it dialed this node. That does not
+    // reveal where the peer listens, so try all plausible addresses of the computer.
     if peer.addresses.is_on_this_computer() {
         hosts.extend(spawn_blocking(plausible_addresses).await.unwrap_or_default());
     }
@@ -74,8 +81,8 @@ async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAnd
     let current = peer.addresses.current();
     let attempts = alternatives.into_iter().map(|address| try_address(dialer, peer, address).boxed());
     let first_success = select_ok(attempts);
-    let (found, at_current) = join(first_success, try_address(dialer, peer, current.clone())).await;
-    let (address, _) = found.ok()?;
+    let (at_alternative, at_current) = join(first_success, try_address(dialer, peer, current.clone())).await;
+    let (address, _) = at_alternative.ok()?;
     if at_current.is_ok() {
         return None;
     }
@@ -87,12 +94,16 @@ async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAnd
 }
 
 /// Returns `address` if the peer responds there.
-async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: HostAndPort) -> Result<HostAndPort, ()> {
+async fn try_address(
+    dialer: &PeerDialContext,
+    peer: &PeerEndpoint,
+    address: HostAndPort,
+) -> Result<HostAndPort, UnusableAddressError> {
     let target = DialTarget {
         node: peer.node,
         incarnation: peer.incarnation.get().copied(),
         address: address.clone(),
-        level: dialer.log_status.level(),
+        level: dialer.raft_log.level(),
     };
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
     // An `Admission` connection consists of only the handshake.
@@ -102,12 +113,12 @@ async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: Hos
             // one. The peer would adopt any other address at which it is dialed (`daemon/discovery.rs`), even one that
             // other computers cannot reach.
             let is_advertised = connection.introduction.place.peer == address;
-            if is_local && !is_advertised { Err(()) } else { Ok(address) }
+            if is_local && !is_advertised { Err(UnusableAddressError) } else { Ok(address) }
         }
         // The peer is there, but rejects this node as removed or stale. Use the address, so that the regular
         // connections receive that rejection and record it.
         Err(error) if is_removed_or_stale(dialer.local_id, &error) => Ok(address),
-        Err(_) => Err(()),
+        Err(_) => Err(UnusableAddressError),
     }
 }
 

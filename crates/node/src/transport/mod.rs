@@ -156,7 +156,7 @@ impl PeerPool {
             local_id: config.me,
             connect_timeout: config.connect_timeout,
             tls: config.tls.clone(),
-            log_status: config.logs.clone(),
+            raft_log: config.logs.clone(),
             registry: PeerRegistry::new(config.me),
             search_hosts: Arc::default(),
             limits: Arc::new(DialLimits::new(config.peers.len())),
@@ -271,8 +271,8 @@ impl PeerPool {
         if let Some(entry) = peers.get(MessageDestination::Member(member)) {
             entry.peer.availability.reset_backoff();
         }
-        // Unlike `peers.get`, this lookup finds nothing before the first membership, when the locator does not search.
-        if let Some(entry) = peers.connections.get(&(member.node, Some(member.incarnation))) {
+        // The locator searches only for known members, so it needs the source only if the incarnation matches exactly.
+        if let Some(entry) = peers.get_exact(member) {
             entry.peer.addresses.record_source(source);
         }
     }
@@ -283,18 +283,18 @@ impl PeerPool {
     }
 
     /// Whether `member` responds to a handshake at `address`. It may be this node itself, or a copy of it.
-    pub(crate) async fn is_at(&self, member: MemberId, address: &HostAndPort) -> bool {
+    pub(crate) async fn responds_at(&self, member: MemberId, address: &HostAndPort) -> bool {
         self.responds_within(member, address, DialTimeouts::within(self.shared.dialer.connect_timeout)).await
     }
 
-    /// Like [`PeerPool::is_at`], but with the longer timeouts of a regular connection. Use it only in the background,
-    /// because it waits for the whole timeout if a node has opened its port but is not serving it yet.
-    pub(crate) async fn is_eventually_at(&self, member: MemberId, address: &HostAndPort) -> bool {
+    /// Like [`PeerPool::responds_at`], but with the longer timeouts of a regular connection. Use it only in the
+    /// background, because it waits for the whole timeout if a node has opened its port but is not serving it yet.
+    pub(crate) async fn eventually_responds_at(&self, member: MemberId, address: &HostAndPort) -> bool {
         self.responds_within(member, address, DialTimeouts::patient(self.shared.dialer.connect_timeout)).await
     }
 
     async fn responds_within(&self, member: MemberId, address: &HostAndPort, timeouts: DialTimeouts) -> bool {
-        let level = self.shared.dialer.log_status.level();
+        let level = self.shared.dialer.raft_log.level();
         let target = DialTarget { node: member.node, incarnation: None, address: address.clone(), level };
         match self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeouts).await {
             Ok(connection) => connection.introduction.member == member,
@@ -373,7 +373,7 @@ impl PeerPool {
         self.enqueue(
             MessageDestination::Node(to),
             PeerTrafficClass::Control,
-            OutgoingFrame { frame, waiter: None, timeout: SEND_TIMEOUT, forwarded: None },
+            OutgoingFrame { frame, waiter: None, timeout: SEND_TIMEOUT, client_request_arrival: None },
         )
     }
 
@@ -384,8 +384,8 @@ impl PeerPool {
         request: StateSync,
         timeout: Duration,
     ) -> Result<StateSyncResponse, RpcError> {
-        let frame = |id| PeerWireFrame::StateSync { id, request };
-        match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, frame, timeout).await? {
+        let build_frame = |id| PeerWireFrame::StateSync { id, request };
+        match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, build_frame, timeout).await? {
             PeerWireFrame::StateSyncResponse { response, .. } => Ok(response),
             _ => Err(RpcError::WrongAnswer),
         }
@@ -398,8 +398,8 @@ impl PeerPool {
         request: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, RpcError> {
-        let frame = |id| PeerWireFrame::Change { id, request: OpaqueBytes(request) };
-        match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, frame, timeout).await? {
+        let build_frame = |id| PeerWireFrame::Change { id, request: OpaqueBytes(request) };
+        match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, build_frame, timeout).await? {
             PeerWireFrame::ChangeResponse { response, .. } => Ok(response.0),
             _ => Err(RpcError::WrongAnswer),
         }
@@ -409,12 +409,12 @@ impl PeerPool {
     pub async fn raft(
         &self,
         to: MemberId,
-        lane: RaftConnectionKind,
+        kind: RaftConnectionKind,
         request: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, RpcError> {
-        let frame = |id| PeerWireFrame::Raft { id, request: OpaqueBytes(request) };
-        match self.call(MessageDestination::Member(to), PeerTrafficClass::Raft(lane), frame, timeout).await? {
+        let build_frame = |id| PeerWireFrame::Raft { id, request: OpaqueBytes(request) };
+        match self.call(MessageDestination::Member(to), PeerTrafficClass::Raft(kind), build_frame, timeout).await? {
             PeerWireFrame::RaftResponse { response, .. } => Ok(response.0),
             _ => Err(RpcError::WrongAnswer),
         }
@@ -430,8 +430,8 @@ impl PeerPool {
         // A replication request (`Take`) waits for blob chunks, so the chunks travel on a separate connection.
         let purpose =
             if matches!(request, BlobRequest::Take(_)) { PeerTrafficClass::Kept } else { PeerTrafficClass::Pieces };
-        let frame = |id| PeerWireFrame::Kept { id, request };
-        match self.call(MessageDestination::Member(to), purpose, frame, timeout).await? {
+        let build_frame = |id| PeerWireFrame::Kept { id, request };
+        match self.call(MessageDestination::Member(to), purpose, build_frame, timeout).await? {
             PeerWireFrame::KeptResponse { response, .. } => Ok(response),
             _ => Err(RpcError::WrongAnswer),
         }
@@ -442,7 +442,7 @@ impl PeerPool {
     pub fn verified_addresses(&self, member: MemberId) -> Option<MemberAddresses> {
         let (last_seen, addresses) = self.shared.dialer.registry.identity(member.node)?;
         let peers = self.shared.read_peers();
-        let entry = peers.connections.get(&(member.node, Some(member.incarnation)))?;
+        let entry = peers.get_exact(member)?;
         let is_verified = last_seen == member && entry.peer.addresses.current() == addresses.peer;
         is_verified.then_some(addresses)
     }
@@ -513,10 +513,15 @@ impl PeerPool {
         let id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let frame = framing::encode_frame(&build_frame(id))?;
-        // A client's request carries its arrival, so that `rpc.rs` can discard it if this process is suspended before
-        // sending it.
-        let forwarded = if purpose == FORWARDED_REQUESTS { Some(crate::pause::request_arrival()) } else { None };
-        self.enqueue(to, purpose, OutgoingFrame { frame, waiter: Some((id, sender)), timeout, forwarded })?;
+        // When forwarding a client's request, note when it arrived here. `rpc.rs` discards the request if this process
+        // is suspended between then and sending it.
+        let client_request_arrival =
+            if purpose == FORWARDED_REQUESTS { Some(crate::pause::request_arrival()) } else { None };
+        self.enqueue(
+            to,
+            purpose,
+            OutgoingFrame { frame, waiter: Some((id, sender)), timeout, client_request_arrival },
+        )?;
         match receiver.await {
             Ok(result) => result.map_err(RpcError::Unreachable),
             Err(_) => Err(RpcError::Unreachable("the message was dropped".to_owned())),
@@ -591,8 +596,8 @@ impl PeerPoolState {
         if let Some(entry) = previous.remove(&(member.node, None)) {
             let leads_to_member = !reached_other_incarnation && entry.peer.addresses.current() == *address;
             if leads_to_member {
-                let is_adopted = entry.peer.incarnation.set(member.incarnation).is_ok();
-                if is_adopted {
+                let has_set_incarnation = entry.peer.incarnation.set(member.incarnation).is_ok();
+                if has_set_incarnation {
                     return entry;
                 }
             }
@@ -635,5 +640,10 @@ impl PeerConnectionTable {
             MessageDestination::Member(member) => self.routes.to_member(member),
         };
         self.connections.get(&key)
+    }
+
+    /// Returns the connections to exactly this incarnation. There are none before the first membership.
+    fn get_exact(&self, member: MemberId) -> Option<&PeerConnections> {
+        self.connections.get(&(member.node, Some(member.incarnation)))
     }
 }

@@ -17,10 +17,10 @@ pub(crate) struct PeerAddresses {
     registered: Mutex<HostAndPort>,
     /// The address in the configuration, in case all nodes have moved at the same time.
     configured: Option<HostAndPort>,
-    /// The source of the peer's latest connection to this node.
+    /// The IP address from which the peer last connected to this node.
     source: Mutex<Option<IpAddr>>,
     /// Wakes the locator when `source` changes.
-    pub has_new_source: Notify,
+    pub source_changed: Notify,
 }
 
 impl PeerAddresses {
@@ -30,7 +30,7 @@ impl PeerAddresses {
             registered: Mutex::new(registered),
             configured: configured.cloned(),
             source: Mutex::default(),
-            has_new_source: Notify::new(),
+            source_changed: Notify::new(),
         }
     }
 
@@ -60,7 +60,7 @@ impl PeerAddresses {
     pub fn record_source(&self, source: IpAddr) {
         let previous = self.source.lock().replace(source);
         if previous != Some(source) {
-            self.has_new_source.notify_one();
+            self.source_changed.notify_one();
         }
     }
 

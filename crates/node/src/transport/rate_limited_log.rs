@@ -25,41 +25,50 @@ struct WarningRepeatState {
     suppressed: u64,
 }
 
+enum Verdict {
+    Log,
+    LogWithRepeatCount(u64),
+    Suppress,
+}
+
 impl WarningLimiter {
     /// Logs that `node` closed an inbound connection. Warnings are deduplicated by remote IP address and `kind`.
     pub fn warn_closed(&self, node: NodeId, remote: SocketAddr, kind: String, connection: &str, reason: &dyn Display) {
-        match self.check(time::now(), remote.ip(), kind) {
-            Some(0) => log::warn!("node {node}: closed {connection} from {remote}: {reason}"),
-            Some(suppressed) => {
+        match self.record_warning(time::now(), remote.ip(), kind) {
+            Verdict::Log => log::warn!("node {node}: closed {connection} from {remote}: {reason}"),
+            Verdict::LogWithRepeatCount(suppressed) => {
                 log::warn!(
                     "node {node}: closed {connection} from {remote} (suppressed repeats: {suppressed}): {reason}"
                 );
             }
-            None => {}
+            Verdict::Suppress => {}
         }
     }
 
-    /// Records one occurrence of a warning. Returns the number of suppressed repeats if the warning should be logged,
-    /// or `None` to suppress it.
-    fn check(&self, now: MonotonicTime, remote: IpAddr, kind: String) -> Option<u64> {
+    /// Records one occurrence of a warning, and decides whether to log it.
+    fn record_warning(&self, now: MonotonicTime, remote: IpAddr, kind: String) -> Verdict {
         let mut entries = self.0.lock();
         let key = (remote, kind);
         if let Some(entry) = entries.get_mut(&key) {
             if now.since(entry.logged_at) < SUPPRESSION_WINDOW {
                 entry.suppressed += 1;
-                return None;
+                return Verdict::Suppress;
             }
             entry.logged_at = now;
-            return Some(std::mem::take(&mut entry.suppressed));
+            let suppressed = std::mem::take(&mut entry.suppressed);
+            return if suppressed == 0 { Verdict::Log } else { Verdict::LogWithRepeatCount(suppressed) };
         }
+
+        // The warning is new. If the table is full, try to make room by removing the expired entries.
         if entries.len() >= MAX_DISTINCT_WARNINGS {
             entries.retain(|_, entry| now.since(entry.logged_at) < SUPPRESSION_WINDOW);
         }
-        if entries.len() >= MAX_DISTINCT_WARNINGS {
-            return None;
+        let has_room = entries.len() < MAX_DISTINCT_WARNINGS;
+        if !has_room {
+            return Verdict::Suppress;
         }
         entries.insert(key, WarningRepeatState { logged_at: now, suppressed: 0 });
-        Some(0)
+        Verdict::Log
     }
 }
 
@@ -73,8 +82,15 @@ mod tests {
         let limiter = WarningLimiter::default();
         let start = time::now();
         let peer = IpAddr::from([127, 0, 0, 1]);
-        let check =
-            |after_ms: u64, kind: &str| limiter.check(start + Duration::from_millis(after_ms), peer, kind.to_owned());
+        // Returns the repeat count of the logged line, if there is one.
+        let check = |after_ms: u64, kind: &str| {
+            let now = start + Duration::from_millis(after_ms);
+            match limiter.record_warning(now, peer, kind.to_owned()) {
+                Verdict::Log => Some(0),
+                Verdict::LogWithRepeatCount(suppressed) => Some(suppressed),
+                Verdict::Suppress => None,
+            }
+        };
         assert_eq!(check(0, "refused"), Some(0));
         assert_eq!((check(40, "refused"), check(80, "refused")), (None, None));
         assert_eq!(check(80, "mute"), Some(0), "a different kind of warning should be logged immediately");

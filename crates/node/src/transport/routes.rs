@@ -15,13 +15,13 @@ pub struct PeerRoutes {
     /// The peers that this node dials. While a node is being replaced, both of its incarnations are present.
     dialed: BTreeSet<PeerIncarnationKey>,
     /// The incarnation that receives messages addressed only by node ID.
-    by_node: BTreeMap<NodeId, Incarnation>,
+    current_incarnations: BTreeMap<NodeId, Incarnation>,
 }
 
 impl PeerRoutes {
     /// Returns the routes before the first membership, which lead to any incarnation of the configured peers.
     pub fn configured(peers: impl Iterator<Item = NodeId>) -> PeerRoutes {
-        PeerRoutes { dialed: peers.map(|node| (node, None)).collect(), by_node: BTreeMap::new() }
+        PeerRoutes { dialed: peers.map(|node| (node, None)).collect(), current_incarnations: BTreeMap::new() }
     }
 
     /// Returns the routes to the other members, or `None` if no membership is known.
@@ -33,7 +33,7 @@ impl PeerRoutes {
         let current = membership.nodes().into_iter().filter_map(|node| membership.resolve_member(node));
         Some(PeerRoutes {
             dialed: others.map(|member| (member.node, Some(member.incarnation))).collect(),
-            by_node: current.map(|member| (member.node, member.incarnation)).collect(),
+            current_incarnations: current.map(|member| (member.node, member.incarnation)).collect(),
         })
     }
 
@@ -44,11 +44,11 @@ impl PeerRoutes {
 
     /// Routes a message to the node's current incarnation.
     pub fn to_node(&self, node: NodeId) -> PeerIncarnationKey {
-        (node, self.by_node.get(&node).copied())
+        (node, self.current_incarnations.get(&node).copied())
     }
 
-    /// Routes a message to a specific incarnation. If that one is not dialed, returns the key without an incarnation,
-    /// which has connections only before the first membership.
+    /// Routes a message to a specific incarnation. Before the first membership, incarnations are unknown, so this falls
+    /// back to the key without one. Afterward, that key is not dialed, so a message to a non-member cannot be sent.
     pub fn to_member(&self, member: MemberId) -> PeerIncarnationKey {
         let key = (member.node, Some(member.incarnation));
         if self.contains(key) { key } else { (member.node, None) }

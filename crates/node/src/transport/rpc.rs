@@ -56,7 +56,7 @@ pub(crate) struct OutgoingFrame {
     pub waiter: Option<(u64, ResponseSender)>,
     pub timeout: Duration,
     /// If the frame forwards a client's request, when that request arrived at this node.
-    pub forwarded: Option<Arrival>,
+    pub client_request_arrival: Option<Arrival>,
 }
 
 /// Delivers the response to a waiter, or the reason why there is none.
@@ -111,8 +111,9 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
             }
             delayed = state.injector.next_delayed() => match &mut state.connection {
                 Some(connection) if !gate.is_closed() => {
-                    write(connection, &delayed, DELAYED_WRITE_TIMEOUT + max_transfer_time(delayed.len())).await
-                },
+                    let timeout = DELAYED_WRITE_TIMEOUT + max_transfer_time(delayed.len());
+                    write(connection, &delayed, timeout).await
+                }
                 _ => NextStep::Continue,
             },
             response = read_response(&mut state.connection) => match response {
@@ -152,10 +153,10 @@ impl ConnectionState {
             },
         };
 
-        // If this node was suspended after a client's request arrived, the request is outdated and must not be executed.
-        // The leader detects that only on a connection from before the suspension (`peer_pauses.rs`). This connection
-        // may be newer, so the sender checks too.
-        if let Some(arrival) = outgoing.forwarded
+        // If this process was paused (suspended) after a client's request arrived, the client may have completed the
+        // request elsewhere, so forwarding it could apply it twice. The leader catches that only on a connection from
+        // before the pause (`peer_pauses.rs`). This connection may be newer, so check here too.
+        if let Some(arrival) = outgoing.client_request_arrival
             && pause::observe().has_paused_since(arrival)
         {
             fail_request(outgoing, "this node was paused before it sent the request");

@@ -211,7 +211,7 @@ impl<V: ?Sized> DiagnosticCertVerifier<V> {
         let rustls::Error::InvalidCertificate(certificate_error) = &error else { return error };
         let Ok(certificate) = EndEntityCert::try_from(certificate) else { return error };
         let subject = certificate.valid_dns_names().find_map(parse_node_name);
-        let fault = match certificate_error {
+        let failure = match certificate_error {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 let Some((_, peer_cluster)) = subject else { return error };
                 if peer_cluster == self.cluster.as_ref() {
@@ -224,7 +224,7 @@ impl<V: ?Sized> DiagnosticCertVerifier<V> {
             }
             _ => return error,
         };
-        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(fault))))
+        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(failure))))
     }
 }
 

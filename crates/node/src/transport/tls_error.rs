@@ -51,7 +51,7 @@ pub enum PeerTlsFailure {
 impl From<&rustls::Error> for PeerTlsFailure {
     fn from(error: &rustls::Error) -> Self {
         match error {
-            rustls::Error::InvalidCertificate(error) => certificate_fault(error),
+            rustls::Error::InvalidCertificate(error) => certificate_failure(error),
             rustls::Error::NoCertificatesPresented => PeerTlsFailure::NoCertificate,
             rustls::Error::AlertReceived(
                 alert @ (AlertDescription::CertificateExpired
@@ -75,7 +75,7 @@ impl From<&rustls::Error> for PeerTlsFailure {
     }
 }
 
-fn certificate_fault(error: &CertificateError) -> PeerTlsFailure {
+fn certificate_failure(error: &CertificateError) -> PeerTlsFailure {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => PeerTlsFailure::Expired,
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => PeerTlsFailure::NotYetValid,
@@ -89,7 +89,7 @@ fn certificate_fault(error: &CertificateError) -> PeerTlsFailure {
 }
 
 impl PeerTlsFailure {
-    /// Extracts the TLS fault from an I/O error, if rustls caused it.
+    /// Extracts the TLS failure from an I/O error, if rustls caused it.
     pub fn from_io_error(error: &io::Error) -> Option<PeerTlsFailure> {
         let inner: &(dyn Error + 'static) = error.get_ref()?;
         inner.downcast_ref::<rustls::Error>().map(PeerTlsFailure::from)
@@ -117,7 +117,7 @@ impl TlsHandshakeError {
     /// untrusted bytes.
     pub fn kind(&self) -> String {
         match self {
-            TlsHandshakeError::Fault(fault) => format!("{:?}", std::mem::discriminant(fault)),
+            TlsHandshakeError::Fault(failure) => format!("{:?}", std::mem::discriminant(failure)),
             TlsHandshakeError::Io(_) => "socket".to_owned(),
         }
     }

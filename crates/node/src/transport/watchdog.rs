@@ -18,40 +18,43 @@ use crate::transport::dns::resolve;
 
 #[derive(Debug, Default)]
 pub(crate) struct PeerWatchdog {
-    /// Whether a heartbeat has arrived since the last check.
-    has_heartbeat: AtomicBool,
+    has_heartbeat_since_check: AtomicBool,
     /// When the last unanswered probe started.
-    unreachable_at: watch::Sender<Option<MonotonicTime>>,
+    last_unanswered_probe: watch::Sender<Option<MonotonicTime>>,
 }
 
 impl PeerWatchdog {
     pub fn record_heartbeat(&self) {
-        self.has_heartbeat.store(true, Ordering::Relaxed);
+        self.has_heartbeat_since_check.store(true, Ordering::Relaxed);
     }
 
     /// Probes the peer after each `interval` without a heartbeat, while there is a connection to close. Never returns.
-    pub async fn run<F: Future<Output = Option<PortProbeOutcome>>>(&self, interval: Duration, probe: impl Fn() -> F) {
+    pub async fn run<F: Future<Output = Option<PortProbeOutcome>>>(
+        &self,
+        interval: Duration,
+        probe_peer: impl Fn() -> F,
+    ) {
         loop {
             tokio::time::sleep(interval).await;
             // Each open connection subscribes through `wait_until_unreachable`.
-            let has_connections = self.unreachable_at.receiver_count() > 0;
-            let had_heartbeat = self.has_heartbeat.swap(false, Ordering::Relaxed);
-            if had_heartbeat || !has_connections {
+            let has_connections = self.last_unanswered_probe.receiver_count() > 0;
+            let is_peer_alive = self.has_heartbeat_since_check.swap(false, Ordering::Relaxed);
+            if is_peer_alive || !has_connections {
                 continue;
             }
 
             let started_at = time::now();
-            let outcome = probe().await;
+            let outcome = probe_peer().await;
             // A heartbeat that has arrived during the probe shows that the host is reachable.
-            if outcome == Some(PortProbeOutcome::NoAnswer) && !self.has_heartbeat.load(Ordering::Relaxed) {
-                self.unreachable_at.send_replace(Some(started_at));
+            if outcome == Some(PortProbeOutcome::NoAnswer) && !self.has_heartbeat_since_check.load(Ordering::Relaxed) {
+                self.last_unanswered_probe.send_replace(Some(started_at));
             }
         }
     }
 
     /// Resolves once a probe that started after `connected_at` has gone unanswered.
     pub async fn wait_until_unreachable(&self, connected_at: MonotonicTime) {
-        let mut unanswered_probes = self.unreachable_at.subscribe();
+        let mut unanswered_probes = self.last_unanswered_probe.subscribe();
         // The sender is part of `self`, so the channel cannot close.
         let _ = unanswered_probes.wait_for(|probe| probe.is_some_and(|started_at| started_at > connected_at)).await;
     }

@@ -18,7 +18,7 @@ use image_cloud_core::election::RaftView;
 /// Number of results retained. The history retains as many.
 const MAX_RESULTS: usize = 64;
 
-/// How long the target of a transfer waits for its predecessor's result, which Raft's messages may have overtaken.
+/// How long the target of a transfer waits for its predecessor's result, which may arrive after the transfer itself.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay before a record that has not appeared in the history is proposed again.
@@ -34,12 +34,11 @@ pub struct UnrecordedElections {
 
 /// A leader's progress in recording the elections up to its own.
 struct Recording {
-    /// The term that this node won.
-    term: Term,
-    decided_at: MonotonicTime,
+    won_term: Term,
+    won_at: MonotonicTime,
     /// The number of log entries that must be applied before the local copy of the history is up to date.
-    barrier: Option<u64>,
-    proposed: Option<Proposal>,
+    required_applied: Option<u64>,
+    last_proposal: Option<Proposal>,
 }
 
 /// The record that the leader proposed last.
@@ -60,8 +59,8 @@ impl UnrecordedElections {
 
     /// Retains the result of an election that this node won.
     pub fn on_decided(&mut self, now: MonotonicTime, result: ElectionResult) {
-        let term = result.coordinator.term;
-        self.recording = Some(Recording { term, decided_at: now, barrier: None, proposed: None });
+        let won_term = result.coordinator.term;
+        self.recording = Some(Recording { won_term, won_at: now, required_applied: None, last_proposal: None });
         self.remember(result);
     }
 
@@ -74,28 +73,28 @@ impl UnrecordedElections {
         read_last_recorded: impl FnOnce() -> Option<Term>,
     ) -> Option<ElectionResult> {
         let recording = self.recording.as_mut()?;
-        let is_victory_outdated = recording.term != raft.term;
+        let is_victory_outdated = recording.won_term != raft.term;
         if is_victory_outdated {
             return None;
         }
         // A new leader first appends an entry in its own term. Until that entry appears, the log that `raft` reports
         // may lack entries of earlier leaders.
-        if raft.last_log.term != recording.term {
+        if raft.last_log.term != recording.won_term {
             return None;
         }
         recording.expire_proposal(now);
 
-        // Entries that are not applied yet may contain records, so wait for them before reading the history. The
-        // barrier is set once per wait, so that new entries cannot prolong the wait.
-        let barrier = recording.barrier.unwrap_or(raft.last_log.length);
-        recording.barrier = Some(barrier);
-        if raft.applied < barrier {
+        // Entries that are not applied yet may contain records, so wait for them before reading the history. Use the
+        // log length from the start of the wait, so that new entries cannot prolong the wait.
+        let required_applied = recording.required_applied.unwrap_or(raft.last_log.length);
+        recording.required_applied = Some(required_applied);
+        if raft.applied < required_applied {
             return None;
         }
         let last_recorded = read_last_recorded();
 
         self.results.retain(|term, _| is_unrecorded(*term, last_recorded));
-        if !self.results.contains_key(&recording.term) {
+        if !self.results.contains_key(&recording.won_term) {
             // The history contains this node's own election, which is the last one to record.
             self.recording = None;
             return None;
@@ -113,7 +112,8 @@ impl Recording {
         unrecorded: &BTreeMap<Term, ElectionResult>,
         last_recorded: Option<Term>,
     ) -> Option<ElectionResult> {
-        let is_proposal_pending = self.proposed.is_some_and(|proposal| is_unrecorded(proposal.term, last_recorded));
+        let is_proposal_pending =
+            self.last_proposal.is_some_and(|proposal| is_unrecorded(proposal.term, last_recorded));
         if is_proposal_pending {
             return None;
         }
@@ -121,7 +121,7 @@ impl Recording {
         if self.awaits_predecessor_of(&record, now, last_recorded) {
             return None;
         }
-        self.proposed = Some(Proposal { term: record.coordinator.term, retry_at: now + RETRY_DELAY });
+        self.last_proposal = Some(Proposal { term: record.coordinator.term, retry_at: now + RETRY_DELAY });
         Some(record)
     }
 
@@ -132,14 +132,15 @@ impl Recording {
         let won_without_campaign = oldest.campaign.is_none();
         won_without_campaign
             && is_unrecorded(predecessor.term, last_recorded)
-            && now.since(self.decided_at) < ANNOUNCEMENT_TIMEOUT
+            && now.since(self.won_at) < ANNOUNCEMENT_TIMEOUT
     }
 
-    /// Forgets a proposal that is due for a retry. The retry needs a new barrier, as the proposal may be in the log.
+    /// Forgets a proposal that is due for a retry. The proposal may be in the log but not applied yet, so the retry
+    /// must again wait until the whole log is applied.
     fn expire_proposal(&mut self, now: MonotonicTime) {
-        if self.proposed.is_some_and(|proposal| now >= proposal.retry_at) {
-            self.proposed = None;
-            self.barrier = None;
+        if self.last_proposal.is_some_and(|proposal| now >= proposal.retry_at) {
+            self.last_proposal = None;
+            self.required_applied = None;
         }
     }
 }
@@ -155,7 +156,8 @@ fn oldest_record(results: &BTreeMap<Term, ElectionResult>) -> Option<ElectionRes
     let mut record = oldest_first.next()?.clone();
     let following = oldest_first.next();
 
-    // A result that was announced before a transfer lacks the transfer's target, which won the following election.
+    // A winner that announced its result first and transferred leadership later could not name the transfer's target.
+    // Fill it in: the target is the winner of the following election.
     if record.handed_over_to.is_none()
         && let Some(following) = following
         && is_transfer(&record, following)

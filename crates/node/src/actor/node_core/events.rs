@@ -105,7 +105,8 @@ impl NodeCore {
         effects
     }
 
-    /// Responds to a client's announcement with this node's instantaneous `load`. The coordinator also places the jobs.
+    /// Responds to a client's announcement of the jobs that it wants to run. Every node reports its instantaneous
+    /// `load`. The coordinator also *places* each job, i.e. chooses the node that runs it.
     pub fn on_announcement(
         &mut self,
         now: MonotonicTime,
@@ -142,7 +143,8 @@ impl NodeCore {
             let size = JobSize::new(request.operation, request.size_bytes);
             let client_choice = client_choices.get(index).copied().flatten();
             if let Some(node) = client_choice {
-                // The client has already sent this job. The node's heartbeats count it, so the table must not add it.
+                // The client has already sent this job. The node's heartbeats count it, so adding it to the placement
+                // table would count it twice.
                 outcome.response.placement = Some(node);
             } else if let Some(choice) = self.placement.place_with_reason(now, size, &mut hints) {
                 outcome.response.placement = Some(choice.node);

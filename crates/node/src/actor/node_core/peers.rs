@@ -22,8 +22,13 @@ pub struct KnownPeers {
     /// The configured nodes and their HTTP addresses. Used until a membership exists.
     configured: BTreeMap<NodeId, HostAndPort>,
     membership: Membership,
-    /// The latest heartbeat from each member, with its arrival time.
-    heartbeats: BTreeMap<MemberId, (Heartbeat, MonotonicTime)>,
+    /// The latest heartbeat from each member.
+    heartbeats: BTreeMap<MemberId, ReceivedHeartbeat>,
+}
+
+struct ReceivedHeartbeat {
+    heartbeat: Heartbeat,
+    received_at: MonotonicTime,
 }
 
 impl KnownPeers {
@@ -49,7 +54,7 @@ impl KnownPeers {
     }
 
     pub fn record_heartbeat(&mut self, heartbeat: Heartbeat, received_at: MonotonicTime) {
-        self.heartbeats.insert(heartbeat.member, (heartbeat, received_at));
+        self.heartbeats.insert(heartbeat.member, ReceivedHeartbeat { heartbeat, received_at });
     }
 
     /// Whether `member` is the incarnation that its node ID currently refers to. Until a membership exists, every
@@ -61,8 +66,8 @@ impl KnownPeers {
     fn fresh_heartbeats(&self, now: MonotonicTime) -> impl Iterator<Item = &Heartbeat> {
         self.heartbeats
             .values()
-            .filter(move |(_, received_at)| now.since(*received_at) < HEARTBEAT_TTL)
-            .map(|(heartbeat, _)| heartbeat)
+            .filter(move |latest| now.since(latest.received_at) < HEARTBEAT_TTL)
+            .map(|latest| &latest.heartbeat)
     }
 
     pub fn has_reachable_peer(&self, now: MonotonicTime) -> bool {
@@ -77,14 +82,14 @@ impl KnownPeers {
 
     /// Returns the peers whose latest heartbeat named this coordinator.
     pub(super) fn followers_of(&self, coordinator: ElectedCoordinator) -> BTreeSet<NodeId> {
-        let heartbeats = self.heartbeats.values().map(|(heartbeat, _)| heartbeat);
+        let heartbeats = self.heartbeats.values().map(|latest| &latest.heartbeat);
         let following = heartbeats.filter(|heartbeat| heartbeat.coordinator == Some(coordinator));
         following.map(|heartbeat| heartbeat.member.node).collect()
     }
 
     /// Returns the time since each member's last heartbeat.
     pub fn heartbeat_ages(&self, now: MonotonicTime) -> BTreeMap<MemberId, Duration> {
-        self.heartbeats.iter().map(|(member, (_, received_at))| (*member, now.since(*received_at))).collect()
+        self.heartbeats.iter().map(|(member, latest)| (*member, now.since(latest.received_at))).collect()
     }
 
     /// Returns the status of each peer. `problem` describes any fault in the connection to a peer.
@@ -103,7 +108,7 @@ impl KnownPeers {
                 last_seen_ms: None,
                 problem: problem(node),
             };
-            if let Some((heartbeat, received_at)) = self.last_heartbeat(node) {
+            if let Some(ReceivedHeartbeat { heartbeat, received_at }) = self.last_heartbeat(node) {
                 status.state = heartbeat.state;
                 status.load = heartbeat.load;
                 status.last_seen_ms = Some(now.since(*received_at).as_millis() as u64);
@@ -123,10 +128,10 @@ impl KnownPeers {
     }
 
     /// Returns the latest heartbeat from the current incarnation of `node`, or from any if the node is not a member.
-    fn last_heartbeat(&self, node: NodeId) -> Option<&(Heartbeat, MonotonicTime)> {
+    fn last_heartbeat(&self, node: NodeId) -> Option<&ReceivedHeartbeat> {
         match self.membership.resolve_member(node) {
             Some(current) => self.heartbeats.get(&current),
-            None => self.heartbeats.values().find(|(heartbeat, _)| heartbeat.member.node == node),
+            None => self.heartbeats.values().find(|latest| latest.heartbeat.member.node == node),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Decides when a node ticks next, i.e. when its timer runs the state machines. A node ticks:
 //!
-//! - Regularly, to sample its load and disk. These ticks coincide with its heartbeats, so one wakeup serves both.
+//! - Regularly, to measure its load and disk. These *samples* coincide with its heartbeats, so one wakeup serves both.
 //! - Just after the earliest deadline of its state machines, and at the highest rate while that deadline is overdue.
 //! - At the highest rate for a while after a late tick, because the lateness of ticks measures CPU starvation.
 
@@ -36,7 +36,9 @@ impl TickSchedule {
 
     /// Aligns the samples with the heartbeats, which are sent at `phase` after each multiple of `interval`.
     pub fn follow_heartbeats(&mut self, interval: Duration, phase: Duration) {
-        self.sample_interval = interval.min(MAX_SAMPLE_INTERVAL).max(self.min_interval);
+        let desired_interval = interval.min(MAX_SAMPLE_INTERVAL);
+        // Sampling cannot exceed the highest tick rate.
+        self.sample_interval = desired_interval.max(self.min_interval);
         self.phase = phase;
     }
 
@@ -60,7 +62,7 @@ impl TickSchedule {
         Some(due)
     }
 
-    /// Returns the first regular tick after the last tick. That time is in the past if the process has stalled since.
+    /// Returns the first sample after the last tick. That time is in the past if the process has stalled since.
     fn sample_after_last_tick(&self) -> MonotonicTime {
         let without_phase = self.last_tick - self.phase;
         without_phase.next_multiple_of(self.sample_interval) + self.phase
@@ -81,10 +83,14 @@ impl TickSchedule {
         let just_after_deadline = deadline + Duration::from_micros(1);
         let due = just_after_deadline.max(earliest_allowed);
 
-        // Only a missed sample is a sign of starvation. An overdue deadline alone must not make the tick late.
         let has_missed_sample = next_sample < now;
-        let lateness_counts_from = if has_missed_sample { next_sample } else { now };
-        due.max(lateness_counts_from)
+        if has_missed_sample {
+            // A missed sample is a sign of starvation, so the tick may count as late, but only since that sample.
+            due.max(next_sample)
+        } else {
+            // An overdue deadline alone is not a sign of starvation, so do not return a time in the past.
+            due.max(now)
+        }
     }
 }
 

@@ -10,8 +10,8 @@ use base64::prelude::BASE64_STANDARD;
 const TEMPLATE: &str = include_str!("page.html");
 const STYLES: [&str; 2] = [include_str!("style.css"), include_str!("../../../../base/assets/viewer.css")];
 
-/// Each module follows the modules that it imports. They become one module, so their top-level names must be distinct,
-/// and each import must fit on one line.
+/// The JavaScript modules, which are concatenated into one script without their `import` lines. Therefore each module
+/// must come after those that it imports, top-level names must be distinct, and each import must fit on one line.
 const MODULES: [&str; 9] = [
     include_str!("../../../../base/assets/viewer.js"),
     include_str!("link.js"),

@@ -1,7 +1,10 @@
 //! The share link page, served on a dedicated port.
 //!
 //! The port accepts plain HTTP on loopback from a local TLS proxy, so share links can be public without exposing the
-//! rest of the node. Paths are never logged, because an email client may have moved a link's secret into the path.
+//! rest of the node.
+//!
+//! A link's secret follows the `#` of its URL, so browsers do not send it. But an email client may encode the `#` as
+//! `%23`, which makes the secret part of the path. Paths are therefore never logged.
 
 mod document;
 
@@ -53,7 +56,7 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .route("/readyz", web::get().to(super::share_link_health::readyz))
             .service(web::resource(["/script.js", "/style.css"]).route(get_or_head().to(redirect_to_same_path)))
             .configure(|config| register_routes(config, ""))
-            // A proxy that serves links under a path may forward that path.
+            // A proxy may serve links under a path prefix without stripping it, so accept any prefix too.
             .configure(|config| register_routes(config, "/{prefix:.*}"))
             // Serve the page on all other paths: if a link's `#` was encoded as %23, its secret is in the path.
             .service(web::resource("/{path:.*}").route(get_or_head().to(get_page)))
@@ -129,7 +132,8 @@ struct LinkStatusResponse {
 async fn get_status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let link = link_id_after_recovery(&node, &request).await?;
     let info = node.rights.link_status(link).await?;
-    Ok(HttpResponse::Ok().json(LinkStatusResponse { info, revoked: node.rights.revoked_link_images(link) }))
+    let hidden_images = node.rights.revoked_or_expired_images(link);
+    Ok(HttpResponse::Ok().json(LinkStatusResponse { info, revoked: hidden_images }))
 }
 
 #[derive(Deserialize)]
@@ -145,8 +149,8 @@ async fn get_blob(
     query: web::Query<BlobQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let link = link_id_after_recovery(&node, &request).await?;
-    let hash = request.match_info().query("hash");
-    let hash: FileHash = hash.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
+    let hash_text = request.match_info().query("hash");
+    let hash: FileHash = hash_text.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
     let download = node.rights.download_link_blob(link, hash).await?;
     let offset = query.from.min(download.blob.bytes);
     download_response(download, offset, node.into_inner())

@@ -2,7 +2,7 @@
 //!
 //! A *vacancy* is a leader and term whose failure a quorum has confirmed. The *leader lease* is the time after contact
 //! with a leader during which a voter rejects other candidates. An openraft *vote* names a term and a candidate, and is
-//! *committed* once that candidate has won.
+//! *committed* once that candidate has won. In a *pre-vote*, a node asks whether it could win, without starting a term.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,7 +81,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let response = with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await?;
         match response.map_err(|fatal| self.to_raft_error(&fatal))? {
             Ok(()) => Ok(()),
-            // Despite the error's name, the vote still has the same term and leader, so the vacancy still exists.
+            // openraft can report `VoteChanged` although the term and the leader are the same as before. No other node
+            // has taken over in that case, so the campaign is still needed.
             Err(TransferLeaderError::VoteChanged { expected, actual })
                 if expected.leader_id() == actual.leader_id() =>
             {

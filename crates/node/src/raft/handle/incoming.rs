@@ -81,8 +81,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             return PeerMembership::Removed;
         }
 
-        // If only another incarnation was removed, `caller` may have been added again while this node was offline. This
-        // node can rule that out only if its membership is current, which takes a live leader other than `caller`.
+        // Another incarnation of the caller's node may have been removed. Then `caller` counts as removed too, unless
+        // it was added while this node was offline. A live leader would have replicated such an addition to this node,
+        // so contact with a leader other than `caller` rules it out.
         if is_any_incarnation_removed && self.has_live_leader_other_than(caller) {
             return PeerMembership::Removed;
         }
@@ -108,7 +109,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             let acknowledged = self.raft.data_metrics().borrow_watched().last_quorum_acked;
             return is_sole_voter || acknowledged.is_some_and(|acked_at| acked_at.elapsed() < self.leader_contact_ttl);
         }
-        let last_contact = self.last_contact();
+        let last_contact = self.lock_last_contact();
         let Some(contact) = last_contact.as_ref() else { return false };
         contact.leader != caller && contact.raft_time.elapsed() < self.leader_contact_ttl
     }
@@ -199,8 +200,12 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         &self,
         request: RequestVoteRequest,
     ) -> Result<VoteRequest<TypeConfig<R>>, Fatal<TypeConfig<R>>> {
-        let leadership_transfer_from =
-            if request.is_transfer { Some(self.raft.with_raft_state(|state| *state.vote_ref()).await?) } else { None };
+        let leadership_transfer_from = if request.is_transfer {
+            let current_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
+            Some(current_vote)
+        } else {
+            None
+        };
         Ok(VoteRequest { leadership_transfer_from, ..request.into() })
     }
 
@@ -244,7 +249,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     fn record_leader_contact(&self, leader: MemberId) {
-        *self.last_contact() =
+        *self.lock_last_contact() =
             Some(LastLeaderContact { leader, raft_time: TypeConfig::<R>::now(), node_time: self.now() });
     }
 

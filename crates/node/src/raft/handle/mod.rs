@@ -136,13 +136,13 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let network = RaftClientFactory {
             local_id: me,
             transport: transport.clone(),
-            ballot: votes.clone(),
+            vote_tracker: votes.clone(),
             is_muted: is_silent.clone(),
             round_trip_micros: round_trip_micros.clone(),
             replication_health: replication_health.clone(),
         };
-        let config = Arc::new(build_config(settings, snapshot_policy)?);
-        let raft = Raft::new(me, config, network, log_store, machine.clone())
+        let openraft_config = Arc::new(build_config(settings, snapshot_policy)?);
+        let raft = Raft::new(me, openraft_config, network, log_store, machine.clone())
             .await
             .map_err(|error| RaftError::Stopped { node: me, error: error.to_string() })?;
         Ok(RaftGroup {
@@ -179,7 +179,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns how much later a quorum may respond if its disks are as slow as the local one. A follower responds after
     /// the fsync in progress and the next one.
     pub(crate) fn slow_disk_delay(&self) -> Duration {
-        MAX_SLOW_DISK_DELAY.min(2 * self.sync_timer.latency(self.now()))
+        let two_syncs = 2 * self.sync_timer.latency(self.now());
+        two_syncs.min(MAX_SLOW_DISK_DELAY)
     }
 
     /// Returns the longest round trip to a follower, capped at the leader lease.
@@ -188,7 +189,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         slowest.unwrap_or_default().min(self.lease())
     }
 
-    /// Returns the [leader lease](RaftConfig::lease).
+    /// Returns the [leader lease](RaftConfig::lease): how long a voter rejects candidates after contact with a leader.
     pub(crate) fn lease(&self) -> Duration {
         // openraft uses its maximum election timeout as the lease.
         Duration::from_millis(self.raft.config().election_timeout_max)
@@ -271,10 +272,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Returns the time at which this node last received an append, heartbeat or snapshot from a leader.
     pub fn last_append(&self) -> Option<MonotonicTime> {
-        self.last_contact().as_ref().map(|contact| contact.node_time)
+        self.lock_last_contact().as_ref().map(|contact| contact.node_time)
     }
 
-    fn last_contact(&self) -> MutexGuard<'_, Option<LastLeaderContact<R>>> {
+    fn lock_last_contact(&self) -> MutexGuard<'_, Option<LastLeaderContact<R>>> {
         self.last_contact.lock()
     }
 

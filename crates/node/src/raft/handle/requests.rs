@@ -126,8 +126,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// timeout remains, to commit the write or to report that nothing was appended.
     pub(crate) fn lease_deadline(&self) -> R::Instant {
         // Renewing the lease takes up to two round trips, because the heartbeat that is already in flight may be too
-        // old to renew it. A round trip that can renew the lease is shorter than the lease.
-        let max_wait = (2 * self.lease()).min(REQUEST_TIMEOUT / 2);
+        // old to renew it. A round trip that takes longer than the lease cannot renew it at all.
+        let max_useful_round_trip = self.lease();
+        let max_wait = (2 * max_useful_round_trip).min(REQUEST_TIMEOUT / 2);
         TypeConfig::<R>::now() + max_wait
     }
 

@@ -21,7 +21,7 @@ pub struct LogDump {
 
 /// Reads the vote stored with the log in `directory`. Fails like [`read_files`].
 pub(crate) fn read_stored_vote(directory: &Path) -> io::Result<Option<Vote>> {
-    Ok(segments::read(directory)?.contents.checkpoint.vote)
+    Ok(segments::read(directory)?.index.checkpoint.vote)
 }
 
 /// Reads the log in `directory`.
@@ -29,11 +29,11 @@ pub(crate) fn read_stored_vote(directory: &Path) -> io::Result<Option<Vote>> {
 /// # Errors
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn read_files(directory: &Path) -> io::Result<LogDump> {
-    let segments::RecoveredLog { segments, contents } = segments::read(directory)?;
+    let segments::RecoveredLog { segments, index } = segments::read(directory)?;
     let mut entries = Vec::new();
     let all_indexes = 0..u64::MAX;
     let max_bytes = usize::MAX;
-    for (log_id, lookup) in contents.entries(all_indexes.start, all_indexes.end, max_bytes) {
+    for (log_id, lookup) in index.entries(all_indexes.start, all_indexes.end, max_bytes) {
         let payload = match lookup {
             LogPayloadLookup::InMemory(payload) => payload,
             LogPayloadLookup::OnDisk(segment_number, range) => {
@@ -48,5 +48,5 @@ pub fn read_files(directory: &Path) -> io::Result<LogDump> {
         };
         entries.push(Entry { log_id, payload });
     }
-    Ok(LogDump { committed: contents.checkpoint.committed, purged: contents.checkpoint.purged, entries })
+    Ok(LogDump { committed: index.checkpoint.committed, purged: index.checkpoint.purged, entries })
 }

@@ -134,7 +134,8 @@ impl LogFrameAuthKey {
         let mut header = [0; FRAME_HEADER_BYTES];
         header[..4].copy_from_slice(&length.to_be_bytes());
         header[4..8].copy_from_slice(&checksum.to_be_bytes());
-        // The offset is hashed but not stored: it occupies the tag's place only until the tag is known.
+        // The tag is a hash of the length, checksum and offset. To build that input, the last 8 bytes first hold the
+        // offset. The tag then overwrites them, so the offset is not stored.
         header[8..].copy_from_slice(&(offset as u64).to_be_bytes());
         let tag = blake3::keyed_hash(&self.0, &header);
         header[8..].copy_from_slice(&tag.as_bytes()[..8]);

@@ -28,7 +28,7 @@ pub struct InMemoryLogIndex {
     /// The current vote, and the last committed and last purged entries.
     pub checkpoint: LogSegmentMetadata,
     entries: VecDeque<IndexedLogEntry>,
-    /// Number of leading entries whose payloads are not cached. This is also the position of the oldest cached entry.
+    /// Only the newest entries have a cached payload: those in `entries[uncached_count..]`.
     uncached_count: usize,
     cached_bytes: usize,
 }
@@ -163,9 +163,9 @@ impl InMemoryLogIndex {
     }
 
     /// Removes all entries after the given one, or every entry if `None`.
-    pub fn truncate_after(&mut self, last: Option<LogId>) {
+    pub fn truncate_after(&mut self, last_to_keep: Option<LogId>) {
         while let Some(entry) = self.entries.back() {
-            let is_retained = last.is_some_and(|last| entry.id.index() <= last.index());
+            let is_retained = last_to_keep.is_some_and(|last| entry.id.index() <= last.index());
             if is_retained {
                 break;
             }

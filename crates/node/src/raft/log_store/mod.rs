@@ -78,15 +78,14 @@ pub struct LogStore(Arc<LogStoreInner>);
 
 /// An open log, which is closed when the last handle is dropped.
 struct LogStoreInner {
-    /// The state that the handles share with the writer thread.
-    shared: Arc<LogWriter>,
+    writer: Arc<LogWriter>,
     vote_marker: Arc<VoteMarkerFile>,
     writer_thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for LogStoreInner {
     fn drop(&mut self) {
-        self.shared.close();
+        self.writer.close();
         if let Some(thread) = self.writer_thread.take() {
             // The thread reports a panic to its supervisor.
             let _ = thread.join();
@@ -127,8 +126,8 @@ impl LogStore {
     /// Also returns any underlying I/O error.
     pub fn open(directory: &Path, marker_path: &Path, segment_bytes: usize) -> io::Result<LogStore> {
         let has_voted = marker_path.try_exists()?;
-        let segments::RecoveredLog { mut segments, contents } = segments::recover(directory, has_voted)?;
-        if has_voted && contents.checkpoint.vote.is_none() {
+        let segments::RecoveredLog { mut segments, index } = segments::recover(directory, has_voted)?;
+        if has_voted && index.checkpoint.vote.is_none() {
             return Err(invalid_data(format!(
                 "log is empty, but {} records that this node has voted",
                 marker_path.display()
@@ -136,22 +135,22 @@ impl LogStore {
         }
         if segments.is_empty() {
             let first_number = 1;
-            segments.push(segments::create(directory, first_number, segment_bytes, &contents.checkpoint)?);
+            segments.push(segments::create(directory, first_number, segment_bytes, &index.checkpoint)?);
         }
 
-        let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
-        let writer_shared = shared.clone();
+        let writer = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, index, segments));
+        let writer_for_thread = writer.clone();
         let supervisor = Supervisor::current();
         let thread = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
-            supervisor.run_thread(|| writer_shared.run());
+            supervisor.run_thread(|| writer_for_thread.run());
         })?;
         let vote_marker = Arc::new(VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) });
-        Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer_thread: Some(thread) })))
+        Ok(LogStore(Arc::new(LogStoreInner { writer, vote_marker, writer_thread: Some(thread) })))
     }
 
     /// Returns the timer that tracks how long the current fsync has been running.
     pub fn sync_timer(&self) -> Arc<StallTimer> {
-        self.0.shared.sync_timer.clone()
+        self.0.writer.sync_timer.clone()
     }
 
     /// Returns a weak handle for reading entries and disk usage.
@@ -160,7 +159,7 @@ impl LogStore {
     }
 
     fn read_state<T>(&self, read: impl FnOnce(&LogWriterState) -> T) -> T {
-        read(&self.0.shared.state())
+        read(&self.0.writer.state())
     }
 
     /// Reads the entries in a range up to a byte limit. The first entry is returned regardless of its size.
@@ -174,13 +173,13 @@ impl LogStore {
         spawn_blocking(move || load_entries(sources)).await.map_err(io::Error::other)?
     }
 
-    /// Applies one operation and waits until it is durable.
-    async fn append_and_sync(&self, op: RaftLogMutation) -> io::Result<()> {
+    /// Applies one mutation and waits until it is durable.
+    async fn append_and_sync(&self, mutation: RaftLogMutation) -> io::Result<()> {
         let (sender, synced) = oneshot::channel();
         {
-            let mut state = self.0.shared.state();
-            state.put(op)?;
-            self.0.shared.sync(state, FsyncWaiter::Caller(sender));
+            let mut state = self.0.writer.state();
+            state.put(mutation)?;
+            self.0.writer.request_sync(state, FsyncWaiter::Caller(sender));
         }
         synced.await.unwrap_or_else(|_| Err(io::Error::other("log writer has stopped")))
     }
@@ -193,9 +192,9 @@ impl WeakLogStore {
     /// Returns the size of the log, or `None` if it is closed.
     pub fn size(&self) -> Option<LogDiskUsage> {
         let log = self.0.upgrade()?;
-        let state = log.shared.state();
+        let state = log.writer.state();
         let on_disk = state.segments.iter().map(|segment| segment.end as u64).sum();
-        Some(LogDiskUsage { on_disk, total_written: state.written })
+        Some(LogDiskUsage { on_disk, total_written: state.total_written_bytes })
     }
 
     /// Reads the entries in `range`, which should be short. Returns no entries if the log is closed.
@@ -210,14 +209,14 @@ impl WeakLogStore {
     /// segments are deleted, so this is the last entry of a closed segment. The result never exceeds `max_index`.
     pub fn last_purgeable_index(&self, keep_bytes: u64, max_index: u64) -> Option<u64> {
         let log = self.0.upgrade()?;
-        let state = log.shared.state();
+        let state = log.writer.state();
         let (active, closed) = state.segments.split_last()?;
-        // Add up the sizes from the newest segment backward. The first one that exceeds the budget and may be purged is
-        // deleted, along with all older ones.
+        // Add up the sizes from the newest segment backward. Once the sum exceeds `keep_bytes`, the first segment that
+        // may be purged is the newest one to delete.
         let mut bytes = active.end as u64;
         for segment in closed.iter().rev() {
             bytes += segment.end as u64;
-            let may_purge = segment.last_index.is_some_and(|index| index <= max_index);
+            let may_purge = segment.last_index.is_some_and(|last_index| last_index <= max_index);
             if bytes > keep_bytes && may_purge {
                 return segment.last_index;
             }
@@ -262,7 +261,7 @@ fn locate_payloads(
     range: Range<u64>,
     max_bytes: usize,
 ) -> io::Result<Vec<(LogId, LogPayloadSource)>> {
-    let lookups = state.contents.entries(range.start, range.end, max_bytes);
+    let lookups = state.index.entries(range.start, range.end, max_bytes);
     lookups.into_iter().map(|(log_id, lookup)| Ok((log_id, payload_source(state, lookup)?))).collect()
 }
 
@@ -308,7 +307,7 @@ impl RaftLogReader<TypeConfig<Tokio>> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.read_state(|state| state.contents.checkpoint.vote))
+        Ok(self.read_state(|state| state.index.checkpoint.vote))
     }
 }
 
@@ -317,8 +316,8 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig<Tokio>>, io::Error> {
         Ok(self.read_state(|state| LogState {
-            last_purged_log_id: state.contents.checkpoint.purged,
-            last_log_id: state.contents.last_log_id(),
+            last_purged_log_id: state.index.checkpoint.purged,
+            last_log_id: state.index.last_log_id(),
         }))
     }
 
@@ -337,12 +336,12 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let mut state = self.0.shared.state();
+        let mut state = self.0.writer.state();
         let Some(committed) = committed else { return Ok(()) };
-        let Some(last_entry) = state.contents.last_log_id() else { return Ok(()) };
+        let Some(last_entry) = state.index.last_log_id() else { return Ok(()) };
         // The commit position only speeds up restarts. Clamp it to the last entry and never move it backward.
         let clamped = committed.min(last_entry);
-        if state.contents.checkpoint.committed.is_none_or(|saved| clamped > saved) {
+        if state.index.checkpoint.committed.is_none_or(|saved| clamped > saved) {
             // No sync is requested: the record is written with the next frame.
             state.put(RaftLogMutation::Committed(clamped))?;
         }
@@ -350,7 +349,7 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.read_state(|state| state.contents.checkpoint.committed))
+        Ok(self.read_state(|state| state.index.checkpoint.committed))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig<Tokio>>) -> Result<(), io::Error>
@@ -358,16 +357,16 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut state = self.0.shared.state();
+        let mut state = self.0.writer.state();
         for entry in entries {
             state.put(RaftLogMutation::Entry(entry))?;
         }
-        self.0.shared.sync(state, FsyncWaiter::Entries(callback));
+        self.0.writer.request_sync(state, FsyncWaiter::Entries(callback));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        let Some(last_entry) = self.read_state(|state| state.contents.last_log_id()) else { return Ok(()) };
+        let Some(last_entry) = self.read_state(|state| state.index.last_log_id()) else { return Ok(()) };
         if last.is_some_and(|last_to_keep| last_entry <= last_to_keep) {
             return Ok(());
         }
@@ -378,9 +377,9 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
-        let mut state = self.0.shared.state();
+        let mut state = self.0.writer.state();
         state.put(RaftLogMutation::Purge(up_to))?;
-        self.0.shared.sync(state, FsyncWaiter::Purge(up_to));
+        self.0.writer.request_sync(state, FsyncWaiter::Purge(up_to));
         Ok(())
     }
 }

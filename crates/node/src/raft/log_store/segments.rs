@@ -42,7 +42,7 @@ pub struct LogSegmentFile {
 pub struct RecoveredLog {
     /// Sorted by segment number. May be empty.
     pub segments: Vec<LogSegmentFile>,
-    pub contents: InMemoryLogIndex,
+    pub index: InMemoryLogIndex,
 }
 
 /// Reads the segments in `directory`, truncates any torn write and syncs the rest. The sync is needed because this
@@ -53,23 +53,24 @@ pub struct RecoveredLog {
 /// Returns `InvalidData` without modifying any file if the log is corrupt, or any underlying I/O error.
 pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     let mut files = list_segments(directory)?;
-    // A crash may have interrupted the creation of the last segment. That is ruled out if the only segment has stored a
-    // vote, so a bad header in such a segment is corruption.
-    let was_last_completed = files.len() == 1 && has_voted;
+    // The last segment is *unfinished* if a crash interrupted its creation. But if the node has voted and there is only
+    // one segment, that segment held the vote, so it was finished. A bad header in it is corruption.
+    let is_last_known_finished = files.len() == 1 && has_voted;
     let mut unfinished = None;
-    if !was_last_completed && is_last_unfinished(&files)? {
+    if !is_last_known_finished && is_last_unfinished(&files)? {
         unfinished = files.pop();
     }
 
-    let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
+    let mut recovered = RecoveredLog { segments: Vec::new(), index: InMemoryLogIndex::default() };
     let mut torn_bytes_in_last = None;
     for (i, (segment_number, path)) in files.iter().enumerate() {
         // A segment is created only after its predecessor is synced. So a segment can end in a torn frame only if it
         // has no successor, not even an unfinished one.
-        let may_be_torn = i + 1 == files.len() && unfinished.is_none();
+        let is_last = i + 1 == files.len();
+        let may_be_torn = is_last && unfinished.is_none();
         torn_bytes_in_last = recovered.replay_segment(*segment_number, path, may_be_torn, open_for_writing)?;
     }
-    recovered.contents.check_first_index()?;
+    recovered.index.check_first_index()?;
 
     if let Some((_, path)) = &unfinished {
         log::warn!("{}: deleting incomplete segment left by a crash", path.display());
@@ -122,7 +123,7 @@ pub fn check_in_place(directory: &Path, segment: &LogSegmentFile) -> io::Result<
 }
 
 impl RecoveredLog {
-    /// Replays the next segment into `contents`, and adds it to `segments`. Returns the size of the torn frame after the
+    /// Replays the next segment into `index`, and adds it to `segments`. Returns the size of the torn frame after the
     /// last intact one, or `None` if only zeros follow.
     fn replay_segment(
         &mut self,
@@ -140,10 +141,10 @@ impl RecoveredLog {
             if previous.number + 1 != segment_number {
                 return Err(corrupt(format!("previous segment {} is missing", segment_number - 1)));
             }
-            previous.last_index = self.contents.last_log_id().map(|id| id.index());
+            previous.last_index = self.index.last_log_id().map(|id| id.index());
         } else {
             // This is the oldest segment. Its checkpoint takes the place of any deleted segments.
-            self.contents = InMemoryLogIndex::from_checkpoint(checkpoint);
+            self.index = InMemoryLogIndex::from_checkpoint(checkpoint);
         }
 
         let mut end = SEGMENT_HEADER_BYTES;
@@ -151,7 +152,7 @@ impl RecoveredLog {
             let records = frame::decode_records(body)
                 .map_err(|error| corrupt(format!("invalid frame at byte {end}: {error}")))?;
             for record in records {
-                self.contents.replay(record, segment_number, end).map_err(|error| corrupt(error.to_string()))?;
+                self.index.replay(record, segment_number, end).map_err(|error| corrupt(error.to_string()))?;
             }
             end += FRAME_HEADER_BYTES + body.len();
         }
@@ -185,12 +186,12 @@ pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
     if files.len() > 1 && is_last_unfinished(&files)? {
         files.pop();
     }
-    let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
+    let mut recovered = RecoveredLog { segments: Vec::new(), index: InMemoryLogIndex::default() };
     for (i, (segment_number, path)) in files.iter().enumerate() {
         let may_be_torn = i + 1 == files.len();
         recovered.replay_segment(*segment_number, path, may_be_torn, |path| File::open(path))?;
     }
-    recovered.contents.check_first_index()?;
+    recovered.index.check_first_index()?;
     Ok(recovered)
 }
 
@@ -293,10 +294,10 @@ fn list_segments(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 fn length_without_trailing_zeros(bytes: &[u8]) -> Option<usize> {
     const BLOCK_BYTES: usize = 4096;
     const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    for (index, block) in bytes.chunks(BLOCK_BYTES).enumerate().rev() {
+    for (block_number, block) in bytes.chunks(BLOCK_BYTES).enumerate().rev() {
         if block != &ZEROS[..block.len()] {
             let last_nonzero = block.iter().rposition(|byte| *byte != 0)?;
-            return Some(index * BLOCK_BYTES + last_nonzero + 1);
+            return Some(block_number * BLOCK_BYTES + last_nonzero + 1);
         }
     }
     None

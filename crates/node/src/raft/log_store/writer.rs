@@ -1,8 +1,8 @@
-//! The log's writer thread, which implements group commit. It writes and syncs one frame at a time, and operations that
+//! The log's writer thread, which implements group commit. It writes and syncs one frame at a time, and mutations that
 //! arrive in the meantime are batched into the next frame. A lone writer never waits for a timer, and hundreds of
 //! concurrent writers share one fsync.
 //!
-//! A *frame* is a batch of encoded operations, and a *segment* is one file of the log. Each segment starts with a
+//! A *frame* is a batch of encoded mutations, and a *segment* is one file of the log. Each segment starts with a
 //! *checkpoint*: the vote and the commit and purge positions at that point.
 
 use std::path::PathBuf;
@@ -35,25 +35,25 @@ pub struct LogWriter {
     segment_bytes: usize,
 }
 
-/// In-memory state of the log. Operations are visible here immediately, before they are durable.
+/// In-memory state of the log. Mutations are visible here immediately, before they are durable.
 pub struct LogWriterState {
-    pub contents: InMemoryLogIndex,
-    /// The frame that collects operations for the next write.
+    pub index: InMemoryLogIndex,
+    /// The frame that collects mutations for the next write.
     pending: PendingLogFrame,
     /// Recycled buffer for the frame after the pending one.
-    spare: Vec<u8>,
+    spare_buffer: Vec<u8>,
     /// Segment files, in order. Frames are appended to the last one.
     pub segments: Vec<LogSegmentFile>,
     /// Size of `segments` when the log was opened plus all bytes written since, including deleted ones.
-    pub written: u64,
-    /// The fatal disk error, if any. All later operations fail with it.
+    pub total_written_bytes: u64,
+    /// The fatal disk error, if any. All later mutations fail with it.
     fault: Option<(io::ErrorKind, String)>,
     is_closed: bool,
 }
 
 struct PendingLogFrame {
     number: u64,
-    /// Space for the frame header, followed by one record per operation.
+    /// Space for the frame header, followed by one record per mutation.
     bytes: Vec<u8>,
     waiters: Vec<FsyncWaiter>,
 }
@@ -90,8 +90,8 @@ impl FsyncWaiter {
     }
 }
 
-/// One job of the writer thread: a frame to write, with its target segment.
-struct LogFrameWrite {
+/// A frame to write, with its target segment.
+struct WriteJob {
     frame: PendingLogFrame,
     segment: LogSegmentFile,
     /// The checkpoint for the next segment's header, if this frame fills the current segment.
@@ -99,43 +99,43 @@ struct LogFrameWrite {
 }
 
 impl LogWriterState {
-    /// Applies an operation and adds it to the pending frame.
+    /// Applies a mutation and adds it to the pending frame.
     ///
     /// # Errors
-    /// Returns the stored disk error if the log has failed, or `InvalidData` if the operation is too large.
-    pub fn put(&mut self, op: RaftLogMutation) -> io::Result<()> {
+    /// Returns the stored disk error if the log has failed, or `InvalidData` if the mutation is too large.
+    pub fn put(&mut self, mutation: RaftLogMutation) -> io::Result<()> {
         self.check_fault()?;
         let frame_number = self.pending.number;
-        let range = frame::encode_record(&mut self.pending.bytes, &op)?;
-        match op {
-            RaftLogMutation::Vote(vote) => self.contents.checkpoint.vote = Some(vote),
-            RaftLogMutation::Entry(entry) => self.contents.append(entry, frame_number, range),
-            RaftLogMutation::Committed(committed) => self.contents.checkpoint.committed = Some(committed),
-            RaftLogMutation::TruncateAfter(last) => self.contents.truncate_after(last),
-            RaftLogMutation::Purge(up_to) => self.contents.purge(up_to),
+        let range = frame::encode_record(&mut self.pending.bytes, &mutation)?;
+        match mutation {
+            RaftLogMutation::Vote(vote) => self.index.checkpoint.vote = Some(vote),
+            RaftLogMutation::Entry(entry) => self.index.append(entry, frame_number, range),
+            RaftLogMutation::Committed(committed) => self.index.checkpoint.committed = Some(committed),
+            RaftLogMutation::TruncateAfter(last) => self.index.truncate_after(last),
+            RaftLogMutation::Purge(up_to) => self.index.purge(up_to),
         }
         Ok(())
     }
 
     /// Takes the pending frame for writing and replaces it with an empty one.
-    fn take_job(&mut self, segment_bytes: usize) -> LogFrameWrite {
-        let mut bytes = mem::take(&mut self.spare);
+    fn take_job(&mut self, segment_bytes: usize) -> WriteJob {
+        let mut bytes = mem::take(&mut self.spare_buffer);
         bytes.resize(FRAME_HEADER_BYTES, 0);
-        let pending = PendingLogFrame { number: self.pending.number + 1, bytes, waiters: Vec::new() };
-        let frame = mem::replace(&mut self.pending, pending);
+        let next_frame = PendingLogFrame { number: self.pending.number + 1, bytes, waiters: Vec::new() };
+        let frame = mem::replace(&mut self.pending, next_frame);
         let segment = self.segments.last_mut().expect("an open log always has a segment");
         let fills_segment = segment.end + frame.bytes.len() >= segment_bytes;
-        if fills_segment && let Some(last) = self.contents.last_log_id() {
+        if fills_segment && let Some(last) = self.index.last_log_id() {
             segment.last_index = Some(last.index());
         }
-        let next_checkpoint = fills_segment.then(|| self.contents.checkpoint.clone());
-        LogFrameWrite { frame, segment: segment.clone(), next_checkpoint }
+        let next_checkpoint = fills_segment.then(|| self.index.checkpoint.clone());
+        WriteJob { frame, segment: segment.clone(), next_checkpoint }
     }
 
     fn recycle_buffer(&mut self, mut bytes: Vec<u8>) {
         bytes.clear();
         bytes.shrink_to(MAX_SPARE_BUFFER_BYTES);
-        self.spare = bytes;
+        self.spare_buffer = bytes;
     }
 
     fn check_fault(&self) -> io::Result<()> {
@@ -150,13 +150,20 @@ impl LogWriter {
     pub fn new(
         directory: PathBuf,
         segment_bytes: usize,
-        contents: InMemoryLogIndex,
+        index: InMemoryLogIndex,
         segments: Vec<LogSegmentFile>,
     ) -> LogWriter {
-        let written = segments.iter().map(|segment| segment.end as u64).sum();
+        let total_written_bytes = segments.iter().map(|segment| segment.end as u64).sum();
         let pending = PendingLogFrame { number: 1, bytes: frame::empty_frame(), waiters: Vec::new() };
-        let state =
-            LogWriterState { contents, pending, spare: Vec::new(), segments, written, fault: None, is_closed: false };
+        let state = LogWriterState {
+            index,
+            pending,
+            spare_buffer: Vec::new(),
+            segments,
+            total_written_bytes,
+            fault: None,
+            is_closed: false,
+        };
         LogWriter {
             state: Mutex::new(state),
             has_work: Condvar::new(),
@@ -170,14 +177,14 @@ impl LogWriter {
         self.state.lock()
     }
 
-    /// Requests a sync. `waiter` is notified once all earlier operations are durable.
-    pub fn sync(&self, mut state: MutexGuard<'_, LogWriterState>, waiter: FsyncWaiter) {
+    /// Wakes the writer thread. `waiter` is notified once all earlier mutations are durable.
+    pub fn request_sync(&self, mut state: MutexGuard<'_, LogWriterState>, waiter: FsyncWaiter) {
         state.pending.waiters.push(waiter);
         drop(state);
         self.has_work.notify_one();
     }
 
-    /// Signals the thread to flush pending operations and exit.
+    /// Signals the thread to flush pending mutations and exit.
     pub fn close(&self) {
         self.state().is_closed = true;
         self.has_work.notify_one();
@@ -192,9 +199,9 @@ impl LogWriter {
         }
     }
 
-    /// Blocks until a sync is requested or the log is closed, then takes the pending frame. On close, operations
+    /// Blocks until a sync is requested or the log is closed, then takes the pending frame. On close, mutations
     /// without a waiter are flushed too. Returns `None` once the log is closed and flushed.
-    fn next_job(&self) -> Option<LogFrameWrite> {
+    fn next_job(&self) -> Option<WriteJob> {
         let mut state = self.state();
         while state.pending.waiters.is_empty() && !state.is_closed {
             self.has_work.wait(&mut state);
@@ -205,12 +212,12 @@ impl LogWriter {
     }
 
     /// Writes and syncs a frame, notifies its waiters, then creates and deletes segments as needed.
-    fn process_job(&self, mut job: LogFrameWrite) {
+    fn process_job(&self, mut job: WriteJob) {
         self.sync_timer.start(time::now());
         let result = self.write(&mut job);
         self.record_write(&job, &result);
 
-        let LogFrameWrite { frame, segment, next_checkpoint } = job;
+        let WriteJob { frame, segment, next_checkpoint } = job;
         let purged = frame.waiters.iter().filter_map(FsyncWaiter::purge_target).max();
         for waiter in frame.waiters {
             waiter.notify(&result);
@@ -231,9 +238,9 @@ impl LogWriter {
         self.state().recycle_buffer(frame.bytes);
     }
 
-    fn write(&self, job: &mut LogFrameWrite) -> io::Result<()> {
+    fn write(&self, job: &mut WriteJob) -> io::Result<()> {
         self.state().check_fault()?;
-        let LogFrameWrite { frame, segment, .. } = job;
+        let WriteJob { frame, segment, .. } = job;
         if frame.has_records() {
             segment.key.finish_frame(&mut frame.bytes, segment.end);
             segment.write(&frame.bytes, self.segment_bytes)?;
@@ -243,18 +250,18 @@ impl LogWriter {
     }
 
     /// Updates the state after a write, or records the disk error.
-    fn record_write(&self, job: &LogFrameWrite, result: &io::Result<()>) {
+    fn record_write(&self, job: &WriteJob, result: &io::Result<()>) {
         if result.is_err() {
             self.fail_log_on_error(result);
             return;
         }
-        let LogFrameWrite { frame, segment, .. } = job;
+        let WriteJob { frame, segment, .. } = job;
         if !frame.has_records() {
             return;
         }
         let mut state = self.state();
-        state.contents.mark_frame_written(frame.number, segment.number, segment.end);
-        state.written += frame.bytes.len() as u64;
+        state.index.mark_frame_written(frame.number, segment.number, segment.end);
+        state.total_written_bytes += frame.bytes.len() as u64;
         // The job has only a copy of the active segment's offsets, so update the original.
         if let Some(active) = state.segments.last_mut() {
             active.end += frame.bytes.len();
@@ -266,7 +273,7 @@ impl LogWriter {
     fn roll_segment(&self, last: &LogSegmentFile, checkpoint: &LogSegmentMetadata) -> io::Result<()> {
         let segment = segments::create(&self.directory, last.number + 1, self.segment_bytes, checkpoint)?;
         let mut state = self.state();
-        state.written += segment.end as u64;
+        state.total_written_bytes += segment.end as u64;
         state.segments.push(segment);
         Ok(())
     }
@@ -277,7 +284,8 @@ impl LogWriter {
             let mut state = self.state();
             let closed_count = state.segments.len() - 1;
             // A closed segment has no `last_index` if the log had no entries when the segment filled up.
-            let is_obsolete = |segment: &&LogSegmentFile| segment.last_index.is_none_or(|index| index <= up_to.index());
+            let is_obsolete =
+                |segment: &&LogSegmentFile| segment.last_index.is_none_or(|last_index| last_index <= up_to.index());
             let count = state.segments[..closed_count].iter().take_while(is_obsolete).count();
             state.segments.drain(..count).collect()
         };
@@ -294,13 +302,6 @@ impl LogWriter {
             state.fault = Some((error.kind(), error.to_string()));
         }
     }
-
-    /// Like `fail_log_on_error`, but does nothing if the log is closed, because the thread's exit is then expected.
-    fn fail_open_log_on_error(&self, result: &io::Result<()>) {
-        if !self.state().is_closed {
-            self.fail_log_on_error(result);
-        }
-    }
 }
 
 /// Fails all current and future sync waiters when the thread exits, including on panic.
@@ -308,11 +309,15 @@ struct LogWriterExitGuard<'a>(&'a LogWriter);
 
 impl Drop for LogWriterExitGuard<'_> {
     fn drop(&mut self) {
-        let result = Err(io::Error::other("log writer has stopped"));
-        self.0.fail_open_log_on_error(&result);
-        let waiters = mem::take(&mut self.0.state().pending.waiters);
+        let writer = self.0;
+        let stopped = Err(io::Error::other("log writer has stopped"));
+        let is_exit_expected = writer.state().is_closed;
+        if !is_exit_expected {
+            writer.fail_log_on_error(&stopped);
+        }
+        let waiters = mem::take(&mut writer.state().pending.waiters);
         for waiter in waiters {
-            waiter.notify(&result);
+            waiter.notify(&stopped);
         }
     }
 }

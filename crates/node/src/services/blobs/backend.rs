@@ -24,8 +24,10 @@ use image_cloud_core::ledger::Ledger;
 use super::BlobWriter;
 use super::store::BlobStoreError;
 
-pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, BlobStoreError>>;
-pub(super) type Outcomes = BTreeMap<BlobRef, RepairOutcome>;
+pub(super) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, BlobStoreError>>;
+pub(super) type RepairOutcomes = BTreeMap<BlobRef, RepairOutcome>;
+/// An error if the storage has no space for the blobs to repair.
+pub(super) type SpaceCheck = Result<(), BlobStoreError>;
 pub(super) type GcActions = Vec<(UnreferencedBlob, BlobGcAction)>;
 
 /// A node's blob storage. Each operation first checks that this cluster can use the storage. No method may block the
@@ -33,32 +35,32 @@ pub(super) type GcActions = Vec<(UnreferencedBlob, BlobGcAction)>;
 pub(super) trait BlobBackend: Send + Sync {
     fn profile(&self) -> BackendProfile;
 
-    /// Returns whether the blob is stored. Restores it from quarantine, and restarts its grace period where possible.
-    fn touch(&self, blob: BlobRef) -> Reply<'_, bool>;
+    /// Protects a blob from garbage collection: restores it if it is in quarantine, and restarts its grace period where
+    /// possible. Returns whether the blob is stored.
+    fn touch(&self, blob: BlobRef) -> BackendFuture<'_, bool>;
 
-    /// Returns whether an upload of this blob can be skipped. Unlike [`touch`](Self::touch), this returns `true` only
-    /// if the blob is stored and its grace period was actually restarted. The default never skips an upload.
-    fn renew(&self, _: BlobRef) -> Reply<'_, bool> {
+    /// Like [`touch`](Self::touch), but returns `true` only if the grace period was actually restarted. An upload of
+    /// the blob can then be skipped. The default does nothing, so no upload is skipped.
+    fn restart_grace_period(&self, _: BlobRef) -> BackendFuture<'_, bool> {
         Box::pin(ready(Ok(false)))
     }
 
-    fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter>;
+    fn start_write(&self, blob: BlobRef) -> BackendFuture<'_, BlobWriter>;
 
     /// Stores a batch of small blobs, skipping any whose content does not match its hash. Returns the stored blobs.
-    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>>;
+    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> BackendFuture<'_, Vec<BlobRef>>;
 
     /// Opens a blob for reading. Returns `None` if there is no intact copy.
-    fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>>;
+    fn open(&self, blob: BlobRef) -> BackendFuture<'_, Option<StoredCopy>>;
 
     /// Reads one chunk of each blob for a peer, from the given offset.
-    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>>;
+    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> BackendFuture<'_, Vec<BlobChunk>>;
 
     /// Reports to the core which of the referenced blobs are stored.
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult>;
 
-    /// Looks for intact copies before a repair. Returns the outcome for each blob, and a separate result that is an
-    /// error if the storage has no space for the blobs.
-    fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)>;
+    /// Looks for an intact copy of each blob, and checks that the storage has space for the blobs.
+    fn prepare_repair(&self, blobs: Vec<BlobRef>) -> BackendFuture<'_, (RepairOutcomes, SpaceCheck)>;
 
     /// Searches for bit rot while the node runs. The default does nothing, for storage that checks its own data.
     fn run_scrub(&self) -> BoxFuture<'_, ()> {
@@ -70,17 +72,22 @@ pub(super) trait BlobBackend: Send + Sync {
         true
     }
 
+    /// Discards what the backend remembers from earlier collections. The collector calls this whenever it may not
+    /// collect, because another node may then move the copies.
+    fn reset_gc_state(&self) {}
+
     /// Starts a collection by taking the inventory. Returns `None` if there is nothing that this cluster may change.
+    ///
     /// `are_timers_due` is set once per hour of uptime. It asks for the quarantine timers to be included in the
     /// inventory, so that this collection advances them.
-    fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> Reply<'_, Option<BlobInventory>>;
+    fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> BackendFuture<'_, Option<BlobInventory>>;
 
     /// Quarantines or deletes copies, skipping those that were modified after the inventory. An error ends the
     /// collection.
-    fn apply(&self, actions: GcActions) -> Reply<'_, ()>;
+    fn apply(&self, actions: GcActions) -> BackendFuture<'_, ()>;
 
     /// Completes a collection, and saves the quarantine timers if its inventory had any.
-    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()>;
+    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> BackendFuture<'_, ()>;
 }
 
 /// A copy that is ready to be read.
@@ -100,7 +107,7 @@ pub(super) struct BackendProfile {
     /// Backend-specific advice, which starts the hint in the message about lost blobs.
     pub recovery_hint: &'static str,
     /// Number of garbage collection actions to run before checking the references again with a linearizable read.
-    pub actions_per_read: usize,
+    pub gc_batch_size: usize,
 }
 
 pub(super) struct SurveyRequest {

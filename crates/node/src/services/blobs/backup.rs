@@ -23,19 +23,24 @@ pub(crate) fn blob_search_path(root: &Path, cluster: ClusterId) -> [PathBuf; 4] 
     [root.to_owned(), root.join(QUARANTINE_DIR), subdirectory.join(QUARANTINE_DIR), subdirectory]
 }
 
-/// Opens the first copy of a blob in `directories` that has the right size and, if `should_verify` is set, the right
-/// hash. Modifies no file.
+/// What a file must match to count as a copy of a blob.
+#[derive(Clone, Copy)]
+pub(super) enum CopyCheck {
+    Size,
+    SizeAndHash,
+}
+
+/// Opens the first copy of a blob in `directories` that passes `check`. Modifies no file.
 pub(super) fn find_copy(
     directories: impl IntoIterator<Item = PathBuf>,
     blob: BlobRef,
-    should_verify: bool,
+    check: CopyCheck,
 ) -> io::Result<Option<File>> {
     for directory in directories {
         let path = directory.join(blob.hash.to_string());
-        let opened = if should_verify {
-            ignore_not_found(open_if_intact(&path, blob.hash))?.flatten()
-        } else {
-            ignore_not_found(File::open(&path))?
+        let opened = match check {
+            CopyCheck::Size => ignore_not_found(File::open(&path))?,
+            CopyCheck::SizeAndHash => ignore_not_found(open_if_intact(&path, blob.hash))?.flatten(),
         };
         // Skip a copy that is missing or corrupt.
         let Some(file) = opened else { continue };
@@ -84,13 +89,13 @@ impl BlobDirectoryContents {
     pub fn open(&self, blob: BlobRef) -> io::Result<Option<File>> {
         // A running node may move the file into or out of quarantine meanwhile, so search the main directory twice.
         let directories = [self.store.directory.clone(), self.store.quarantine_dir(), self.store.directory.clone()];
-        if let Some(file) = find_copy(directories.clone(), blob, /* should_verify */ true)? {
+        if let Some(file) = find_copy(directories.clone(), blob, CopyCheck::SizeAndHash)? {
             return Ok(Some(file));
         }
 
         // There is no intact copy, so any remaining copy is corrupt.
         let is_set_aside = self.store.corrupt_path(blob.hash).exists();
-        if is_set_aside || find_copy(directories, blob, /* should_verify */ false)?.is_some() {
+        if is_set_aside || find_copy(directories, blob, CopyCheck::Size)?.is_some() {
             return Err(io::Error::other("the file is corrupt"));
         }
         Ok(None)
@@ -105,17 +110,18 @@ pub(crate) fn claim_blob_directory(
     referenced: &BTreeSet<BlobRef>,
 ) -> io::Result<PathBuf> {
     let store = store_at(root);
-    let resolved = BlobDirectory::resolve(&store, cluster, || referenced.clone())?;
+    // Resolving also makes `cluster` the owner of the root, if the root can be claimed.
+    let resolved = BlobDirectory::resolve_or_claim(&store, cluster, || referenced.clone())?;
     // While the cluster can be downgraded to a release without subdirectories, its blobs must go into the root.
-    let directory = if version < ClusterVersion::BLOB_SUBDIRECTORIES {
+    let chosen = if version < ClusterVersion::BLOB_SUBDIRECTORIES {
         BlobDirectory::unowned(&store)
     } else if resolved.is_owned {
         resolved
     } else {
         BlobDirectory::subdirectory(&store, cluster)
     };
-    create_private_directory(&directory.store.directory)?;
-    Ok(directory.store.directory)
+    create_private_directory(&chosen.store.directory)?;
+    Ok(chosen.store.directory)
 }
 
 /// Returns a store for finding and listing files. Nothing is uploaded through it, so it reserves no disk space.

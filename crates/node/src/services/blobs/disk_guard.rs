@@ -20,20 +20,22 @@ use super::store::{BlobStore, BlobStoreError};
 #[derive(Clone, Debug)]
 pub(crate) struct BlobDiskGuard {
     /// The parent of the node's data directory, and by default of the blob directory.
-    pub data: PathBuf,
+    pub data_root: PathBuf,
     /// The marker file, inside the node's data directory.
     pub marker: PathBuf,
 }
 
 impl BlobDiskGuard {
     /// Fails if the directory has been in use and is now gone. Otherwise, records that it is in use.
-    pub(super) fn check(&self, root: &BlobStore) -> Result<(), BlobStoreError> {
-        if self.is_unmounted(&root.directory).map_err(|error| root.disk_error(error))? {
-            return Err(BlobStoreError::Unmounted { path: root.directory.clone() });
+    pub(super) fn check_and_arm(&self, store: &BlobStore) -> Result<(), BlobStoreError> {
+        let root = &store.directory;
+        let is_unmounted = self.is_unmounted(root).map_err(|error| store.disk_error(error))?;
+        if is_unmounted {
+            return Err(BlobStoreError::Unmounted { path: root.clone() });
         }
         // A full or read-only disk must still serve its blobs. The next use tries again.
-        if let Err(error) = self.arm(&root.directory) {
-            verbose!("cannot record the use of {} in {}: {error}", root.directory.display(), self.marker.display());
+        if let Err(error) = self.arm(root) {
+            verbose!("cannot record the use of {} in {}: {error}", root.display(), self.marker.display());
         }
         Ok(())
     }
@@ -51,14 +53,14 @@ impl BlobDiskGuard {
         Ok(!fs::exists(&owner_file)?)
     }
 
-    /// Whether another node of this machine uses the directory. A new node must not recreate `cluster.id` below the
-    /// mount point, because the disk would then seem mounted to every node.
+    /// Whether another node of this machine has recorded `root` in its marker. A new node has no marker yet. Without
+    /// this check, it would recreate `cluster.id` below the mount point, and the disk would seem mounted to every node.
     fn is_armed_by_neighbor(&self, root: &Path) -> bool {
         // The marker is at `DATA/NODE/PATH`, and `PATH` is the same for every node.
-        let path_in_data = self.marker.strip_prefix(&self.data).unwrap_or(Path::new(""));
+        let path_in_data = self.marker.strip_prefix(&self.data_root).unwrap_or(Path::new(""));
         let path_in_node: PathBuf = path_in_data.iter().skip(1).collect();
 
-        let Ok(entries) = fs::read_dir(&self.data) else { return false };
+        let Ok(entries) = fs::read_dir(&self.data_root) else { return false };
         for entry in entries.flatten() {
             let node_directory = entry.path();
             // Skip the directories that `cloud-node rescue` leaves behind, which have an extension.
@@ -88,10 +90,10 @@ impl BlobDiskGuard {
         replace_file(&self.marker, Staging::Shared, root.as_os_str().as_encoded_bytes())
     }
 
-    /// Whether `root` is directly inside `data`, and on the same disk if it exists.
+    /// Whether `root` is directly inside `data_root`, and on the same disk if it exists.
     fn is_default(&self, root: &Path) -> io::Result<bool> {
-        let data_device = file_id(&self.data)?.device;
-        if root.parent() != Some(&self.data) {
+        let data_device = file_id(&self.data_root)?.device;
+        if root.parent() != Some(&self.data_root) {
             return Ok(false);
         }
         let root_id = ignore_not_found(file_id(root))?;
@@ -114,12 +116,12 @@ impl BlobDiskGuard {
         if self.is_default(root).unwrap_or(false) {
             return None;
         }
-        let existing = root.ancestors().find(|directory| directory.is_dir())?;
-        match try_sync_directory(existing) {
+        let nearest_existing = root.ancestors().find(|directory| directory.is_dir())?;
+        match try_sync_directory(nearest_existing) {
             Ok(true) => None,
             Ok(false) => Some("its file system cannot sync directories".to_owned()),
-            Err(error) if existing == root => Some(error.to_string()),
-            // An ancestor need not be readable.
+            Err(error) if nearest_existing == root => Some(error.to_string()),
+            // This user may lack the permission to read an ancestor, so the error says nothing about `root`.
             Err(_) => None,
         }
     }
@@ -135,6 +137,7 @@ fn read_marker(marker: &Path) -> io::Result<Option<PathBuf>> {
     Ok(content.map(|bytes| os_string_from_bytes(bytes).into()))
 }
 
+/// Whether `marker` records that `root` is in use.
 fn is_armed(marker: &Path, root: &Path) -> io::Result<bool> {
     Ok(read_marker(marker)?.is_some_and(|path| path.as_os_str() == root))
 }
@@ -148,18 +151,21 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let [guard, new_node] = ["node-1", "node-2"].map(|node| {
             fs::create_dir(temporary.path().join(node)).unwrap();
-            BlobDiskGuard { data: temporary.path().to_owned(), marker: temporary.path().join(node).join("kept.path") }
+            BlobDiskGuard {
+                data_root: temporary.path().to_owned(),
+                marker: temporary.path().join(node).join("kept.path"),
+            }
         });
         for (name, is_guarded) in [("kept", false), ("photos/kept", true), ("moved/kept", true)] {
             let root = BlobStore { directory: temporary.path().join(name), reserved: 0 };
-            assert!(guard.check(&root).is_ok(), "{name} has never been used");
+            assert!(guard.check_and_arm(&root).is_ok(), "{name} has never been used");
             assert_eq!(fs::remove_dir_all(&root.directory).is_ok(), is_guarded, "{name}");
-            assert_eq!([&new_node, &guard].map(|guard| guard.check(&root).is_err()), [is_guarded; 2], "{name}");
+            assert_eq!([&new_node, &guard].map(|guard| guard.check_and_arm(&root).is_err()), [is_guarded; 2], "{name}");
             assert!(!root.directory.exists(), "{name}");
 
             fs::create_dir_all(&root.directory).unwrap();
             fs::write(root.directory.join(OWNER_FILE), "").unwrap();
-            assert!(guard.check(&root).is_ok(), "{name} was accepted");
+            assert!(guard.check_and_arm(&root).is_ok(), "{name} was accepted");
         }
     }
 
@@ -167,7 +173,7 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "needs procfs, which cannot sync directories")]
     fn missing_directory_sync_is_detected_before_the_first_use() {
         let data = tempfile::tempdir().unwrap();
-        let guard = BlobDiskGuard { data: data.path().to_owned(), marker: data.path().join("kept.path") };
+        let guard = BlobDiskGuard { data_root: data.path().to_owned(), marker: data.path().join("kept.path") };
         assert!(guard.probe_sync(Path::new("/proc/kept")).is_some());
         assert_eq!(guard.probe_sync(&data.path().join("photos/kept")), None);
         assert_eq!(fs::read_dir(&data).unwrap().count(), 0);

@@ -65,8 +65,8 @@ impl BlobService {
     /// Opens the blob of an offer that `user` sent or received. `offer` can also be the number of a share link, whose
     /// blob is the list of its images.
     pub(crate) async fn open_offer(&self, user: UserId, offer: u64) -> Result<BlobDownload, ProblemDetails> {
-        // An offer's blob never changes, so the local ledger is enough for a known offer. Otherwise, catch up first:
-        // a share link's list does change, and a stale list may include images that have since been removed.
+        // An offer's blob never changes, so the local ledger is enough for a known offer. Any other number may be a new
+        // offer or a share link, whose list can lose images. Both require catching up with the leader first.
         let (_, is_known_offer) = self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_some());
         if !is_known_offer {
             self.ledger.read_barrier().await?;
@@ -105,6 +105,7 @@ impl BlobService {
         semaphore
     }
 
+    /// Opens the local copy, or else finds a peer that has one. If no peer does, fails with the local error.
     async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
         let local_error = match self.backend.open(blob).await {
             Ok(Some(copy)) => return Ok(BlobDownload { blob, origin: Origin::Local(copy), permit }),
@@ -130,8 +131,9 @@ impl BlobService {
         let copy = match origin {
             Origin::Local(copy) => copy,
             Origin::Peer(source, first_chunk) => {
+                let fetched = source.fetch(&*self.backend, blob, Some(first_chunk)).await;
                 // A failure of the peer needs no handling here, because `open` below then finds no copy.
-                if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
+                if let Err(FetchError::Store(error)) = fetched {
                     return Err(store_problem(error));
                 }
                 let stored = self.backend.open(blob).await.map_err(store_problem)?;

@@ -31,20 +31,22 @@ impl BlobService {
     pub(super) async fn run_collector(&self) {
         let mut collector = BlobCollector::default();
         loop {
-            let (result, delay) = if self.backend.may_collect() {
+            let mut error = None;
+            let mut delay = COLLECTION_INTERVAL;
+            if self.backend.may_collect() {
                 let has_caught_up = self.catch_up().await;
                 if has_caught_up {
-                    (self.collect(&mut collector).await, COLLECTION_INTERVAL)
+                    error = self.collect(&mut collector).await.err();
                 } else {
-                    (Ok(()), RETRY_DELAY)
+                    delay = RETRY_DELAY;
                 }
             } else {
+                self.backend.reset_gc_state();
                 // Another node is collecting and advances the quarantine timers. Discard this node's measurement, so
                 // that the same period is not added to the timers twice.
                 collector = BlobCollector::default();
-                (Ok(()), COLLECTION_INTERVAL)
-            };
-            *self.monitor.collection_error.lock() = result.err().map(|error| error.to_string());
+            }
+            *self.monitor.collection_error.lock() = error.map(|error| error.to_string());
             sleep(scaled(delay)).await;
         }
     }
@@ -62,21 +64,26 @@ impl BlobService {
             let actions = plan(&mut collector_copy, &mut inventory, &ledger);
             Ok((collector_copy, actions, inventory.timers))
         });
-        let (collector_copy, actions, timers) = planning.await?;
-        *collector = collector_copy;
+        let (updated_collector, actions, timers) = planning.await?;
+        *collector = updated_collector;
 
         let mut checker = ActionChecker::default();
-        for batch in actions.chunks(self.backend.profile().actions_per_read) {
+        let batch_size = self.backend.profile().gc_batch_size;
+        for batch in actions.chunks(batch_size) {
             // A partitioned node may have stale references, so it must not delete any blobs.
             let is_ledger_current = self.ledger.read_barrier().await.is_ok();
-            if !is_ledger_current || !self.backend.may_collect() {
+            if !is_ledger_current {
+                return Ok(());
+            }
+            if !self.backend.may_collect() {
+                self.backend.reset_gc_state();
                 return Ok(());
             }
             let batch = batch.to_vec();
-            let (_, ledger) = self.ledger.raft.ledger();
+            let (_, current_ledger) = self.ledger.raft.ledger();
             // The checker also moves to a blocking thread and back.
             let checking = self.store.run_blocking(move || {
-                let confirmed = checker.confirm(batch, ledger);
+                let confirmed = checker.confirm(batch, current_ledger);
                 Ok((checker, confirmed))
             });
             let (updated_checker, confirmed) = checking.await?;
@@ -92,9 +99,9 @@ fn plan(collector: &mut BlobCollector, inventory: &mut BlobInventory, ledger: &L
     let mut claims = BlobClaims::default();
     replace_withdrawals(&mut claims, ledger, inventory.copies.iter().map(|copy| copy.blob.hash));
     // A new upload is not collected during its grace period. Tests shorten that period (`scaled`) by planning for a
-    // later time. In production, `skipped` is zero.
-    let skipped = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
-    let wall_time = UnixMillis(unix_millis() + skipped.as_millis() as u64);
+    // later time. In production, `skipped_grace` is zero.
+    let skipped_grace = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
+    let wall_time = UnixMillis(unix_millis() + skipped_grace.as_millis() as u64);
     collector.plan(wall_time, inventory, &claims)
 }
 
@@ -103,17 +110,17 @@ fn plan(collector: &mut BlobCollector, inventory: &mut BlobInventory, ledger: &L
 struct ActionChecker {
     claims: BlobClaims,
     /// The ledger of the previous batch, whose references are already in `claims`.
-    previous: Ledger,
+    previous_ledger: Ledger,
 }
 
 impl ActionChecker {
     /// Returns the actions that `ledger` still permits.
     fn confirm(&mut self, mut actions: GcActions, ledger: Ledger) -> GcActions {
-        let new_references = ledger.blob_references_not_in(&self.previous);
+        let new_references = ledger.blob_references_not_in(&self.previous_ledger);
         self.claims.referenced.extend(new_references.into_iter().map(|blob| blob.hash));
         replace_withdrawals(&mut self.claims, &ledger, actions.iter().map(|(blob, _)| blob.hash));
         actions.retain(|(blob, action)| self.claims.permits(blob, *action));
-        self.previous = ledger;
+        self.previous_ledger = ledger;
         actions
     }
 }

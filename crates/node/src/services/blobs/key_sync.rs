@@ -35,10 +35,10 @@ const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_RETRY_AFTER_MS: u64 = 250;
 
 /// How long a warning lasts unless it is confirmed again: two polls, each of which one timed-out request may delay.
-const MISSING_KEY_TTL: Duration = KEY_POLL_INTERVAL.saturating_add(KEY_REQUEST_TIMEOUT).saturating_mul(2);
+const KEY_WARNING_TTL: Duration = KEY_POLL_INTERVAL.saturating_add(KEY_REQUEST_TIMEOUT).saturating_mul(2);
 
 /// The latest warning for each peer and kind of evidence.
-pub(super) type MissingKeys = BTreeMap<(NodeId, Evidence), KeyWarning>;
+pub(super) type KeyWarnings = BTreeMap<(NodeId, Evidence), KeyWarning>;
 
 pub(super) struct KeyWarning {
     confirmed_at: MonotonicTime,
@@ -87,15 +87,19 @@ impl BlobService {
             return Ok(());
         }
         let fetch = async {
-            // Only one request at a time may ask the peers, because anyone can make up a key ID.
-            let _permit = self.key_fetch_turn.acquire().await;
+            // Anyone can send requests with made-up key IDs. To keep them from flooding the peers, only one request at
+            // a time may ask.
+            let _permit = self.key_fetch_permit.acquire().await;
             let mut merges: FuturesUnordered<_> =
                 self.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
-            let mut outcome_without_key = KeySearch::AbsentEverywhere;
+            let mut has_failed_merge = false;
             while !has_key(&self.keys.ring()) {
-                let Some(has_merged) = merges.next().await else { return outcome_without_key };
+                let Some(has_merged) = merges.next().await else {
+                    // No voter is left to ask.
+                    return if has_failed_merge { KeySearch::Inconclusive } else { KeySearch::AbsentEverywhere };
+                };
                 if !has_merged {
-                    outcome_without_key = KeySearch::Inconclusive;
+                    has_failed_merge = true;
                 }
             }
             KeySearch::Found
@@ -115,12 +119,12 @@ impl BlobService {
     }
 
     /// Fetches and merges the peer's ring. Returns whether this node now has all keys that the peer shares.
-    async fn merge_keys_of(&self, peer: MemberId) -> bool {
+    async fn merge_keys_of(&self, member: MemberId) -> bool {
         // `current` may read the key files, so it runs on a blocking thread.
         let keys = self.keys.clone();
-        let Ok(previous_key) = spawn_blocking(move || keys.current().id()).await else { return false };
-        let request = BlobRequest::Keys { current: previous_key };
-        let Ok(response) = self.links.blob_request(peer, request, KEY_REQUEST_TIMEOUT).await else { return false };
+        let Ok(key_before_merge) = spawn_blocking(move || keys.current().id()).await else { return false };
+        let request = BlobRequest::Keys { current: key_before_merge };
+        let Ok(response) = self.links.blob_request(member, request, KEY_REQUEST_TIMEOUT).await else { return false };
         let BlobResponse::Keys { current, old } = response else {
             // The peer sent no ring. Before `MERGED_KEY_RINGS`, that means that it has nothing newer, which is a
             // success. From that version on, a peer always sends its ring unless it fails.
@@ -129,8 +133,8 @@ impl BlobService {
         let keys = self.keys.clone();
         let Ok(adopted) = spawn_blocking(move || keys.adopt(&current, &old)).await else { return false };
         let node = self.ledger.shared.node();
-        let peer = peer.node;
-        let key = match adopted {
+        let peer = member.node;
+        let key_after_merge = match adopted {
             Ok(key) => key,
             Err(error) => {
                 let text = format!(
@@ -143,23 +147,24 @@ impl BlobService {
         };
         self.clear_key_warning(peer, Evidence::FailedImport);
 
-        if key != previous_key {
+        if key_after_merge != key_before_merge {
             // The warnings predate the new key. The next polls raise those that still apply.
-            self.missing_keys.lock().clear();
-            let text = format!("node {node} had an outdated cluster key and fetched key {key} from node {peer}");
+            self.key_warnings.lock().clear();
+            let text =
+                format!("node {node} had an outdated cluster key and fetched key {key_after_merge} from node {peer}");
             self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
         }
         true
     }
 
     fn clear_key_warning(&self, peer: NodeId, evidence: Evidence) {
-        self.missing_keys.lock().remove(&(peer, evidence));
+        self.key_warnings.lock().remove(&(peer, evidence));
     }
 
     /// Raises a warning, or confirms an existing one.
     fn raise_key_warning(&self, peer: NodeId, evidence: Evidence, text: String) {
-        let mut missing_keys = self.missing_keys.lock();
-        let previous = missing_keys.remove(&(peer, evidence));
+        let mut key_warnings = self.key_warnings.lock();
+        let previous = key_warnings.remove(&(peer, evidence));
         let is_new_import_failure = previous.is_none() && evidence == Evidence::FailedImport;
         if is_new_import_failure {
             log::error!("{text}");
@@ -170,21 +175,22 @@ impl BlobService {
         };
         // Released clients reject unknown kinds of warnings, and `Certificate` is the closest existing kind.
         let warning = NodeHealthWarning { about: ResourceWarningKind::Certificate, text, since_unix_ms };
-        missing_keys.insert((peer, evidence), KeyWarning { confirmed_at: now(), warning });
+        key_warnings.insert((peer, evidence), KeyWarning { confirmed_at: now(), warning });
     }
 
     /// Responds to a member whose current key is `peer_key`.
     pub(super) async fn share_keys(&self, peer: NodeId, peer_key: KeyId) -> BlobResponse {
         let keys = self.keys.clone();
         let node = self.ledger.shared.node();
-        let peer_merges = self.ledger.raft.cluster_version() >= ClusterVersion::MERGED_KEY_RINGS;
-        let compared = spawn_blocking(move || {
+        let can_peer_merge = self.ledger.raft.cluster_version() >= ClusterVersion::MERGED_KEY_RINGS;
+        let comparison = spawn_blocking(move || {
             let ring = read_cluster_keys(&keys.directory().join(CLUSTER_KEY_FILE))?;
-            let files = export_for(keys.directory(), &ring, peer_key, peer_merges)?;
-            let warning = describe_missing_key(&ring, node, peer, peer_key, peer_merges);
+            let files = export_for(keys.directory(), &ring, peer_key, can_peer_merge)?;
+            let warning = describe_missing_key(&ring, node, peer, peer_key, can_peer_merge);
             Ok::<_, SecretsError>((files, warning))
         });
-        let Ok(Ok((files, warning))) = compared.await else { return BlobResponse::Missing };
+        let Ok(read_result) = comparison.await else { return BlobResponse::Missing };
+        let Ok((files, warning)) = read_result else { return BlobResponse::Missing };
         match warning {
             Some(text) => self.raise_key_warning(peer, Evidence::Request, text),
             None => self.clear_key_warning(peer, Evidence::Request),
@@ -197,8 +203,8 @@ impl BlobService {
 
     /// Returns a warning for each reachable peer that lacks this node's current key, or has a key that this node lacks.
     pub(crate) fn missing_key_warnings(&self) -> Vec<NodeHealthWarning> {
-        let missing_keys = self.missing_keys.lock();
-        let recent = missing_keys.values().filter(|entry| now().since(entry.confirmed_at) < MISSING_KEY_TTL);
+        let key_warnings = self.key_warnings.lock();
+        let recent = key_warnings.values().filter(|entry| now().since(entry.confirmed_at) < KEY_WARNING_TTL);
         recent.map(|entry| entry.warning.clone()).collect()
     }
 }
@@ -211,10 +217,10 @@ fn export_for(
     directory: &Path,
     ring: &ClusterKeyRing,
     peer_key: KeyId,
-    peer_merges: bool,
+    can_peer_merge: bool,
 ) -> Result<Option<(String, String)>, SecretsError> {
     let is_superset = ring.retired.is_empty() && ring.old.iter().any(|key| key.id() == peer_key);
-    if peer_merges || is_superset { Ok(Some(key_ring::export(directory)?)) } else { Ok(None) }
+    if can_peer_merge || is_superset { Ok(Some(key_ring::export(directory)?)) } else { Ok(None) }
 }
 
 /// Returns a warning if `node`, which has `ring`, lacks the peer's current key, or cannot send its own current key to
@@ -224,26 +230,27 @@ fn describe_missing_key(
     node: NodeId,
     peer: NodeId,
     peer_key: KeyId,
-    peer_merges: bool,
+    can_peer_merge: bool,
 ) -> Option<String> {
     if peer_key == ring.current.id() {
         return None;
     }
     let is_peer_behind = ring.old.iter().any(|key| key.id() == peer_key) || ring.retired.contains(&peer_key);
     if !is_peer_behind {
-        return Some(missing_key_text(node, peer_key, peer, peer_merges));
+        // The peer's key is not in `ring`, so it is `node` that lacks a key.
+        return Some(missing_key_text(node, peer_key, peer, can_peer_merge));
     }
     // The peer lacks the current key. No warning is needed if `export_for` sends it the ring, because the peer then
     // either stores the key or reports the failure itself.
-    let peer_receives_ring = peer_merges || ring.retired.is_empty();
+    let peer_receives_ring = can_peer_merge || ring.retired.is_empty();
     if peer_receives_ring {
         return None;
     }
-    Some(missing_key_text(peer, ring.current.id(), node, peer_merges))
+    Some(missing_key_text(peer, ring.current.id(), node, can_peer_merge))
 }
 
-fn missing_key_text(lacking: NodeId, key: KeyId, holder: NodeId, peer_merges: bool) -> String {
-    let remedy = if peer_merges {
+fn missing_key_text(lacking: NodeId, key: KeyId, holder: NodeId, can_peer_merge: bool) -> String {
+    let remedy = if can_peer_merge {
         format!("if this lasts, read the log of node {lacking}")
     } else {
         "upgrade the remaining nodes and run `client upgrade finish`, so that they merge their keys".to_owned()
@@ -263,10 +270,10 @@ mod tests {
         let directory = root.path().join("cluster");
         let (first, unknown) = (load_or_create(&directory, NodeId(1)).unwrap().cluster_key.id(), KeyId([7; 8]));
         // Whether the ring is sent, and who lacks a key.
-        let respond = |peer_key, peer_merges| {
+        let respond = |peer_key, can_peer_merge| {
             let ring = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap();
-            let missing = describe_missing_key(&ring, NodeId(1), NodeId(2), peer_key, peer_merges);
-            let is_sent = export_for(&directory, &ring, peer_key, peer_merges).unwrap().is_some();
+            let missing = describe_missing_key(&ring, NodeId(1), NodeId(2), peer_key, can_peer_merge);
+            let is_sent = export_for(&directory, &ring, peer_key, can_peer_merge).unwrap().is_some();
             (is_sent, missing.map(|text| text[..6].to_owned()))
         };
         assert_eq!([respond(first, false), respond(first, true)], [(false, None), (true, None)]);

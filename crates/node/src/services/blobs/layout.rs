@@ -52,14 +52,15 @@ pub struct BlobDirectory {
 impl BlobDirectory {
     /// Finds the directory of `cluster`. Claims `root` if it has no owner, and is empty or holds a blob that the ledger
     /// references.
-    pub fn resolve(
+    pub fn resolve_or_claim(
         root: &BlobStore,
         cluster: ClusterId,
         referenced: impl FnOnce() -> BTreeSet<BlobRef>,
     ) -> io::Result<BlobDirectory> {
         let owner_file = root.directory.join(OWNER_FILE);
         let owner = ignore_not_found(fs::read(&owner_file))?.filter(|owner| !owner.trim_ascii().is_empty());
-        if owner.as_ref().is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
+        let owns_root = owner.as_ref().is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes());
+        if owns_root {
             return Ok(BlobDirectory::owned(root));
         }
         let subdirectory = BlobDirectory::subdirectory(root, cluster);
@@ -73,6 +74,7 @@ impl BlobDirectory {
         let hashes: BTreeSet<FileHash> = copies.into_iter().map(|copy| copy.blob.hash).collect();
         let may_claim = hashes.is_empty() || referenced().iter().any(|blob| hashes.contains(&blob.hash));
         if !may_claim {
+            // The blobs in the root may belong to another cluster.
             return Ok(BlobDirectory::unowned(root));
         }
         let claimed = create_private_directory(&root.directory)
@@ -100,7 +102,8 @@ impl BlobDirectory {
         BlobDirectory { store, root: root.directory.clone(), is_owned: true }
     }
 
-    /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
+    /// Brings a blob that the store lacks back from its quarantine, or else from the root directory. Returns whether
+    /// the store now has a file of the right size. The hash is not checked.
     pub fn restore(&self, blob: BlobRef) -> io::Result<bool> {
         let has_copy_at = |path: &Path| exists_with_size(path, blob.bytes);
         let name = blob.hash.to_string();
@@ -174,11 +177,11 @@ impl BlobStore {
     }
 
     /// Lists the complete files, and deletes abandoned transfers.
-    pub(super) fn scan(&self) -> io::Result<Vec<BlobCopy>> {
+    pub(super) fn list_and_remove_abandoned(&self) -> io::Result<Vec<BlobCopy>> {
         let cutoff = UnixMillis(unix_millis().saturating_sub(UPLOAD_GRACE_PERIOD.as_millis() as u64));
         self.list(|path, modified| {
             if modified < cutoff {
-                // Best effort: the next scan retries.
+                // Best effort: the next call retries.
                 let _ = fs::remove_file(path);
             }
         })
@@ -189,16 +192,16 @@ impl BlobStore {
         let mut copies = Vec::new();
         let directories =
             [(self.directory.clone(), CopyLocation::Live), (self.quarantine_dir(), CopyLocation::Quarantined)];
-        for (directory, location) in directories {
+        for (directory, directory_location) in directories {
             let Some(entries) = ignore_not_found(fs::read_dir(directory))? else { continue };
             for entry in entries {
                 let entry = entry?;
                 let name = entry.file_name();
-                let Some((hash, kind)) = parse_file_name(&name.to_string_lossy(), location) else { continue };
+                let Some((hash, kind)) = parse_file_name(&name.to_string_lossy(), directory_location) else { continue };
                 // Another node that shares the directory may have just removed the file.
                 let Some(metadata) = ignore_not_found(entry.metadata())? else { continue };
                 let blob = BlobRef { hash, bytes: metadata.len() };
-                let modified = modified(&metadata)?;
+                let modified = modification_time(&metadata)?;
                 match kind {
                     FileKind::Complete(location) => copies.push(BlobCopy { blob, modified, location }),
                     FileKind::Partial => on_partial(&entry.path(), modified),
@@ -217,11 +220,10 @@ enum FileKind {
 
 /// Parses the name of a file in the directory for `location`. Returns `None` if the file does not hold a blob.
 fn parse_file_name(name: &str, location: CopyLocation) -> Option<(FileHash, FileKind)> {
+    let is_in_quarantine = location != CopyLocation::Live;
     let (hash, kind) = match name.split_once('.') {
         None => (name, FileKind::Complete(location)),
-        Some((hash, CORRUPT_EXTENSION)) if location != CopyLocation::Live => {
-            (hash, FileKind::Complete(CopyLocation::SetAside))
-        }
+        Some((hash, CORRUPT_EXTENSION)) if is_in_quarantine => (hash, FileKind::Complete(CopyLocation::SetAside)),
         Some((hash, rest)) if rest.ends_with(".part") => (hash, FileKind::Partial),
         Some(_) => return None,
     };
@@ -235,7 +237,7 @@ impl ScrubFile {
     /// The content is padded to this length, so that it can be overwritten in place, even on a full disk.
     const BYTES: usize = 256;
 
-    /// Returns `None` if another node holds the lock.
+    /// Opens and locks the file. Returns `None` if another node holds the lock.
     pub fn lock(directory: &BlobDirectory) -> io::Result<Option<ScrubFile>> {
         if !directory.is_owned {
             return Err(io::Error::other("the directory belongs to another cluster"));
@@ -263,7 +265,7 @@ impl ScrubFile {
     }
 }
 
-pub fn modified(metadata: &Metadata) -> io::Result<UnixMillis> {
+pub fn modification_time(metadata: &Metadata) -> io::Result<UnixMillis> {
     let since_epoch = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(UnixMillis(since_epoch.as_millis() as u64))
 }
@@ -271,7 +273,7 @@ pub fn modified(metadata: &Metadata) -> io::Result<UnixMillis> {
 /// Returns the identity and modification time of a directory, or `None` if it does not exist.
 fn stamp_of(path: &Path) -> io::Result<Option<(FileId, UnixMillis)>> {
     let Some(metadata) = ignore_not_found(path.metadata())? else { return Ok(None) };
-    Ok(Some((file_id(path)?, modified(&metadata)?)))
+    Ok(Some((file_id(path)?, modification_time(&metadata)?)))
 }
 
 fn exists_with_size(path: &Path, bytes: u64) -> io::Result<bool> {
@@ -290,6 +292,9 @@ fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
     if fs::hard_link(source, target).is_ok() {
         return Ok(());
     }
-    replace_file_with(target, Staging::Shared, |file: &mut File| io::copy(&mut File::open(source)?, file).map(drop))?;
+    replace_file_with(target, Staging::Shared, |target_file: &mut File| {
+        let mut source_file = File::open(source)?;
+        io::copy(&mut source_file, target_file).map(drop)
+    })?;
     sync_parent_directory(target)
 }

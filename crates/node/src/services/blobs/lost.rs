@@ -20,8 +20,8 @@ impl BlobService {
         self.catch_up().await;
         let monitor = self.monitor.clone();
         let (_, ledger) = self.ledger.raft.ledger();
-        let list = move || Ok(find_lost_shares(&ledger, owner, monitor.core.lock().lost()));
-        self.store.run_blocking(list).await.map_err(store_problem)
+        let find_shares = move || Ok(find_lost_shares(&ledger, owner, monitor.core.lock().lost()));
+        self.store.run_blocking(find_shares).await.map_err(store_problem)
     }
 }
 

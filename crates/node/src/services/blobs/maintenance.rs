@@ -35,9 +35,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that lasts from one survey to the next.
 #[derive(Default)]
-struct SurveyLoop {
-    /// The ledger that the core was last told about.
-    ledger: Option<Ledger>,
+struct SurveyState {
+    last_surveyed_ledger: Option<Ledger>,
     warnings: BlobWarnings,
 }
 
@@ -54,15 +53,15 @@ impl BlobService {
     /// Returns the node's blob status, which is current unless the node cannot catch up promptly. Only a thorough survey
     /// can show that no blob is missing.
     pub(crate) async fn status(&self) -> BlobStatus {
+        // If the read barrier fails or times out, no demand is registered, and there is none to finish below.
         let mut has_demanded_survey = false;
         let survey = async {
             self.ledger.read_barrier().await.ok()?;
-            let earliest_start = self.monitor.demand.lock().request(now());
+            let earliest_start = self.monitor.thorough_demand.lock().request(now());
             has_demanded_survey = true;
             self.trigger_and_await_survey(|report| {
                 // Any survey can show that blobs are missing. Otherwise, wait for a recent enough thorough survey.
-                let last_thorough_start = report.verified;
-                report.status.missing > 0 || last_thorough_start >= earliest_start
+                report.status.missing > 0 || report.last_thorough_start >= earliest_start
             })
             .await
         };
@@ -70,7 +69,7 @@ impl BlobService {
         if has_demanded_survey {
             // After a timeout, the retry of this request may use the survey that is already running.
             let has_timed_out = status.is_none();
-            self.monitor.demand.lock().finish(now(), has_timed_out);
+            self.monitor.thorough_demand.lock().finish(now(), has_timed_out);
         }
         status.unwrap_or_else(|| self.cached_status())
     }
@@ -105,10 +104,10 @@ impl BlobService {
 
     /// Starts a survey, and waits for the first one from now on whose report satisfies `condition`.
     async fn trigger_and_await_survey(&self, condition: impl Fn(&BlobReport) -> bool) -> Option<BlobStatus> {
-        let requested = now();
+        let requested_at = now();
         let mut reports = self.monitor.report.subscribe();
         self.monitor.wake.notify_one();
-        let report = reports.wait_for(|report| report.started >= requested && condition(report)).await;
+        let report = reports.wait_for(|report| report.started >= requested_at && condition(report)).await;
         report.ok().map(|report| report.status.clone())
     }
 
@@ -116,7 +115,7 @@ impl BlobService {
         // Start the first survey immediately.
         self.monitor.wake.notify_one();
         // The surveys are a stream, so that `select!` does not cancel a survey in progress when a repair finishes.
-        let mut surveys = pin!(stream::unfold(SurveyLoop::default(), |mut state| async move {
+        let mut surveys = pin!(stream::unfold(SurveyState::default(), |mut state| async move {
             // Wait for the interval to pass, or for an earlier wake-up.
             let _ = timeout(SURVEY_INTERVAL, self.monitor.wake.notified()).await;
             let batches = self.survey(&mut state).await.unwrap_or_default();
@@ -128,35 +127,37 @@ impl BlobService {
                 Some(batches) = surveys.next() => batches,
                 Some(batches) = repairs.next() => batches,
             };
-            for blobs in batches {
-                repairs.push(self.run_repair(blobs));
+            for batch in batches {
+                repairs.push(self.run_repair(batch));
             }
         }
     }
 
     /// Repairs one batch, reports the outcomes to the core, and returns the repairs to start next.
-    async fn run_repair(&self, blobs: RepairBatch) -> Vec<RepairBatch> {
-        let outcomes = self.repair(blobs).await;
+    async fn run_repair(&self, batch: RepairBatch) -> Vec<RepairBatch> {
+        let outcomes = self.repair(batch).await;
         let monitor = self.monitor.clone();
         spawn_essential(move || monitor.step(BlobInput::Repaired(outcomes))).await.unwrap_or_default()
     }
 
     /// Runs one survey, publishes its report, and returns the repairs to start.
-    async fn survey(&self, state: &mut SurveyLoop) -> Option<Vec<RepairBatch>> {
+    async fn survey(&self, state: &mut SurveyState) -> Option<Vec<RepairBatch>> {
         let started = now();
-        let last_thorough_start = self.monitor.report.borrow().verified;
-        let is_thorough_demanded = self.monitor.demand.lock().since > last_thorough_start;
+        let last_thorough_start = self.monitor.report.borrow().last_thorough_start;
+        let is_thorough_demanded = self.monitor.thorough_demand.lock().earliest_start > last_thorough_start;
 
+        // Bring the core up to date, first with the ledger and then with the backend.
         let monitor = self.monitor.clone();
         let (_, ledger) = self.ledger.raft.ledger();
         let members = self.members();
-        let previous = state.ledger.replace(ledger.clone());
+        let previous = state.last_surveyed_ledger.replace(ledger.clone());
         let request =
             spawn_essential(move || report_ledger_to_core(&monitor, &ledger, previous, members, is_thorough_demanded))
                 .await?;
         let is_thorough = request.is_thorough;
         let SurveyResult { error, is_current, free_bytes } = self.backend.survey(request).await;
 
+        // A tick makes the core start repairs. It is skipped while the backend is failing.
         let monitor = self.monitor.clone();
         let can_repair = error.is_none();
         let (batches, mut status) = spawn_essential(move || {
@@ -174,13 +175,14 @@ impl BlobService {
                 self.monitor.wake.notify_one();
             }
         }
+
         status.problem = self.current_problem(error);
         status.is_current = is_current;
         status.bucket = self.backend.profile().bucket;
         self.update_warnings(&mut state.warnings, &status, free_bytes);
         self.monitor.report.send_replace(BlobReport {
             started,
-            verified: if is_thorough { started } else { last_thorough_start },
+            last_thorough_start: if is_thorough { started } else { last_thorough_start },
             status,
             disk_free_bytes: free_bytes,
             warnings: state.warnings.active(),

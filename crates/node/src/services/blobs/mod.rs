@@ -111,12 +111,12 @@ pub struct BlobService {
     monitor: Arc<BlobMonitor>,
     backend: Box<dyn BlobBackend>,
     /// Limits the chunk requests that all repairs together have in flight.
-    repair_window: Arc<Semaphore>,
+    repair_request_permits: Arc<Semaphore>,
     /// New uploads that are being replicated to this node.
-    arriving: Mutex<BTreeSet<BlobRef>>,
-    missing_keys: Mutex<key_sync::MissingKeys>,
-    /// Lets one request at a time ask the peers for a key, because anyone can make up a key ID.
-    key_fetch_turn: Semaphore,
+    arriving_uploads: Mutex<BTreeSet<BlobRef>>,
+    key_warnings: Mutex<key_sync::KeyWarnings>,
+    /// Lets one request at a time ask the peers for a key, so that made-up key IDs cannot flood them.
+    key_fetch_permit: Semaphore,
 }
 
 /// A permit for one upload or download, released on drop.
@@ -148,27 +148,27 @@ impl BlobService {
             link_download_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             per_link_permits: Mutex::default(),
             monitor,
-            repair_window: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
-            arriving: Mutex::default(),
-            missing_keys: Mutex::default(),
-            key_fetch_turn: Semaphore::new(1),
+            repair_request_permits: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
+            arriving_uploads: Mutex::default(),
+            key_warnings: Mutex::default(),
+            key_fetch_permit: Semaphore::new(1),
         }
     }
 
-    /// Selects the backend: `bucket` if there is one, and otherwise the directory. `guard` detects a directory whose
-    /// disk is not mounted.
-    pub(crate) fn with_storage(self, guard: BlobDiskGuard, bucket: Option<Bucket>) -> BlobService {
-        let root = self.store.clone();
+    /// Selects the backend: `bucket` if there is one, and otherwise the directory. `disk_guard` detects a directory
+    /// whose disk is not mounted.
+    pub(crate) fn with_storage(self, disk_guard: BlobDiskGuard, bucket: Option<Bucket>) -> BlobService {
+        let store = self.store.clone();
         let ledger = self.ledger.clone();
         let monitor = self.monitor.clone();
         let backend: Box<dyn BlobBackend> = match bucket {
-            Some(bucket) => Box::new(BucketBackend::new(bucket, root.directory, guard, ledger, monitor)),
-            None => Box::new(DirectoryBackend::new(root, Some(guard), ledger, monitor)),
+            Some(bucket) => Box::new(BucketBackend::new(bucket, store.directory, disk_guard, ledger, monitor)),
+            None => Box::new(DirectoryBackend::new(store, Some(disk_guard), ledger, monitor)),
         };
         BlobService { backend, ..self }
     }
 
-    /// Whether blob storage is enabled.
+    /// Whether blob storage is enabled. A storage quota of zero disables it.
     pub fn is_enabled(&self) -> bool {
         self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_STORAGE && self.most_user_bytes > 0
     }
@@ -231,8 +231,8 @@ impl BlobService {
     /// Fails if no reachable node has the blob.
     pub async fn check_exists(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
-        let local = self.backend.touch(blob).await;
-        if matches!(local, Ok(true)) {
+        let local_lookup = self.backend.touch(blob).await;
+        if matches!(local_lookup, Ok(true)) {
             return Ok(());
         }
 
@@ -248,7 +248,7 @@ impl BlobService {
         }
 
         // If the local lookup failed, report that error, because the blob may exist after all.
-        local.map_err(store_problem)?;
+        local_lookup.map_err(store_problem)?;
         let detail = "the file for this offer was not found on any node; hint: share the image again";
         Err(ProblemDetails::new(ProblemCode::NotFound, detail))
     }
@@ -264,7 +264,8 @@ impl BlobService {
     }
 }
 
-/// Returns the other voters, and how many of them must store a blob that `local` has. A learner's copy does not count.
+/// Returns the voters other than `local`, and how many of them must store a blob to complete a quorum. `local` already
+/// has the blob, but its copy counts only if it is a voter.
 fn plan_replication(mut voters: BTreeSet<MemberId>, local: MemberId) -> (BTreeSet<MemberId>, usize) {
     let quorum = majority(voters.len());
     let is_local_voter = voters.remove(&local);

@@ -31,7 +31,7 @@ pub(super) struct BlobMonitor {
     pub store_error: Mutex<Option<String>>,
     /// Why the last garbage collection failed.
     pub collection_error: Mutex<Option<String>>,
-    pub demand: Mutex<SurveyDemand>,
+    pub thorough_demand: Mutex<SurveyDemand>,
     pub report: watch::Sender<BlobReport>,
     /// Starts a survey immediately.
     pub wake: Notify,
@@ -44,7 +44,7 @@ impl BlobMonitor {
             counters: Mutex::default(),
             store_error: Mutex::default(),
             collection_error: Mutex::default(),
-            demand: Mutex::default(),
+            thorough_demand: Mutex::default(),
             report: watch::Sender::default(),
             wake: Notify::new(),
         }
@@ -66,9 +66,9 @@ impl BlobMonitor {
     }
 
     fn restore_and_verify(&self, directory: &BlobDirectory, blob: BlobRef) -> Result<File, CopyError> {
-        let has_full_size = directory.restore(blob)?;
+        let has_complete_file = directory.restore(blob)?;
         // An operator may be copying a lost blob into place. The incomplete file must not be set aside as corrupt.
-        if !has_full_size && self.core.lock().lost().contains(&blob) {
+        if !has_complete_file && self.core.lock().lost().contains(&blob) {
             return Err(CopyError::Absent);
         }
         // Any other file is verified even if its size is wrong, so that a truncated copy is set aside.
@@ -103,8 +103,7 @@ impl BlobMonitor {
 pub(crate) struct BlobReport {
     /// When the survey started. It reflects every earlier change.
     pub started: MonotonicTime,
-    /// When the latest thorough survey started.
-    pub verified: MonotonicTime,
+    pub last_thorough_start: MonotonicTime,
     pub status: BlobStatus,
     pub disk_free_bytes: Option<u64>,
     pub warnings: Vec<NodeHealthWarning>,
@@ -115,7 +114,7 @@ pub(crate) struct BlobReport {
 #[derive(Default)]
 pub(super) struct SurveyDemand {
     /// A thorough survey must start at or after this time.
-    pub since: MonotonicTime,
+    pub earliest_start: MonotonicTime,
     /// A request before this time counts as a retry.
     retry_deadline: MonotonicTime,
 }
@@ -125,9 +124,9 @@ impl SurveyDemand {
     pub fn request(&mut self, now: MonotonicTime) -> MonotonicTime {
         let is_retry = now < self.retry_deadline;
         if !is_retry {
-            self.since = now;
+            self.earliest_start = now;
         }
-        self.since
+        self.earliest_start
     }
 
     /// Records the end of a status request. Only a timeout opens the window for a retry.

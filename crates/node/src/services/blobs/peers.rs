@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -23,8 +23,9 @@ use crate::transport::{PeerPool, RpcError};
 /// Timeout for fetching one chunk from a peer.
 pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A peer without a heartbeat for this long is asked last, and has this long to respond.
-const SILENT_PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A peer counts as unreachable after this long without a heartbeat. It is then asked last, and its requests have this
+/// timeout instead of [`CHUNK_TIMEOUT`].
+const UNREACHABLE_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of chunk requests that are pipelined to hide the round-trip time.
 const MAX_INFLIGHT_CHUNKS: usize = 4;
@@ -38,13 +39,13 @@ pub(super) struct BlobSource {
     /// Whether the cluster version allows requesting several chunks in one message.
     supports_batches: bool,
     /// Limits the requests in flight, across all transfers that share it.
-    pub window: Option<Arc<Semaphore>>,
+    pub request_permits: Option<Arc<Semaphore>>,
 }
 
 impl BlobSource {
     async fn request(&self, request: BlobRequest) -> Result<BlobResponse, RpcError> {
-        let _permit = match &self.window {
-            Some(window) => window.acquire().await.ok(),
+        let _permit = match &self.request_permits {
+            Some(request_permits) => request_permits.acquire().await.ok(),
             None => None,
         };
         self.peers.blob_request(self.member, request, self.timeout).await
@@ -76,7 +77,7 @@ impl BlobSource {
 
     /// Streams a blob without verifying it. `first_chunk` is passed if it has already been fetched.
     pub fn stream(&self, blob: BlobRef, first_chunk: Option<Bytes>) -> BoxStream<'static, io::Result<Bytes>> {
-        // The short timeout for a silent peer applies only to finding a source. A transfer always gets the full one.
+        // `UNREACHABLE_PEER_TIMEOUT` applies only to finding a source. A transfer always gets the full timeout.
         let source = BlobSource { timeout: CHUNK_TIMEOUT, ..self.clone() };
         let start = if first_chunk.is_some() { CHUNK_BYTES } else { 0 };
         let offsets = (start..blob.bytes).step_by(CHUNK_BYTES as usize);
@@ -102,7 +103,8 @@ impl BlobSource {
     ) -> Result<(), FetchError> {
         let mut writer = backend.start_write(blob).await?;
         let mut chunks = self.stream(blob, first_chunk);
-        while let Some(chunk) = chunks.try_next().await.map_err(|_| FetchError::Peer)? {
+        while let Some(received) = chunks.next().await {
+            let chunk = received.map_err(|_| FetchError::Peer)?;
             writer.write_chunk(&chunk).await?;
         }
         Ok(writer.finish().await?)
@@ -130,7 +132,13 @@ impl From<BlobStoreError> for FetchError {
 impl BlobService {
     pub(super) fn source(&self, member: MemberId) -> BlobSource {
         let supports_batches = self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_BATCHES;
-        BlobSource { member, peers: self.links.clone(), timeout: CHUNK_TIMEOUT, supports_batches, window: None }
+        BlobSource {
+            member,
+            peers: self.links.clone(),
+            timeout: CHUNK_TIMEOUT,
+            supports_batches,
+            request_permits: None,
+        }
     }
 
     /// Returns all other members, including learners, in the order in which to ask them for `blob`. The order depends
@@ -146,20 +154,20 @@ impl BlobService {
         members.rotate_left(first);
 
         // Reachable members come first. The sort is stable, so it otherwise keeps the rotated order.
-        let reachable = shared.reachable_members(SILENT_PEER_TIMEOUT);
+        let reachable = shared.reachable_members(UNREACHABLE_PEER_TIMEOUT);
         members.sort_by_key(|member| !reachable.contains(member));
-        let timeout = |member| if reachable.contains(&member) { CHUNK_TIMEOUT } else { SILENT_PEER_TIMEOUT };
-        members.into_iter().map(|member| BlobSource { timeout: timeout(member), ..self.source(member) }).collect()
+        let timeout_for = |member| if reachable.contains(&member) { CHUNK_TIMEOUT } else { UNREACHABLE_PEER_TIMEOUT };
+        members.into_iter().map(|member| BlobSource { timeout: timeout_for(member), ..self.source(member) }).collect()
     }
 
     /// Handles a blob request from a peer.
     pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
-            BlobRequest::Take(file) => self.fetch_upload(caller, file).await,
+            BlobRequest::Take(blob) => self.fetch_upload(caller, blob).await,
             // A non-member must never receive a rotated key, even if its certificate is valid.
             BlobRequest::Keys { .. } if !self.members().contains(&caller) => BlobResponse::Missing,
             BlobRequest::Keys { current } => self.share_keys(caller.node, current).await,
-            BlobRequest::Piece { file, from } => match self.read_chunks(vec![(file, from)]).await.pop() {
+            BlobRequest::Piece { file, from: offset } => match self.read_chunks(vec![(file, offset)]).await.pop() {
                 Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
                 Some(BlobChunk::Absent) => BlobResponse::Missing,
                 // The wire format has no response for an unknown result, and `Missing` would confirm that the blob is
@@ -172,7 +180,8 @@ impl BlobService {
 
     /// Fetches a new upload from the node that received it.
     async fn fetch_upload(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
-        if blob.bytes > self.most_bytes {
+        let max_blob_bytes = self.most_bytes;
+        if blob.bytes > max_blob_bytes {
             return BlobResponse::Full;
         }
         let is_stored = self.backend.touch(blob).await.unwrap_or(false);
@@ -181,7 +190,7 @@ impl BlobService {
         }
 
         // The repair skips arriving blobs, so that it does not fetch them a second time.
-        self.arriving.lock().insert(blob);
+        self.arriving_uploads.lock().insert(blob);
         let _arrival = ArrivalGuard { service: self, blob };
         let first_chunk = None;
         match self.source(caller).fetch(&*self.backend, blob, first_chunk).await {
@@ -194,10 +203,10 @@ impl BlobService {
     /// Reads chunks for a peer. Returns none if the backend is unavailable, or if the batch has too many blobs or is
     /// larger in total than one full chunk.
     async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
-        let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
         if requests.len() > MAX_BATCH_BLOBS {
             return Vec::new();
         }
+        let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
         let total_bytes: u64 = requests.iter().map(chunk_bytes).sum();
         if total_bytes > CHUNK_BYTES {
             return Vec::new();
@@ -214,6 +223,6 @@ struct ArrivalGuard<'a> {
 
 impl Drop for ArrivalGuard<'_> {
     fn drop(&mut self) {
-        self.service.arriving.lock().remove(&self.blob);
+        self.service.arriving_uploads.lock().remove(&self.blob);
     }
 }

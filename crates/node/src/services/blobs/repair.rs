@@ -11,20 +11,20 @@ use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, CHUNK_BYTES};
 use image_cloud_core::blob_lifecycle::RepairOutcome;
 
 use super::BlobService;
-use super::backend::Outcomes;
+use super::backend::RepairOutcomes;
 use super::peers::{BlobSource, FetchError};
 use super::store::BlobStoreError;
 
 impl BlobService {
     pub(super) async fn repair(&self, blobs: Vec<BlobRef>) -> Vec<(BlobRef, RepairOutcome)> {
-        let mut outcomes: Outcomes =
+        let mut outcomes: RepairOutcomes =
             blobs.into_iter().map(|blob| (blob, RepairOutcome::AbsentOn(BTreeSet::new()))).collect();
         if let Err(error) = self.find_and_store_copies(&mut outcomes).await {
             *self.monitor.store_error.lock() = Some(error.to_string());
         }
 
         // Declare a blob lost only on an up-to-date ledger. A stale one may lack the blob's withdrawal, or a member
-        // that has a copy. If this node cannot catch up, it discards the confirmations.
+        // that has a copy. If this node cannot catch up, it forgets who confirmed having no copy.
         let members = self.members();
         let seems_lost = outcomes.values().any(|outcome| is_absent_on_all(outcome, &members));
         if seems_lost {
@@ -38,16 +38,16 @@ impl BlobService {
 
     /// Updates `outcomes` with the copies that it finds and stores. If this node cannot store a copy, the search
     /// continues, and the error is returned at the end.
-    async fn find_and_store_copies(&self, outcomes: &mut Outcomes) -> Result<(), BlobStoreError> {
+    async fn find_and_store_copies(&self, outcomes: &mut RepairOutcomes) -> Result<(), BlobStoreError> {
         // A new upload that is still being replicated to this node needs no second transfer.
         let blobs: Vec<BlobRef> =
-            outcomes.keys().copied().filter(|blob| !self.arriving.lock().contains(blob)).collect();
+            outcomes.keys().copied().filter(|blob| !self.arriving_uploads.lock().contains(blob)).collect();
         let Some(first_blob) = blobs.first().copied() else { return Ok(()) };
-        let (local_outcomes, space_check) = self.backend.inspect(blobs).await?;
+        let (local_outcomes, space_check) = self.backend.prepare_repair(blobs).await?;
         let mut wanted: Vec<BlobRef> = local_outcomes.keys().copied().collect();
         outcomes.extend(local_outcomes);
 
-        let mut store_result = space_check;
+        let mut store_error = space_check.err();
         // The sources are all other members. The blob only determines their order, which spreads the load.
         for mut source in self.sources(first_blob) {
             wanted.retain(|blob| outcomes.get(blob) != Some(&RepairOutcome::Stored));
@@ -55,26 +55,29 @@ impl BlobService {
                 return Ok(());
             }
             // All repairs share one limit on the chunk requests in flight.
-            source.window = Some(self.repair_window.clone());
+            source.request_permits = Some(self.repair_request_permits.clone());
 
             // If this node cannot store the blobs, ask only for the empty chunk at the end of each. The responses still
             // show whether the member has a copy, and thus whether a blob is lost.
-            let can_store = store_result.is_ok();
-            let offset = |blob: BlobRef| if can_store { 0 } else { blob.bytes };
-            let requests = wanted.iter().map(|&blob| (blob, offset(blob))).collect();
+            let can_store = store_error.is_none();
+            let offset_for = |blob: BlobRef| if can_store { 0 } else { blob.bytes };
+            let requests = wanted.iter().map(|&blob| (blob, offset_for(blob))).collect();
             let chunks = source.request_chunks(requests).await;
             let found = record_responses(outcomes, source.member, &wanted, chunks);
             if can_store && !found.is_empty() {
                 match self.store_copies(&source, found).await {
                     Ok(stored) => self.record_stored(outcomes, stored),
-                    Err(error) => store_result = Err(error),
+                    Err(error) => store_error = Some(error),
                 }
             }
         }
-        store_result
+        match store_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
-    fn record_stored(&self, outcomes: &mut Outcomes, stored: Vec<BlobRef>) {
+    fn record_stored(&self, outcomes: &mut RepairOutcomes, stored: Vec<BlobRef>) {
         self.monitor.counters.lock().repaired += stored.len() as u64;
         *self.monitor.store_error.lock() = None;
         for blob in stored {
@@ -105,7 +108,7 @@ impl BlobService {
 
 /// Records which of the `wanted` blobs `member` has. Returns those blobs, each with the chunk that the member sent.
 fn record_responses(
-    outcomes: &mut Outcomes,
+    outcomes: &mut RepairOutcomes,
     member: MemberId,
     wanted: &[BlobRef],
     chunks: Vec<BlobChunk>,
@@ -129,7 +132,7 @@ fn record_responses(
     found
 }
 
-fn discard_confirmations(outcomes: &mut Outcomes) {
+fn discard_confirmations(outcomes: &mut RepairOutcomes) {
     for outcome in outcomes.values_mut() {
         if let RepairOutcome::AbsentOn(confirmed) = outcome {
             confirmed.clear();

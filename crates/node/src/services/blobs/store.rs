@@ -95,14 +95,15 @@ impl BlobStore {
         self.verify(blob).ok()
     }
 
-    /// Like [`open`](Self::open), but returns the reason for a failure.
+    /// Like [`open`](Self::open), this sets a corrupt copy aside, but it also returns the reason for a failure.
     pub(super) fn verify(&self, blob: BlobRef) -> Result<File, CopyError> {
         let path = self.path(blob.hash);
         let file = match open_if_intact(&path, blob.hash)? {
             Some(file) => file,
             None => self.set_aside_and_recheck(&path, blob.hash)?,
         };
-        // The copy matches its hash, so it is not corrupt. With another size, `blob` describes no stored blob.
+        // The file matches its hash, so it is intact. If the sizes differ, it is `blob.bytes` that is wrong, and the
+        // requested blob does not exist.
         if file.metadata()?.len() == blob.bytes { Ok(file) } else { Err(CopyError::Absent) }
     }
 
@@ -128,7 +129,7 @@ impl BlobStore {
         }
     }
 
-    /// Reads the chunk at offset `offset`. The chunk is empty at the end of the blob.
+    /// Reads the chunk at `offset`. The chunk is empty at the end of the blob.
     pub fn read_chunk(&self, blob: BlobRef, offset: u64) -> Option<Vec<u8>> {
         if !self.has(blob) {
             return None;
@@ -207,15 +208,17 @@ impl BlobStore {
 
     pub(super) async fn create_writer(&self, blob: BlobRef) -> Result<FileWriter, BlobStoreError> {
         let store = self.clone();
-        let result = spawn_blocking(move || store.create_temp_file(blob)).await;
-        let (path, temp_file) = result.unwrap_or_else(|error| Err(self.disk_error(io::Error::other(error))))?;
+        let (path, temp_file) = match spawn_blocking(move || store.create_temp_file(blob)).await {
+            Ok(created) => created?,
+            Err(join_error) => return Err(self.disk_error(io::Error::other(join_error))),
+        };
         Ok(FileWriter {
             store: self.clone(),
             expected: blob,
             temporary: TempFileGuard { path },
             file: tokio::fs::File::from_std(temp_file),
             hasher: blake3::Hasher::new(),
-            written: 0,
+            written_bytes: 0,
         })
     }
 
@@ -246,13 +249,16 @@ impl BlobStore {
 
 pub(super) fn open_if_intact(path: &Path, hash: FileHash) -> io::Result<Option<File>> {
     let mut file = File::open(path)?;
-    let is_intact = blake3::Hasher::new().update_reader(&mut file)?.finalize() == hash.0;
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(&mut file)?;
+    let is_intact = hasher.finalize() == hash.0;
     file.rewind()?;
     Ok(is_intact.then_some(file))
 }
 
 pub(super) fn read_chunk_at(mut file: File, offset: u64) -> io::Result<Vec<u8>> {
-    let length = file.metadata()?.len().saturating_sub(offset).min(CHUNK_BYTES);
+    let remaining_bytes = file.metadata()?.len().saturating_sub(offset);
+    let length = remaining_bytes.min(CHUNK_BYTES);
     let mut chunk = vec![0; length as usize];
     file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut chunk)?;
@@ -266,13 +272,13 @@ pub(super) struct FileWriter {
     temporary: TempFileGuard,
     file: tokio::fs::File,
     hasher: blake3::Hasher,
-    written: u64,
+    written_bytes: u64,
 }
 
 impl FileWriter {
     pub async fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
-        self.written += chunk.len() as u64;
-        if self.written > self.expected.bytes {
+        self.written_bytes += chunk.len() as u64;
+        if self.written_bytes > self.expected.bytes {
             return Err(BlobStoreError::OtherFile);
         }
         self.hasher.update(chunk);
@@ -280,14 +286,14 @@ impl FileWriter {
     }
 
     pub async fn finish(self) -> Result<(), BlobStoreError> {
-        if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
+        if self.written_bytes != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(BlobStoreError::OtherFile);
         }
         let FileWriter { temporary, mut file, store, expected, .. } = self;
         file.flush().await.map_err(|source| store.disk_error(source))?;
         let file = file.into_std().await;
-        let target = store.clone();
-        store.run_blocking(move || target.commit(file, temporary, expected.hash)).await
+        let store_for_thread = store.clone();
+        store.run_blocking(move || store_for_thread.commit(file, temporary, expected.hash)).await
     }
 }
 

@@ -12,7 +12,7 @@ use image_cloud_core::ledger::Ledger;
 use super::{BlobService, BlobTransferPermit, BlobWriter, store_problem};
 use crate::services::signature::AuthenticatedUser;
 
-/// An upload that counts against its owner.
+/// An upload that counts against its owner's storage quota.
 pub(crate) struct UploadReservation {
     owner: UserId,
     blob: BlobRef,
@@ -36,20 +36,23 @@ impl BlobService {
     /// Fails if the blob is too large, the quota is exceeded or blob storage is disabled.
     pub(crate) async fn reserve_upload(
         &self,
-        AuthenticatedUser { user: owner, signed, id }: AuthenticatedUser,
+        signer: AuthenticatedUser,
         blob: BlobRef,
     ) -> Result<UploadReservation, ProblemDetails> {
         self.check_uploadable(blob)?;
 
+        let AuthenticatedUser { user: owner, signed, id } = signer;
         let quota_bytes = self.most_user_bytes;
         let is_recorded = self.ledger.raft.cluster_version() >= ClusterVersion::UPLOAD_RESERVATIONS;
-        let result = if is_recorded {
+        let quota_check = if is_recorded {
             let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
             let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
-            // After this process was suspended, writes that arrive on older connections are normally rejected
-            // (`pause.rs`). That would fail the upload, because clients do not retry it at the same node. So this write
-            // is marked as having just arrived. The exception is safe: the signature limits the age of a delayed
-            // request, and repeating an upload only stores the same bytes again.
+            // A write that may have waited while this process was suspended is normally rejected, so that it cannot be
+            // applied twice (`pause.rs`). A rejection would fail the upload, because clients do not retry it at the
+            // same node. This write is therefore marked as having just arrived.
+            //
+            // That is safe: the signature limits the age of a delayed request, and repeating an upload only stores the
+            // same bytes again.
             let arrival = crate::pause::observe().fresh_arrival();
             let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
             match applied.answer.outcome {
@@ -59,7 +62,7 @@ impl BlobService {
         } else {
             self.check_with_catch_up(|ledger| ledger.check_upload_quota(owner, blob, quota_bytes)).await?
         };
-        result.map_err(|error| error.problem(id))?;
+        quota_check.map_err(|error| error.problem(id))?;
         Ok(UploadReservation { owner, blob, is_recorded })
     }
 
@@ -73,8 +76,8 @@ impl BlobService {
     ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
         self.check_uploadable(blob)?;
         let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        // Renewing an existing copy postpones its garbage collection.
-        let is_stored = self.backend.renew(blob).await.unwrap_or(false);
+        // An existing copy makes the upload unnecessary, if its garbage collection can be postponed.
+        let is_stored = self.backend.restart_grace_period(blob).await.unwrap_or(false);
         if is_stored {
             return Ok((None, permit));
         }
@@ -91,8 +94,8 @@ impl BlobService {
         reservation: UploadReservation,
         writer: Option<BlobWriter>,
     ) -> Result<(), ProblemDetails> {
-        let result = self.check_with_catch_up(|ledger| reservation.check_still_valid(ledger)).await?;
-        result.map_err(|error| ProblemDetails::new(ProblemCode::Conflict, error.to_string()))?;
+        let reservation_check = self.check_with_catch_up(|ledger| reservation.check_still_valid(ledger)).await?;
+        reservation_check.map_err(|error| ProblemDetails::new(ProblemCode::Conflict, error.to_string()))?;
         if let Some(writer) = writer {
             writer.finish().await.map_err(store_problem)?;
         }

@@ -26,8 +26,9 @@ fn verify_chunk(hasher: &mut blake3::Hasher, chunk: Bytes, blob: BlobRef, offset
     if is_last && hasher.finalize() != blob.hash.0 {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the stored copy is corrupt"));
     }
-    let skipped = offset.saturating_sub(chunk_start).min(chunk.len() as u64);
-    Ok(chunk.slice(skipped as usize..))
+    let bytes_until_offset = offset.saturating_sub(chunk_start);
+    let skipped_bytes = bytes_until_offset.min(chunk.len() as u64);
+    Ok(chunk.slice(skipped_bytes as usize..))
 }
 
 #[cfg(test)]

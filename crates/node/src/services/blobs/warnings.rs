@@ -65,8 +65,8 @@ struct RecordedEvent {
 }
 
 impl RecordedEvent {
-    /// Whether this event still suffices for the warning, which now reads `text`. Only a change in the number of lost or
-    /// corrupt blobs calls for another event.
+    /// Whether this event still suffices for the warning, which now reads `text`. The texts about lost and corrupt
+    /// blobs contain a count. If it changes, another event is due, but at most once per [`REPEAT_EVENT_INTERVAL`].
     fn still_suffices(&self, topic: Topic, text: &str, now: MonotonicTime) -> bool {
         match topic {
             Topic::Missing | Topic::Disk => true,
@@ -90,14 +90,14 @@ impl BlobWarnings {
             (Topic::Disk, describe_disk(health)),
         ];
 
-        let mut previous = std::mem::take(&mut self.active);
+        let mut previously_active = std::mem::take(&mut self.active);
         let mut events = Vec::new();
         for (topic, text) in texts {
             let Some(text) = text else { continue };
-            let old = previous.remove(&topic);
-            let since_unix_ms = old.as_ref().map_or(unix_ms, |old| old.warning.since_unix_ms);
-            let last_event = match old {
-                Some(old) if old.last_event.still_suffices(topic, &text, now) => old.last_event,
+            let previous = previously_active.remove(&topic);
+            let since_unix_ms = previous.as_ref().map_or(unix_ms, |previous| previous.warning.since_unix_ms);
+            let last_event = match previous {
+                Some(previous) if previous.last_event.still_suffices(topic, &text, now) => previous.last_event,
                 _ => {
                     events.push(text.clone());
                     RecordedEvent { at: now, text: text.clone() }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn warnings_are_delayed_recorded_once_and_cleared() {
         let store = BlobStore { directory: "kept".into(), reserved: 100 };
-        let profile = BackendProfile { bucket: None, medium: String::new(), recovery_hint: "", actions_per_read: 1 };
+        let profile = BackendProfile { bucket: None, medium: String::new(), recovery_hint: "", gc_batch_size: 1 };
         let mut warnings = BlobWarnings::default();
         let mut update = |second: u64, missing, corrupt, free_bytes| {
             let mut status = BlobStatus::default();

@@ -38,7 +38,8 @@ impl BlobSink for FileWriter {
 
 impl BlobStore {
     /// Starts writing a new blob to a temporary file.
-    pub async fn start_write(&self, file: BlobRef) -> Result<BlobWriter, BlobStoreError> {
-        Ok(BlobWriter(Box::new(self.create_writer(file).await?)))
+    pub async fn start_write(&self, blob: BlobRef) -> Result<BlobWriter, BlobStoreError> {
+        let file_writer = self.create_writer(blob).await?;
+        Ok(BlobWriter(Box::new(file_writer)))
     }
 }

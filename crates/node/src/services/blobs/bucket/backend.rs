@@ -6,6 +6,8 @@
 //! The *core* is the state machine that tracks which blobs are stored. A *survey* brings it up to date, and a
 //! *thorough* survey also rechecks the *lost* blobs, of which no member has a copy. A *repair* obtains missing blobs.
 //! `blobs/backend.rs` describes the interface.
+//!
+//! Operations start with a *claim*: it checks that this cluster owns the bucket, and tries to take an unowned one.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,24 +27,25 @@ use image_cloud_core::blob_lifecycle::{BlobInput, BlobInventory, BlobQuarantineT
 use image_cloud_core::ledger::Ledger;
 use parking_lot::Mutex;
 
-use super::gc::LeaderMemory;
-use super::{Bucket, BucketState};
+use super::gc::GcState;
+use super::{Bucket, BucketState, ClaimAttempt};
 use crate::services::blobs::backend::{
-    BackendProfile, BlobBackend, GcActions, Outcomes, Reply, StoredCopy, SurveyRequest, SurveyResult, scaled,
+    BackendFuture, BackendProfile, BlobBackend, GcActions, RepairOutcomes, SpaceCheck, StoredCopy, SurveyRequest,
+    SurveyResult, scaled,
 };
-use crate::services::blobs::backup::{blob_search_path, find_copy};
+use crate::services::blobs::backup::{CopyCheck, blob_search_path, find_copy};
 use crate::services::blobs::monitor::BlobMonitor;
 use crate::services::blobs::store::read_chunk_at;
-use crate::services::blobs::{BlobDiskGuard, BlobStoreError, BlobWriter};
+use crate::services::blobs::{BlobDiskGuard, BlobWriter};
 use crate::services::ledger::LedgerService;
 
 /// Minimum delay before a lost blob is requested again, because the store's operator may charge for each request.
 const LOST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// How long a successful check of the bucket's owner is reused.
-const CHECK_TTL: Duration = Duration::from_secs(10);
-/// How long a failed check is reused.
-const FAILED_CHECK_TTL: Duration = Duration::from_secs(2);
+/// How long a successful claim is reused.
+const CLAIM_TTL: Duration = Duration::from_secs(10);
+/// How long a failed claim is reused.
+const FAILED_CLAIM_TTL: Duration = Duration::from_secs(2);
 
 /// Maximum number of new references that a survey looks up. The repair looks up the rest.
 const MAX_ADDED_LOOKUPS: usize = 64;
@@ -56,41 +59,47 @@ const MAX_BATCH_REQUESTS: usize = 8;
 
 pub(in crate::services::blobs) struct BucketBackend {
     pub(super) bucket: Bucket,
+    /// Where a node stores blobs if no location is configured. It is searched as a former directory.
     default_directory: PathBuf,
-    /// Provides the path of the last configured directory.
-    guard: BlobDiskGuard,
+    /// Remembers the last custom directory that the node used, if any. That directory is searched first.
+    disk_guard: BlobDiskGuard,
     ledger: LedgerService,
     pub(super) monitor: Arc<BlobMonitor>,
     /// The state of garbage collection, which only the leader runs.
-    pub(super) memory: Mutex<LeaderMemory>,
+    pub(super) gc_state: Mutex<GcState>,
 }
 
 impl BucketBackend {
     pub fn new(
         bucket: Bucket,
         default_directory: PathBuf,
-        guard: BlobDiskGuard,
+        disk_guard: BlobDiskGuard,
         ledger: LedgerService,
         monitor: Arc<BlobMonitor>,
     ) -> Self {
         log::info!("node {}: storing images in {}", ledger.shared.node(), bucket.url);
         monitor.core.lock().set_lost_retry_delay(scaled(LOST_RETRY_DELAY));
-        BucketBackend { bucket, default_directory, guard, ledger, monitor, memory: Mutex::default() }
+        BucketBackend { bucket, default_directory, disk_guard, ledger, monitor, gc_state: Mutex::default() }
     }
 
-    /// Boxes `work` and converts its I/O error into a [`BlobStoreError`].
-    fn reply<'a, T>(&'a self, work: impl Future<Output = io::Result<T>> + Send + 'a) -> Reply<'a, T> {
-        Box::pin(work.map_err(|error| self.bucket.error(error)))
+    /// Boxes `work` and converts its I/O error into a `BlobStoreError`.
+    fn to_backend_future<'a, T>(
+        &'a self,
+        work: impl Future<Output = io::Result<T>> + Send + 'a,
+    ) -> BackendFuture<'a, T> {
+        Box::pin(work.map_err(|error| self.bucket.to_store_error(error)))
     }
 
     /// Like [`claim_now`](Self::claim_now), but reuses a recent result.
     async fn claim_cached(&self) -> io::Result<()> {
-        let last_check = self.bucket.state.lock().last_check.clone();
-        match last_check {
-            Some((at, Ok(()))) if now().since(at) < scaled(CHECK_TTL) => Ok(()),
-            Some((at, Err(error))) if now().since(at) < scaled(FAILED_CHECK_TTL) => Err(io::Error::other(error)),
-            _ => self.claim_now().await,
+        let last_claim = self.bucket.state.lock().last_claim.clone();
+        if let Some(claim) = last_claim {
+            let ttl = if claim.result.is_ok() { CLAIM_TTL } else { FAILED_CLAIM_TTL };
+            if now().since(claim.finished_at) < scaled(ttl) {
+                return claim.result.map_err(io::Error::other);
+            }
         }
+        self.claim_now().await
     }
 
     /// Checks that the bucket is reachable and belongs to this cluster, claiming it if possible. Caches the result.
@@ -110,13 +119,13 @@ impl BucketBackend {
             Ok(()) => Ok(()),
             Err(error) => Err(error.to_string()),
         };
-        self.bucket.state.lock().last_check = Some((now(), cached_result));
+        self.bucket.state.lock().last_claim = Some(ClaimAttempt { finished_at: now(), result: cached_result });
         result
     }
 
     /// Finds out which of the newly referenced or lost blobs the bucket has, and reports them to the core.
     async fn run_survey(&self, request: SurveyRequest) -> io::Result<()> {
-        let SurveyRequest { mut added, is_first, is_thorough, .. } = request;
+        let SurveyRequest { added: mut newly_referenced, is_first, is_thorough, .. } = request;
         self.claim_cached().await?;
 
         // Lost blobs can reappear, because restoring a backup writes to the bucket without notifying the nodes.
@@ -127,23 +136,29 @@ impl BucketBackend {
         }
 
         let has_many_lost = lost_to_look_up.len() > MAX_LOST_LOOKUPS;
-        let has_many_at_startup = is_first && added.len() > MAX_STARTUP_LOOKUPS;
-        let stored = if has_many_lost || has_many_at_startup {
-            // The listing finds the lost blobs that were absent, but does not show whether a corrupt object has been
-            // replaced. So only the corrupt ones still need a lookup.
+        let has_many_at_startup = is_first && newly_referenced.len() > MAX_STARTUP_LOOKUPS;
+        let should_list_bucket = has_many_lost || has_many_at_startup;
+        if should_list_bucket {
+            // A lost blob was either absent or corrupt. The listing shows whether an absent one is back, but not
+            // whether a corrupt one has been replaced. So only the corrupt ones still need a lookup.
             lost_to_look_up.retain(|blob| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
-            BlobInput::Scanned(self.bucket.list().await?)
+        }
+
+        let stored_blobs_report = if should_list_bucket {
+            let all_copies = self.bucket.list().await?;
+            BlobInput::Scanned(all_copies)
         } else {
-            added.truncate(MAX_ADDED_LOOKUPS);
-            BlobInput::Found(self.find_or_restore(added).await?)
+            newly_referenced.truncate(MAX_ADDED_LOOKUPS);
+            let found = self.find_or_restore(newly_referenced).await?;
+            BlobInput::Found(found)
         };
-        let replaced = BlobInput::Replaced(self.find_or_restore(lost_to_look_up).await?);
+        let reappeared = self.find_or_restore(lost_to_look_up).await?;
 
         let monitor = self.monitor.clone();
         let state = self.bucket.state.clone();
         spawn_blocking(move || {
-            monitor.step(stored);
-            monitor.step(replaced);
+            monitor.step(stored_blobs_report);
+            monitor.step(BlobInput::Replaced(reappeared));
             report_damaged_blobs(&monitor, &state);
         })
         .await?;
@@ -177,9 +192,8 @@ impl BucketBackend {
         }
 
         // A transfer starts at offset 0, so the whole blob is verified at that point.
-        let should_verify = offset == 0;
-        let from_former =
-            to_chunk(self.read_former(blob, should_verify, move |file| read_chunk_at(file, offset)).await);
+        let check = if offset == 0 { CopyCheck::SizeAndHash } else { CopyCheck::Size };
+        let from_former = to_chunk(self.read_former(blob, check, move |file| read_chunk_at(file, offset)).await);
         match from_former {
             BlobChunk::Data(_) | BlobChunk::Unknown => from_former,
             // The bucket's result decides between absent and unknown.
@@ -208,26 +222,24 @@ impl BucketBackend {
 
     /// Opens a verified copy in the former directory, if there is one.
     fn open_former(&self, blob: BlobRef) -> impl Future<Output = io::Result<Option<File>>> {
-        let should_verify = true;
-        let return_file = Ok;
-        self.read_former(blob, should_verify, return_file)
+        self.read_former(blob, CopyCheck::SizeAndHash, io::Result::<File>::Ok)
     }
 
     /// Calls `read` on a blocking thread, if the default directory or the last configured one has the blob.
     async fn read_former<T: Send + 'static>(
         &self,
         blob: BlobRef,
-        should_verify: bool,
+        check: CopyCheck,
         read: impl FnOnce(File) -> io::Result<T> + Send + 'static,
     ) -> io::Result<Option<T>> {
         let cluster = self.ledger.raft.cluster_id().ok_or(ErrorKind::NotConnected)?;
         let default_directory = self.default_directory.clone();
-        let guard = self.guard.clone();
+        let disk_guard = self.disk_guard.clone();
         spawn_blocking(move || {
-            let configured_directory = guard.armed_directory()?;
+            let configured_directory = disk_guard.armed_directory()?;
             let roots = configured_directory.into_iter().chain([default_directory]);
             let directories = roots.flat_map(|root| blob_search_path(&root, cluster));
-            let Some(file) = find_copy(directories, blob, should_verify)? else { return Ok(None) };
+            let Some(file) = find_copy(directories, blob, check)? else { return Ok(None) };
             read(file).map(Some)
         })
         .await?
@@ -244,7 +256,7 @@ fn to_chunk(read: io::Result<Option<Vec<u8>>>) -> BlobChunk {
 
 /// Reports to the core the blobs that it considers stored, but that reads have found absent or corrupt.
 fn report_damaged_blobs(monitor: &BlobMonitor, state: &Mutex<BucketState>) {
-    let damaged = std::mem::take(&mut state.lock().damaged);
+    let damaged = std::mem::take(&mut state.lock().needs_repair);
     for blob in damaged {
         if monitor.core.lock().is_stored(blob) {
             let is_corrupt = state.lock().corrupt.contains_key(&blob.hash);
@@ -262,27 +274,27 @@ impl BlobBackend for BucketBackend {
             bucket: Some(self.bucket.url.to_string()),
             medium: "the store that holds the bucket".to_owned(),
             recovery_hint: "mount the former `kept` directory if it has unmigrated images, ",
-            actions_per_read: 1,
+            gc_batch_size: 1,
         }
     }
 
-    fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
-        self.reply(async move {
+    fn touch(&self, blob: BlobRef) -> BackendFuture<'_, bool> {
+        self.to_backend_future(async move {
             self.claim_cached().await?;
             self.bucket.restore(blob).await
         })
     }
 
-    fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
-        self.reply(async move {
+    fn start_write(&self, blob: BlobRef) -> BackendFuture<'_, BlobWriter> {
+        self.to_backend_future(async move {
             self.claim_now().await?;
             Ok(BlobWriter(Box::new(self.bucket.start_write(blob))))
         })
     }
 
-    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
-        self.reply(async move {
-            // A batch is part of a repair, whose `inspect` has just refreshed the cached check.
+    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> BackendFuture<'_, Vec<BlobRef>> {
+        self.to_backend_future(async move {
+            // A batch is part of a repair, whose `prepare_repair` has just refreshed the cached claim.
             self.claim_cached().await?;
             let mut stored = Vec::new();
             for (blob, content) in blobs {
@@ -297,8 +309,8 @@ impl BlobBackend for BucketBackend {
         })
     }
 
-    fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
-        self.reply(async move {
+    fn open(&self, blob: BlobRef) -> BackendFuture<'_, Option<StoredCopy>> {
+        self.to_backend_future(async move {
             let from_bucket = self.claim_cached().and_then(|()| self.bucket.open(blob)).await;
             if let Ok(Some(object)) = from_bucket {
                 return Ok(Some(StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))));
@@ -312,8 +324,8 @@ impl BlobBackend for BucketBackend {
         })
     }
 
-    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
-        self.reply(async move {
+    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> BackendFuture<'_, Vec<BlobChunk>> {
+        self.to_backend_future(async move {
             let is_bucket_usable = self.claim_cached().await.is_ok();
             let reads = stream::iter(requests).map(|(blob, offset)| self.read_chunk(blob, offset, is_bucket_usable));
             Ok(reads.buffered(MAX_BATCH_REQUESTS).collect().await)
@@ -322,15 +334,15 @@ impl BlobBackend for BucketBackend {
 
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult> {
         Box::pin(async move {
-            let error = self.reply(self.run_survey(request)).await.err();
+            let error = self.to_backend_future(self.run_survey(request)).await.err();
             // If the bucket is unreachable, the core keeps its last counts of stored blobs, which may be outdated.
             SurveyResult { is_current: error.is_none(), error, free_bytes: None }
         })
     }
 
     /// Also uploads the blobs that only the former directory has.
-    fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)> {
-        self.reply(async move {
+    fn prepare_repair(&self, blobs: Vec<BlobRef>) -> BackendFuture<'_, (RepairOutcomes, SpaceCheck)> {
+        self.to_backend_future(async move {
             self.claim_now().await?;
             let inspections =
                 stream::iter(blobs).map(|blob| self.restore_or_upload(blob).map_ok(move |outcome| (blob, outcome)));
@@ -341,26 +353,25 @@ impl BlobBackend for BucketBackend {
         })
     }
 
-    /// Only the leader collects. On any other node, this call also discards the state of earlier collections.
+    /// Only the leader collects.
     fn may_collect(&self) -> bool {
-        let is_leader = self.ledger.raft.is_leader();
-        if !is_leader {
-            // Another leader may move objects meanwhile, which invalidates what this node remembers about them.
-            *self.memory.lock() = LeaderMemory::default();
-        }
-        is_leader
+        self.ledger.raft.is_leader()
+    }
+
+    fn reset_gc_state(&self) {
+        *self.gc_state.lock() = GcState::default();
     }
 
     /// Ignores `_are_timers_due`, because successive leaders share a schedule that is stored in the bucket (`gc.rs`).
-    fn inventory(&self, ledger: Ledger, _are_timers_due: bool) -> Reply<'_, Option<BlobInventory>> {
-        self.reply(self.find_garbage(ledger))
+    fn inventory(&self, ledger: Ledger, _are_timers_due: bool) -> BackendFuture<'_, Option<BlobInventory>> {
+        self.to_backend_future(self.find_garbage(ledger))
     }
 
-    fn apply(&self, actions: GcActions) -> Reply<'_, ()> {
-        self.reply(self.apply_all(actions))
+    fn apply(&self, actions: GcActions) -> BackendFuture<'_, ()> {
+        self.to_backend_future(self.apply_all(actions))
     }
 
-    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()> {
-        self.reply(self.record_collection(timers))
+    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> BackendFuture<'_, ()> {
+        self.to_backend_future(self.record_collection(timers))
     }
 }

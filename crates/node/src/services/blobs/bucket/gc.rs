@@ -42,9 +42,9 @@ struct Listing {
     timers: BlobQuarantineTracker,
 }
 
-/// What the leader remembers. Losing it only delays deletions.
+/// The leader's in-memory state of garbage collection. Losing it only delays deletions.
 #[derive(Default)]
-pub(super) struct LeaderMemory {
+pub(super) struct GcState {
     last_listing: UnixMillis,
     /// The time of the latest withdrawal that a completed collection has handled.
     withdrawals_handled_until: Option<UnixMillis>,
@@ -53,15 +53,16 @@ pub(super) struct LeaderMemory {
     /// When the collection in progress started.
     collection_started: MonotonicTime,
     /// Why an action of the collection in progress failed.
-    error: Option<io::Error>,
+    action_error: Option<io::Error>,
     /// For each withdrawn blob in quarantine: when it was moved there, and its copy with the original upload time.
     /// The move overwrites that time in the bucket, but the collector must compare it with the time of the withdrawal.
     withdrawn: BTreeMap<FileHash, (MonotonicTime, BlobCopy)>,
 }
 
-impl LeaderMemory {
+impl GcState {
     /// Hides each withdrawn blob's quarantined copy from the collector until [`WITHDRAWN_QUARANTINE`] has passed. After
-    /// that, `copies` includes it with its original upload time, which makes the collector delete it.
+    /// that, `copies` includes it with its original upload time. That time precedes the withdrawal, so the collector
+    /// concludes that the blob was not uploaded again, and deletes it.
     fn delay_withdrawn(&self, copies: &mut Vec<BlobCopy>) {
         // Drop the listed versions of these copies, which have the time of the move instead.
         copies.retain(|copy| {
@@ -70,11 +71,27 @@ impl LeaderMemory {
             !is_withdrawn_in_quarantine
         });
         for (moved_at, copy) in self.withdrawn.values() {
-            if self.collection_started.since(*moved_at) >= scaled(WITHDRAWN_QUARANTINE) {
+            if has_quarantine_ended(*moved_at, self.collection_started) {
                 copies.push(*copy);
             }
         }
     }
+
+    /// Marks the work of the collection in progress as done. Returns the error of its last failed action.
+    fn finish_collection(&mut self) -> Option<io::Error> {
+        // Forget the withdrawn blobs whose quarantine had ended, because this collection has handled them.
+        let started = self.collection_started;
+        self.withdrawn.retain(|_, (moved_at, _)| !has_quarantine_ended(*moved_at, started));
+        if let Some(handled) = self.withdrawals_in_progress_until {
+            self.withdrawals_handled_until = Some(handled);
+        }
+        self.action_error.take()
+    }
+}
+
+/// Whether a withdrawn blob had spent long enough in quarantine when the collection started.
+fn has_quarantine_ended(moved_at: MonotonicTime, collection_started: MonotonicTime) -> bool {
+    collection_started.since(moved_at) >= scaled(WITHDRAWN_QUARANTINE)
 }
 
 impl BucketBackend {
@@ -86,10 +103,11 @@ impl BucketBackend {
         }
         // Continue after the last handled withdrawal. A new leader has none, and starts a few minutes in the past to
         // cover the withdrawals that its predecessor may have missed.
-        let initial_since = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_QUARANTINE.as_millis() as u64));
-        let since = *self.memory.lock().withdrawals_handled_until.get_or_insert(initial_since);
+        let lookback_ms = WITHDRAWN_QUARANTINE.as_millis() as u64;
+        let new_leader_start = UnixMillis(ledger.date().0.saturating_sub(lookback_ms));
+        let handled_until = *self.gc_state.lock().withdrawals_handled_until.get_or_insert(new_leader_start);
         let (withdrawal_times, withdrawn_hashes): (Vec<UnixMillis>, Vec<FileHash>) =
-            ledger.withdrawals().after(since).unzip();
+            ledger.withdrawals().after(handled_until).unzip();
 
         let timers = self.load_timers_if_listing_due().await?;
         let is_listing_due = timers.is_some();
@@ -104,11 +122,11 @@ impl BucketBackend {
         } else {
             self.bucket.find_live(withdrawn_hashes).await?
         };
-        let mut memory = self.memory.lock();
-        memory.collection_started = now();
-        memory.withdrawals_in_progress_until = withdrawal_times.last().copied();
-        memory.error = None;
-        memory.delay_withdrawn(&mut copies);
+        let mut state = self.gc_state.lock();
+        state.collection_started = now();
+        state.withdrawals_in_progress_until = withdrawal_times.last().copied();
+        state.action_error = None;
+        state.delay_withdrawn(&mut copies);
         Ok(Some(BlobInventory { copies, timers }))
     }
 
@@ -116,13 +134,13 @@ impl BucketBackend {
     async fn load_timers_if_listing_due(&self) -> io::Result<Option<BlobQuarantineTracker>> {
         // With `abs_diff`, a time far in the future, written under a wrong clock, cannot postpone the listing.
         let is_due = |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(TIMER_INTERVAL);
-        if !is_due(self.memory.lock().last_listing) {
+        if !is_due(self.gc_state.lock().last_listing) {
             return Ok(None);
         }
         // Another leader may have listed the bucket more recently than this node remembers.
         let json = self.bucket.read(LISTING_FILE).await?.unwrap_or_default();
         let listing = spawn_blocking(move || serde_json::from_slice::<Listing>(&json).unwrap_or_default()).await?;
-        self.memory.lock().last_listing = listing.time;
+        self.gc_state.lock().last_listing = listing.time;
         Ok(is_due(listing.time).then_some(listing.timers))
     }
 
@@ -132,7 +150,7 @@ impl BucketBackend {
                 Ok(ActionOutcome::Quarantined(copy)) => {
                     // Even a withdrawn blob is only quarantined at first. Remember it for a later collection to delete.
                     if action == BlobGcAction::DeleteWithdrawn {
-                        self.memory.lock().withdrawn.insert(blob.hash, (now(), copy));
+                        self.gc_state.lock().withdrawn.insert(blob.hash, (now(), copy));
                     }
                 }
                 Ok(ActionOutcome::Deleted | ActionOutcome::Skipped) => {}
@@ -141,7 +159,7 @@ impl BucketBackend {
                     log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.bucket.url);
                     // Give up if the whole bucket has become unusable.
                     self.claim_now().await?;
-                    self.memory.lock().error = Some(error);
+                    self.gc_state.lock().action_error = Some(error);
                 }
             }
         }
@@ -150,24 +168,14 @@ impl BucketBackend {
 
     /// Completes a collection, and saves `timers` if it listed the bucket. Fails if one of its actions failed.
     pub(super) async fn record_collection(&self, timers: Option<BlobQuarantineTracker>) -> io::Result<()> {
-        let error = {
-            let memory = &mut *self.memory.lock();
-            // Forget the withdrawn blobs whose quarantine had ended, because this collection has handled them.
-            memory
-                .withdrawn
-                .retain(|_, (moved, _)| memory.collection_started.since(*moved) < scaled(WITHDRAWN_QUARANTINE));
-            if let Some(handled) = memory.withdrawals_in_progress_until {
-                memory.withdrawals_handled_until = Some(handled);
-            }
-            memory.error.take()
-        };
+        let action_error = self.gc_state.lock().finish_collection();
         if let Some(timers) = timers {
             let time = UnixMillis(unix_millis());
-            self.memory.lock().last_listing = time;
+            self.gc_state.lock().last_listing = time;
             let json = spawn_blocking(move || serde_json::to_vec(&Listing { time, timers })).await??;
             self.bucket.write(LISTING_FILE, json.into()).await?;
         }
-        match error {
+        match action_error {
             Some(error) => Err(error),
             None => Ok(()),
         }
@@ -205,12 +213,14 @@ impl Bucket {
         }
 
         let Some(info) = self.head(&live).await? else { return Ok(ActionOutcome::Skipped) };
-        if info.modified != blob.modified {
+        let was_uploaded_again = info.modified != blob.modified;
+        if was_uploaded_again {
             return Ok(ActionOutcome::Skipped);
         }
         self.client.copy(&live, &quarantined).await?;
-        // S3 can report a failed copy in the body of a successful response.
-        if self.head(&quarantined).await?.is_none_or(|copy| copy.bytes != info.bytes) {
+        // S3 can report a failed copy in the body of a successful response, so check the copy before deleting.
+        let is_copied = self.head(&quarantined).await?.is_some_and(|copy| copy.bytes == info.bytes);
+        if !is_copied {
             return Err(io::Error::other(format!("cannot copy {live} to {quarantined}; hint: check the store's log")));
         }
         self.client.delete(&live).await?;
@@ -237,8 +247,7 @@ mod tests {
         let correct = |mut copies: Vec<BlobCopy>, age: Duration| {
             let moved = MonotonicTime::from_millis(0);
             let withdrawn = [(blob.hash, (moved, uploaded))].into();
-            LeaderMemory { collection_started: moved + age, withdrawn, ..LeaderMemory::default() }
-                .delay_withdrawn(&mut copies);
+            GcState { collection_started: moved + age, withdrawn, ..GcState::default() }.delay_withdrawn(&mut copies);
             copies
         };
         assert_eq!(correct(vec![listed], Duration::ZERO), []);

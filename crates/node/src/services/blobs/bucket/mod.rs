@@ -7,6 +7,8 @@
 //! PREFIX/quarantine/HASH   an unreferenced blob that awaits deletion
 //! ```
 //!
+//! A copy is *live* unless it is in quarantine. A cluster *claims* a prefix by writing its ID to `cluster.id`.
+//!
 //! Replication and repair treat the bucket as the node's disk, so nodes with buckets and with directories can form one
 //! cluster. The object store is responsible for redundancy and scrubbing. Requests, signing and hashing run on
 //! separate threads, never on the one that runs Raft.
@@ -72,10 +74,16 @@ struct BucketState {
     /// The objects that did not match their hash. They count as absent until they are replaced.
     corrupt: BTreeMap<FileHash, ObjectInfo>,
     /// The blobs that reads found absent or corrupt. The periodic survey (`backend.rs`) takes them for repair.
-    damaged: BTreeSet<BlobRef>,
-    /// The time and result of the last check of the owner.
-    last_check: Option<(MonotonicTime, Result<(), String>)>,
+    needs_repair: BTreeSet<BlobRef>,
+    last_claim: Option<ClaimAttempt>,
     claim_sample: Option<ClaimSample>,
+}
+
+/// The cached result of [`Bucket::claim`].
+#[derive(Clone)]
+struct ClaimAttempt {
+    finished_at: MonotonicTime,
+    result: Result<(), String>,
 }
 
 /// The first blobs of a prefix without an owner. They decide whether this cluster may claim the prefix.
@@ -112,15 +120,15 @@ struct ObjectInfo {
 impl Bucket {
     /// Reads the endpoint and the credentials from the environment. Sends no request.
     pub fn connect(url: &BucketUrl) -> Result<Bucket, ConfigError> {
-        let error = |reason| ConfigError::Variable(format!("cannot use {url}: {reason}"));
-        let runtime = RUNTIME.as_ref().map_err(|source| error(source.to_string()))?.handle().clone();
-        let client = s3::connect(url, &runtime).map_err(error)?;
+        let config_error = |reason| ConfigError::Variable(format!("cannot use {url}: {reason}"));
+        let runtime = RUNTIME.as_ref().map_err(|source| config_error(source.to_string()))?.handle().clone();
+        let client = s3::connect(url, &runtime).map_err(config_error)?;
         Ok(Bucket { url: Arc::new(url.clone()), client, runtime, state: Arc::default() })
     }
 
     /// Converts an I/O error. `InvalidData` and `OtherFile` both mean that a blob does not match its size and hash. Any
     /// other error is reported with the bucket's URL.
-    pub fn error(&self, source: io::Error) -> BlobStoreError {
+    pub fn to_store_error(&self, source: io::Error) -> BlobStoreError {
         match source.kind() {
             ErrorKind::InvalidData => BlobStoreError::OtherFile,
             _ => BlobStoreError::Disk { path: self.url.to_string().into(), source },
@@ -150,14 +158,14 @@ impl Bucket {
     pub async fn claim(
         &self,
         cluster: ClusterId,
-        referenced: impl FnOnce() -> BTreeSet<BlobRef> + Send + 'static,
+        list_referenced: impl FnOnce() -> BTreeSet<BlobRef> + Send + 'static,
     ) -> io::Result<()> {
         let mut owner = self.read(OWNER_FILE).await?;
         let is_unclaimed = owner.as_ref().is_none_or(|owner| owner.trim_ascii().is_empty());
         if is_unclaimed {
             let sample = self.sample_for_claim().await?;
             let check_sample = async move {
-                let referenced = referenced();
+                let referenced = list_referenced();
                 Ok(sample.is_empty() || sample.iter().any(|copy| referenced.contains(&copy.blob)))
             };
             let may_claim = spawn(&self.runtime, check_sample).await?;
@@ -218,10 +226,11 @@ impl Bucket {
         log::warn!("blob {}/{} is corrupt", self.url, blob.hash);
         let mut state = self.state.lock();
         state.corrupt.insert(blob.hash, info.clone());
-        state.damaged.insert(blob);
+        state.needs_repair.insert(blob);
     }
 
-    /// Whether the object has the blob's size, and is not known to be corrupt.
+    /// Whether the object has the blob's size, and is not known to be corrupt. Replacing a corrupt object changes its
+    /// `info`, so the record of the corruption no longer matches it.
     fn is_usable(&self, blob: BlobRef, info: &ObjectInfo) -> bool {
         info.bytes == blob.bytes && self.state.lock().corrupt.get(&blob.hash) != Some(info)
     }
@@ -250,11 +259,14 @@ impl Bucket {
     async fn open(&self, blob: BlobRef) -> io::Result<Option<BucketObject>> {
         let key = blob.hash.to_string();
         let mut object = ignore_not_found(self.client.get(&key, WHOLE_OBJECT).await)?;
-        if object.is_none() && self.restore(blob).await? {
-            object = Some(self.client.get(&key, WHOLE_OBJECT).await?);
+        if object.is_none() {
+            let is_restored = self.restore(blob).await?;
+            if is_restored {
+                object = Some(self.client.get(&key, WHOLE_OBJECT).await?);
+            }
         }
         let Some((info, chunks)) = object.filter(|(info, _)| self.is_usable(blob, info)) else {
-            self.state.lock().damaged.insert(blob);
+            self.state.lock().needs_repair.insert(blob);
             return Ok(None);
         };
         Ok(Some(BucketObject { bucket: self.clone(), blob, info, chunks }))

@@ -26,8 +26,9 @@ const READ_BYTES: usize = 256 << 10;
 /// Passes a blob to the task that uploads it. Dropping the writer aborts the upload.
 pub(crate) struct BucketWriter {
     bucket: Bucket,
-    chunks: mpsc::Sender<UploadMessage>,
-    upload: Option<JoinHandle<io::Result<()>>>,
+    sender: mpsc::Sender<UploadMessage>,
+    /// `None` once `finish` has been called.
+    upload_task: Option<JoinHandle<io::Result<()>>>,
 }
 
 enum UploadMessage {
@@ -37,8 +38,9 @@ enum UploadMessage {
 
 impl Bucket {
     pub fn start_write(&self, blob: BlobRef) -> BucketWriter {
-        let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let reader = PartReader { blob, chunks, pending: Some(Bytes::new()), hasher: blake3::Hasher::new() };
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let reader =
+            PartReader { blob, receiver, leftover: Bytes::new(), is_finished: false, hasher: blake3::Hasher::new() };
         let parts = stream::try_unfold(reader, |mut reader| async move {
             let part = reader.next_part().await?;
             Ok(part.map(|part| (part, reader)))
@@ -47,13 +49,13 @@ impl Bucket {
         let put = self.client.put(&blob.hash.to_string(), parts.boxed(), is_multipart);
 
         let state = self.state.clone();
-        let upload = self.runtime.spawn(async move {
+        let upload_task = self.runtime.spawn(async move {
             put.await?;
             // The upload has replaced any corrupt object of the same name.
             state.lock().corrupt.remove(&blob.hash);
             Ok(())
         });
-        BucketWriter { bucket: self.clone(), chunks: sender, upload: Some(upload) }
+        BucketWriter { bucket: self.clone(), sender, upload_task: Some(upload_task) }
     }
 
     /// Uploads a blob from a file.
@@ -75,7 +77,7 @@ impl Bucket {
 
 impl BucketWriter {
     pub async fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
-        match self.chunks.send(UploadMessage::Chunk(Bytes::copy_from_slice(chunk))).await {
+        match self.sender.send(UploadMessage::Chunk(Bytes::copy_from_slice(chunk))).await {
             Ok(()) => Ok(()),
             // The upload task has ended early, and `finish` returns its error.
             Err(_) => self.finish().await,
@@ -85,19 +87,19 @@ impl BucketWriter {
     /// Completes the upload. Fails with `InvalidData` if the blob does not match its size and hash.
     pub async fn finish(&mut self) -> io::Result<()> {
         // If the upload has already ended, its result has the reason.
-        let _ = self.chunks.send(UploadMessage::EndOfBlob).await;
-        let upload = self.upload.take().ok_or(ErrorKind::BrokenPipe)?;
-        upload.await?
+        let _ = self.sender.send(UploadMessage::EndOfBlob).await;
+        let upload_task = self.upload_task.take().ok_or(ErrorKind::BrokenPipe)?;
+        upload_task.await?
     }
 }
 
 impl BlobSink for BucketWriter {
     fn append<'a>(&'a mut self, chunk: &'a [u8]) -> BoxFuture<'a, Result<(), BlobStoreError>> {
-        Box::pin(async move { self.write_chunk(chunk).await.map_err(|error| self.bucket.error(error)) })
+        Box::pin(async move { self.write_chunk(chunk).await.map_err(|error| self.bucket.to_store_error(error)) })
     }
 
     fn commit(mut self: Box<Self>) -> BoxFuture<'static, Result<(), BlobStoreError>> {
-        Box::pin(async move { self.finish().await.map_err(|error| self.bucket.error(error)) })
+        Box::pin(async move { self.finish().await.map_err(|error| self.bucket.to_store_error(error)) })
     }
 }
 
@@ -117,9 +119,10 @@ impl io::Write for BucketWriter {
 /// Hashes the chunks of a blob, and regroups them into parts.
 struct PartReader {
     blob: BlobRef,
-    chunks: mpsc::Receiver<UploadMessage>,
-    /// The bytes of the current chunk that are not yet in a part, initially empty. `None` after the last part.
-    pending: Option<Bytes>,
+    receiver: mpsc::Receiver<UploadMessage>,
+    /// The bytes of the current chunk that are not yet in a part.
+    leftover: Bytes,
+    is_finished: bool,
     hasher: blake3::Hasher,
 }
 
@@ -127,20 +130,23 @@ impl PartReader {
     /// Returns the next part, or `None` after the last one. A full part is held back until more data follows it, so
     /// the last part is never returned before the blob has been verified.
     async fn next_part(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(mut pending) = self.pending.take() else { return Ok(None) };
+        if self.is_finished {
+            return Ok(None);
+        }
+        let mut leftover = std::mem::take(&mut self.leftover);
         let mut part = Vec::with_capacity(self.blob.bytes.min(PART_BYTES as u64) as usize);
         loop {
             let free_bytes = PART_BYTES - part.len();
-            let length = pending.len().min(free_bytes);
-            part.extend_from_slice(&pending.split_to(length));
-            if !pending.is_empty() {
+            let length = leftover.len().min(free_bytes);
+            part.extend_from_slice(&leftover.split_to(length));
+            if !leftover.is_empty() {
                 // The part is full, and the rest of the chunk starts the next one.
-                self.pending = Some(pending);
+                self.leftover = leftover;
                 return Ok(Some(part.into()));
             }
 
             // A closed channel means that the writer was dropped.
-            let message = self.chunks.recv().await.ok_or(ErrorKind::ConnectionAborted)?;
+            let message = self.receiver.recv().await.ok_or(ErrorKind::ConnectionAborted)?;
             let chunk = match message {
                 UploadMessage::Chunk(chunk) => chunk,
                 UploadMessage::EndOfBlob => break,
@@ -149,9 +155,10 @@ impl PartReader {
                 return Err(ErrorKind::InvalidData.into());
             }
             self.hasher.update(&chunk);
-            pending = chunk;
+            leftover = chunk;
         }
 
+        self.is_finished = true;
         let is_intact = self.hasher.count() == self.blob.bytes && self.hasher.finalize() == self.blob.hash.0;
         if !is_intact {
             return Err(ErrorKind::InvalidData.into());

@@ -5,6 +5,7 @@
 //!
 //! The *quarantine timers* record how long each blob has been in quarantine. The *root* is the configured blob
 //! directory. A cluster that does not own the root normally uses a subdirectory, but may also have blobs in the root.
+//! For such a cluster, the root is *foreign*.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use image_cloud_core::ledger::WithdrawnBlobTable;
 
 use crate::services::blobs::BlobStore;
 use crate::services::blobs::backend::GcActions;
-use crate::services::blobs::layout::{BlobDirectory, modified};
+use crate::services::blobs::layout::{BlobDirectory, modification_time};
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
@@ -53,7 +54,8 @@ impl BlobDirectory {
     /// root.
     pub(super) fn apply_all(&self, actions: GcActions) {
         if let Some(root) = self.foreign_root() {
-            root.apply_all(actions.iter().copied().filter(|(_, action)| *action == BlobGcAction::DeleteWithdrawn));
+            let deletions = actions.iter().copied().filter(|(_, action)| *action == BlobGcAction::DeleteWithdrawn);
+            root.apply_all(deletions);
         }
         if self.is_owned {
             self.store.apply_all(actions);
@@ -70,7 +72,7 @@ impl BlobStore {
     pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
         let claims =
             BlobClaims { referenced: referenced.iter().map(|file| file.hash).collect(), ..BlobClaims::default() };
-        let mut inventory = BlobInventory { copies: self.scan()?, timers: None };
+        let mut inventory = BlobInventory { copies: self.list_and_remove_abandoned()?, timers: None };
         let actions = BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &claims);
         self.apply_all(actions);
         Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
@@ -96,12 +98,12 @@ impl BlobStore {
     }
 
     fn apply_all(&self, actions: impl IntoIterator<Item = (UnreferencedBlob, BlobGcAction)>) {
-        let mut quarantined = 0;
+        let mut quarantined_count = 0;
         for (blob, action) in actions {
             match self.apply(&blob, action) {
                 Ok(()) => {
                     if action == BlobGcAction::Quarantine {
-                        quarantined += 1;
+                        quarantined_count += 1;
                     }
                 }
                 // The file was used after the scan, or another node that shares the directory got there first.
@@ -109,11 +111,11 @@ impl BlobStore {
                 Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
             }
         }
-        if quarantined > 0 {
+        if quarantined_count > 0 {
             log::warn!(
                 "moved {} to {}; quarantined blobs are deleted after {QUARANTINE_DAYS} days of uptime unless \
                  referenced again",
-                pluralize(quarantined, "unreferenced blob", "unreferenced blobs"),
+                pluralize(quarantined_count, "unreferenced blob", "unreferenced blobs"),
                 self.quarantine_dir().display()
             );
         }
@@ -121,22 +123,22 @@ impl BlobStore {
 
     /// Moves or deletes one file. Fails with `NotFound` if the file has been removed or modified since the scan.
     fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<()> {
-        let quarantined = self.quarantine_dir().join(blob.hash.to_string());
+        let quarantine_path = self.quarantine_dir().join(blob.hash.to_string());
         // A corrupt copy that was set aside also counts as quarantined. The modification time identifies the file that
         // the action was planned for.
         let candidates = if blob.is_quarantined {
-            vec![quarantined.clone(), self.corrupt_path(blob.hash)]
+            vec![quarantine_path.clone(), self.corrupt_path(blob.hash)]
         } else {
             vec![self.path(blob.hash)]
         };
-        let Some(path) = candidates.into_iter().find(|path| modification_time(path) == Some(blob.modified)) else {
+        let Some(path) = candidates.into_iter().find(|path| read_modification_time(path) == Some(blob.modified)) else {
             return Err(io::ErrorKind::NotFound.into());
         };
 
         match action {
             BlobGcAction::Quarantine => {
                 create_private_directory(&self.quarantine_dir())?;
-                rename(&path, &quarantined)
+                rename(&path, &quarantine_path)
             }
             BlobGcAction::DeleteWithdrawn => delete_and_log(&path, "withdrawn"),
             BlobGcAction::DeleteAfterQuarantine => delete_and_log(&path, "quarantine expired"),
@@ -150,9 +152,9 @@ fn delete_and_log(path: &Path, reason: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn modification_time(path: &Path) -> Option<UnixMillis> {
+fn read_modification_time(path: &Path) -> Option<UnixMillis> {
     let metadata = path.metadata().ok()?;
-    modified(&metadata).ok()
+    modification_time(&metadata).ok()
 }
 
 #[cfg(test)]
@@ -194,10 +196,11 @@ mod tests {
         elapsed: Duration,
     ) -> BlobDirectory {
         let referenced: BTreeSet<BlobRef> = referenced.iter().copied().collect();
-        let directory = BlobDirectory::resolve(root, cluster, || referenced.clone()).unwrap();
+        let directory = BlobDirectory::resolve_or_claim(root, cluster, || referenced.clone()).unwrap();
         if directory.is_owned {
             let (store, node) = (&directory.store, NodeId(node));
-            let unreferenced = store.scan().unwrap().into_iter().filter(|copy| !referenced.contains(&copy.blob));
+            let unreferenced =
+                store.list_and_remove_abandoned().unwrap().into_iter().filter(|copy| !referenced.contains(&copy.blob));
             let candidate = |BlobCopy { blob, modified, location }| {
                 let is_quarantined = location != CopyLocation::Live;
                 UnreferencedBlob { hash: blob.hash, modified, withdrawn: None, is_quarantined }
@@ -239,7 +242,7 @@ mod tests {
     fn blob_that_was_used_after_the_scan_is_not_collected() {
         let (_temporary, root) = temp_store();
         let blob = put(&root, "uploaded again");
-        let mut inventory = BlobInventory { copies: root.scan().unwrap(), timers: None };
+        let mut inventory = BlobInventory { copies: root.list_and_remove_abandoned().unwrap(), timers: None };
         let actions = BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &BlobClaims::default());
         assert!(actions.len() == 1 && root.renew(blob));
         root.apply_all(actions);

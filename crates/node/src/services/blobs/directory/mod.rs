@@ -21,13 +21,14 @@ use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{ClusterId, MemberId};
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::blob_lifecycle::{BlobInventory, BlobQuarantineTracker, RepairOutcome};
 use image_cloud_core::ledger::Ledger;
 use parking_lot::Mutex;
 
 use self::survey::DirectorySurvey;
 use super::backend::{
-    BackendProfile, BlobBackend, GcActions, Outcomes, Reply, StoredCopy, SurveyRequest, SurveyResult,
+    BackendFuture, BackendProfile, BlobBackend, GcActions, RepairOutcomes, StoredCopy, SurveyRequest, SurveyResult,
 };
 use super::layout::BlobDirectory;
 use super::monitor::BlobMonitor;
@@ -37,7 +38,7 @@ use crate::services::ledger::LedgerService;
 
 /// Number of garbage collection actions that one read of the ledger authorizes. Moving or deleting this many files
 /// takes a fraction of a second.
-const ACTIONS_PER_READ: usize = 1000;
+const GC_BATCH_SIZE: usize = 1000;
 
 pub(super) struct DirectoryBackend {
     root: BlobStore,
@@ -71,10 +72,11 @@ impl DirectoryBackend {
         let guard = self.guard.clone();
         let guarded = move || {
             if let Some(guard) = guard {
-                guard.check(&root)?;
+                guard.check_and_arm(&root)?;
             }
             access().map_err(|error| root.disk_error(error))
         };
+        // `run_blocking` accepts only I/O errors, so the result of `guarded` passes through it inside an `Ok`.
         self.root.run_blocking(move || Ok(guarded())).await?
     }
 
@@ -82,36 +84,23 @@ impl DirectoryBackend {
     fn with_directory<T: Send + 'static>(
         &self,
         access: impl FnOnce(&BlobMonitor, &BlobDirectory) -> io::Result<T> + Send + 'static,
-    ) -> Reply<'_, T> {
+    ) -> BackendFuture<'_, T> {
         Box::pin(async move {
             let monitor = self.monitor.clone();
-            let directory = self.choose_directory().await?;
+            let directory = self.claim_or_create_directory().await?;
             self.root.run_blocking(move || access(&monitor, &directory)).await
         })
     }
 
     /// Returns this cluster's directory, claiming or creating it if necessary. The choice is repeated on every use,
     /// because a disk can be mounted or emptied while the node runs.
-    async fn choose_directory(&self) -> Result<BlobDirectory, BlobStoreError> {
+    async fn claim_or_create_directory(&self) -> Result<BlobDirectory, BlobStoreError> {
         let Some(cluster) = self.ledger.raft.cluster_id() else {
             return Err(self.root.disk_error(io::Error::other("the node has not joined a cluster")));
         };
-        let mut directory = self.resolve(cluster).await?;
-
-        // `is_owned` is false if the root has no owner and holds only blobs that the local ledger does not know. The
-        // cluster then moves to a subdirectory permanently. The local ledger may be stale, so first catch up with the
-        // leader (`read_barrier`) and resolve the directory again.
-        if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
-            directory = self.resolve(cluster).await?;
-            if !directory.is_owned {
-                // Creating the subdirectory records the decision. Otherwise the cluster would upload to the root, and
-                // later claim the root because it finds referenced blobs there.
-                let subdirectory = BlobDirectory::subdirectory(&self.root, cluster);
-                let create = move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory);
-                if let Ok(created) = self.root.run_blocking(create).await {
-                    directory = created;
-                }
-            }
+        let mut directory = self.resolve_or_claim(cluster).await?;
+        if !directory.is_owned {
+            directory = self.claim_or_leave_root(cluster, directory).await?;
         }
 
         // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
@@ -122,10 +111,40 @@ impl DirectoryBackend {
         Ok(directory)
     }
 
-    async fn resolve(&self, cluster: ClusterId) -> Result<BlobDirectory, BlobStoreError> {
+    /// Decides about a root that has no owner, and holds only blobs that the local ledger does not reference. Returns
+    /// `unowned_root` if the decision has to wait until the next use.
+    async fn claim_or_leave_root(
+        &self,
+        cluster: ClusterId,
+        unowned_root: BlobDirectory,
+    ) -> Result<BlobDirectory, BlobStoreError> {
+        // Leaving the root is permanent, and the local ledger may be stale. So catch up with the leader, and check
+        // again whether the blobs belong to this cluster.
+        let has_caught_up = self.ledger.read_barrier().await.is_ok();
+        if !has_caught_up {
+            return Ok(unowned_root);
+        }
+        let rechecked = self.resolve_or_claim(cluster).await?;
+        if rechecked.is_owned {
+            return Ok(rechecked);
+        }
+
+        // Creating the subdirectory records the decision to leave. Otherwise the cluster would upload to the root, and
+        // later claim the root because it finds referenced blobs there.
+        let subdirectory = BlobDirectory::subdirectory(&self.root, cluster);
+        let create = move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory);
+        match self.root.run_blocking(create).await {
+            Ok(created) => Ok(created),
+            // A full or read-only disk must still serve its blobs.
+            Err(_) => Ok(unowned_root),
+        }
+    }
+
+    async fn resolve_or_claim(&self, cluster: ClusterId) -> Result<BlobDirectory, BlobStoreError> {
         let root = self.root.clone();
         let (_, ledger) = self.ledger.raft.ledger();
-        self.on_mounted_disk(move || BlobDirectory::resolve(&root, cluster, || ledger.referenced_blobs())).await
+        self.on_mounted_disk(move || BlobDirectory::resolve_or_claim(&root, cluster, || ledger.referenced_blobs()))
+            .await
     }
 
     /// Surveys the directory, unless it is unused. Surveying an empty directory would claim it for this cluster.
@@ -138,12 +157,11 @@ impl DirectoryBackend {
                 let has_no_references = monitor.core.lock().status().referenced == 0;
                 let is_unused = has_no_references && root.is_unused()?;
                 if is_unused {
-                    survey.lock().forget_disk(&monitor);
+                    survey.lock().mark_all_missing(&monitor);
                 }
                 Ok(is_unused)
             })
             .await?;
-        // A cluster that has never stored a blob claims no directory.
         if is_unused {
             return Ok(());
         }
@@ -156,34 +174,37 @@ impl DirectoryBackend {
 impl BlobBackend for DirectoryBackend {
     fn profile(&self) -> BackendProfile {
         let medium = format!("the disk of {} with `smartctl` and `dmesg`", self.root.directory.display());
-        BackendProfile { bucket: None, medium, recovery_hint: "", actions_per_read: ACTIONS_PER_READ }
+        BackendProfile { bucket: None, medium, recovery_hint: "", gc_batch_size: GC_BATCH_SIZE }
     }
 
-    fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
-        let touch = self.with_directory(move |_, directory| {
-            let exists = directory.restore(blob)?;
-            if !exists {
+    /// Brings the blob back if it is in quarantine, and restarts its *grace period*: the time for which the garbage
+    /// collector spares an unreferenced blob. Returns whether both succeeded.
+    fn touch(&self, blob: BlobRef) -> BackendFuture<'_, bool> {
+        let attempt = self.with_directory(move |_, directory| {
+            let is_stored = directory.restore(blob)?;
+            if !is_stored {
                 return Ok(false);
             }
-            Ok(directory.store.renew(blob))
+            let has_restarted_grace_period = directory.store.renew(blob);
+            Ok(has_restarted_grace_period)
         });
         // A blob on an unusable disk counts as not stored. The survey reports the disk error.
-        Box::pin(async move { Ok(touch.await.unwrap_or(false)) })
+        Box::pin(async move { Ok(attempt.await.unwrap_or(false)) })
     }
 
-    fn renew(&self, blob: BlobRef) -> Reply<'_, bool> {
+    fn restart_grace_period(&self, blob: BlobRef) -> BackendFuture<'_, bool> {
         self.touch(blob)
     }
 
-    fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
-        Box::pin(async move { self.choose_directory().await?.store.start_write(blob).await })
+    fn start_write(&self, blob: BlobRef) -> BackendFuture<'_, BlobWriter> {
+        Box::pin(async move { self.claim_or_create_directory().await?.store.start_write(blob).await })
     }
 
-    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
+    fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> BackendFuture<'_, Vec<BlobRef>> {
         self.with_directory(move |_, directory| directory.store.write_batch(&blobs))
     }
 
-    fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
+    fn open(&self, blob: BlobRef) -> BackendFuture<'_, Option<StoredCopy>> {
         let open = self.with_directory(move |monitor, directory| Ok(monitor.open(directory, blob).ok()));
         Box::pin(async move {
             match open.await {
@@ -194,7 +215,7 @@ impl BlobBackend for DirectoryBackend {
         })
     }
 
-    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
+    fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> BackendFuture<'_, Vec<BlobChunk>> {
         self.with_directory(move |monitor, directory| {
             Ok(requests.into_iter().map(|(blob, offset)| monitor.read_chunk(directory, blob, offset)).collect())
         })
@@ -203,34 +224,30 @@ impl BlobBackend for DirectoryBackend {
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult> {
         Box::pin(async move {
             let error = self.survey_if_used(request).await.err();
+            if error.is_some() {
+                let monitor = self.monitor.clone();
+                let survey = self.survey.clone();
+                let _ = spawn_blocking(move || survey.lock().mark_all_missing(&monitor)).await;
+                // The counts are current despite the error, because every blob has been marked as missing.
+                return SurveyResult { error, is_current: true, free_bytes: None };
+            }
+
             let root = self.root.clone();
-            let monitor = self.monitor.clone();
-            let survey = self.survey.clone();
-            let has_failed = error.is_some();
-            let measured = self
-                .root
-                .run_blocking(move || {
-                    if has_failed {
-                        survey.lock().forget_disk(&monitor);
-                    }
-                    root.free_bytes()
-                })
-                .await;
-            let free_bytes = if has_failed { None } else { measured.ok() };
-            // The counts are current even after an error, because `forget_disk` has marked every blob as missing.
-            SurveyResult { error, is_current: true, free_bytes }
+            let free_bytes = self.root.run_blocking(move || root.free_bytes()).await.ok();
+            SurveyResult { error: None, is_current: true, free_bytes }
         })
     }
 
-    fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)> {
+    fn prepare_repair(&self, blobs: Vec<BlobRef>) -> BackendFuture<'_, (RepairOutcomes, Result<(), BlobStoreError>)> {
         let member = self.ledger.shared.member;
         self.with_directory(move |monitor, directory| {
-            let mut outcomes = Outcomes::new();
+            let mut outcomes = RepairOutcomes::new();
             for &blob in &blobs {
                 outcomes.insert(blob, inspect_copy(monitor, directory, member, blob));
             }
             let total_bytes = blobs.iter().map(|blob| blob.bytes).sum();
-            Ok((outcomes, directory.store.check_space(total_bytes)))
+            let space_check = directory.store.check_space(total_bytes);
+            Ok((outcomes, space_check))
         })
     }
 
@@ -238,7 +255,7 @@ impl BlobBackend for DirectoryBackend {
         Box::pin(self.scrub_forever())
     }
 
-    fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> Reply<'_, Option<BlobInventory>> {
+    fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> BackendFuture<'_, Option<BlobInventory>> {
         Box::pin(async move {
             let survey = self.survey.clone();
             let has_scanned = self.root.run_blocking(move || Ok(survey.lock().has_scanned())).await?;
@@ -247,14 +264,16 @@ impl BlobBackend for DirectoryBackend {
                 return Ok(None);
             }
             let node = self.ledger.shared.node();
-            let timers = self.timers.lock().clone();
+            let cached_timers = self.timers.lock().clone();
             let list = self.with_directory(move |monitor, directory| {
-                let mut inventory =
-                    BlobInventory { copies: directory.withdrawn_in_foreign_root(ledger.withdrawals())?, timers: None };
+                // A root that this cluster does not own is *foreign*, and may hold another cluster's blobs. There, only
+                // *withdrawn* blobs may be deleted: those whose last offer or share link a user explicitly removed.
+                let withdrawn_copies = directory.withdrawn_in_foreign_root(ledger.withdrawals())?;
+                let mut inventory = BlobInventory { copies: withdrawn_copies, timers: None };
                 if directory.is_owned {
                     inventory.copies.extend(monitor.core.lock().unreferenced());
                     if are_timers_due {
-                        inventory.timers = Some(timers.unwrap_or_else(|| directory.store.load_timers(node)));
+                        inventory.timers = Some(cached_timers.unwrap_or_else(|| directory.store.load_timers(node)));
                     }
                 }
                 Ok(Some(inventory))
@@ -263,14 +282,14 @@ impl BlobBackend for DirectoryBackend {
         })
     }
 
-    fn apply(&self, actions: GcActions) -> Reply<'_, ()> {
+    fn apply(&self, actions: GcActions) -> BackendFuture<'_, ()> {
         self.with_directory(move |_, directory| {
             directory.apply_all(actions);
             Ok(())
         })
     }
 
-    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()> {
+    fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> BackendFuture<'_, ()> {
         Box::pin(async move {
             let Some(timers) = timers else { return Ok(()) };
             let node = self.ledger.shared.node();

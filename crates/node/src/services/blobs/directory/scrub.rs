@@ -17,43 +17,45 @@ use crate::services::blobs::monitor::BlobMonitor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Where the latest progress is.
+#[derive(Clone, Copy)]
+enum LatestProgress {
+    InFile,
+    /// The progress could not be saved. Keeping it in memory lets the scrub advance on a full or read-only disk.
+    InMemory(ScrubProgress),
+}
+
 impl DirectoryBackend {
     pub(super) async fn scrub_forever(&self) {
-        let mut unsaved_progress = None;
+        let mut latest = LatestProgress::InFile;
         loop {
             sleep(POLL_INTERVAL).await;
             if self.monitor.report.borrow().status.stored > 0 {
-                let scrub = self.with_directory(move |monitor, directory| {
-                    Ok(scrub_batch_if_due(monitor, directory, unsaved_progress))
-                });
-                if let Ok(still_unsaved) = scrub.await {
-                    unsaved_progress = still_unsaved;
+                let scrub =
+                    self.with_directory(move |monitor, directory| Ok(scrub_batch_if_due(monitor, directory, latest)));
+                if let Ok(updated) = scrub.await {
+                    latest = updated;
                 }
             }
         }
     }
 }
 
-/// Verifies one batch if it is due. Returns the progress if it could not be saved, and the caller passes that back as
-/// `unsaved_progress`. This lets the scrub advance on a full or read-only disk.
-fn scrub_batch_if_due(
-    monitor: &BlobMonitor,
-    directory: &BlobDirectory,
-    unsaved_progress: Option<ScrubProgress>,
-) -> Option<ScrubProgress> {
+/// Verifies one batch if it is due. Returns where the next call finds the progress.
+fn scrub_batch_if_due(monitor: &BlobMonitor, directory: &BlobDirectory, latest: LatestProgress) -> LatestProgress {
     let progress_file = match ScrubFile::lock(directory) {
         Ok(Some(file)) => Some(file),
         // Another node that shares the directory is scrubbing.
-        Ok(None) => return unsaved_progress,
+        Ok(None) => return latest,
         // The progress file cannot be used, so scrub without it.
         Err(_) => None,
     };
-    let progress = match unsaved_progress {
-        Some(progress) => progress,
-        None => progress_file.as_ref().and_then(ScrubFile::load).unwrap_or_default(),
+    let progress = match latest {
+        LatestProgress::InMemory(progress) => progress,
+        LatestProgress::InFile => progress_file.as_ref().and_then(ScrubFile::load).unwrap_or_default(),
     };
     let Some(batch) = monitor.core.lock().next_scrub(UnixMillis(unix_millis()), progress) else {
-        return unsaved_progress;
+        return latest;
     };
 
     let started = now();
@@ -70,9 +72,9 @@ fn scrub_batch_if_due(
     }
 
     let progress = batch.finish(UnixMillis(unix_millis()), now().since(started));
-    let Some(file) = progress_file else { return Some(progress) };
+    let Some(file) = progress_file else { return LatestProgress::InMemory(progress) };
     match file.save(&progress) {
-        Ok(()) => None,
-        Err(_) => Some(progress),
+        Ok(()) => LatestProgress::InFile,
+        Err(_) => LatestProgress::InMemory(progress),
     }
 }

@@ -86,6 +86,7 @@ impl DirectorySurvey {
         blobs.retain(|blob| directory.store.has(*blob));
         monitor.step(BlobInput::Found(blobs));
 
+        // If a stored blob has disappeared, others may have too, so scan regardless of the cost.
         if has_changed && !is_sample_present(monitor, directory) {
             return self.scan(monitor, directory, stamp);
         }
@@ -103,7 +104,7 @@ impl DirectorySurvey {
     }
 
     /// Counts every blob as missing, because the directory is unreadable or unused.
-    pub fn forget_disk(&mut self, monitor: &BlobMonitor) {
+    pub fn mark_all_missing(&mut self, monitor: &BlobMonitor) {
         if self.has_scanned() {
             self.last_scan = None;
             monitor.step(BlobInput::Scanned(Vec::new()));
@@ -117,7 +118,7 @@ impl DirectorySurvey {
         stamp: Option<DirectoryStamp>,
     ) -> io::Result<()> {
         let started = now();
-        monitor.step(BlobInput::Scanned(directory.store.scan()?));
+        monitor.step(BlobInput::Scanned(directory.store.list_and_remove_abandoned()?));
         let finished = now();
         self.last_scan = Some(Scan { stamp, finished, duration: finished.since(started) });
         Ok(())

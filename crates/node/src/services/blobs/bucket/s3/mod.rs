@@ -101,7 +101,8 @@ impl ObjectClient for S3Client {
             }
             let mut upload = store.put_multipart(&path).await.map_err(to_io_error)?;
             let send = async {
-                while let Some(part) = parts.try_next().await? {
+                while let Some(next_part) = parts.next().await {
+                    let part = next_part?;
                     upload.put_part(part.into()).await.map_err(to_io_error)?;
                 }
                 upload.complete().await.map(drop).map_err(to_io_error)
@@ -132,11 +133,12 @@ impl ObjectClient for S3Client {
             // Some stores, such as Backblaze B2, do not implement the conditional write (`If-None-Match`). Check and
             // write in two steps instead.
             match with_timeout(response_timeout, store.head(&path)).await {
+                // The object already exists.
+                Ok(_) => Ok(()),
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     store.put(&path, content.into()).await.map(drop).map_err(to_io_error)
                 }
                 Err(error) => Err(error),
-                Ok(_) => Ok(()),
             }
         })
     }
@@ -164,34 +166,34 @@ impl ObjectClient for S3Client {
     }
 }
 
-/// Configures the client from the `AWS_*` environment variables, which `variable` looks up.
+/// Configures the client from the `AWS_*` environment variables, which `read_env` looks up.
 ///
 /// Always sets static credentials: without them, `object_store` would ask an instance metadata service.
-fn configure(variable: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> Result<AmazonS3Builder, String> {
-    let optional = |names: &[&str]| first_set_variable(&variable, names);
+fn configure(read_env: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> Result<AmazonS3Builder, String> {
+    let first_set = |names: &[&str]| first_set_variable(&read_env, names);
 
-    let region = optional(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned());
-    if !is_plain(&region, b"-_") {
+    let region = first_set(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned());
+    if !has_only_alphanumerics_and(&region, b"-_") {
         return Err("the region is invalid; hint: set AWS_REGION to a name such as us-east-1".to_owned());
     }
     // `object_store` stops retrying this long after the first attempt started. The value exceeds `transfer`, so that an
     // attempt that times out is still retried.
     let retry_timeout = timeouts.transfer + timeouts.response;
     let mut builder = AmazonS3Builder::new()
-        .with_access_key_id(credential(&variable, "AWS_ACCESS_KEY_ID")?)
-        .with_secret_access_key(credential(&variable, "AWS_SECRET_ACCESS_KEY")?)
+        .with_access_key_id(credential(&read_env, "AWS_ACCESS_KEY_ID")?)
+        .with_secret_access_key(credential(&read_env, "AWS_SECRET_ACCESS_KEY")?)
         .with_region(region)
         .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout, ..RetryConfig::default() })
         .with_http_connector(ListingFilterConnector)
         .with_disable_bulk_delete(true);
-    if let Some(token) = optional(&["AWS_SESSION_TOKEN"])? {
+    if let Some(token) = first_set(&["AWS_SESSION_TOKEN"])? {
         builder = builder.with_token(token);
     }
 
     let mut options = ClientOptions::new().with_timeout_disabled().with_read_timeout(timeouts.transfer);
-    if let Some(endpoint) = optional(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])? {
+    if let Some(endpoint) = first_set(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])? {
         let allows_http =
-            optional(&["AWS_ALLOW_HTTP"])?.is_some_and(|value| matches!(value.to_lowercase().as_str(), "true" | "1"));
+            first_set(&["AWS_ALLOW_HTTP"])?.is_some_and(|value| matches!(value.to_lowercase().as_str(), "true" | "1"));
         match scheme_if_valid(&endpoint) {
             Some("https") => {}
             Some("http") if allows_http => {
@@ -208,9 +210,9 @@ fn configure(variable: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> R
 }
 
 /// Returns the value of the first of the variables `names` that is set and not empty.
-fn first_set_variable(variable: &dyn Fn(&str) -> Option<String>, names: &[&str]) -> Result<Option<String>, String> {
+fn first_set_variable(read_env: &dyn Fn(&str) -> Option<String>, names: &[&str]) -> Result<Option<String>, String> {
     for name in names {
-        let value = variable(name).unwrap_or_default();
+        let value = read_env(name).unwrap_or_default();
         if value.is_empty() {
             continue;
         }
@@ -222,9 +224,9 @@ fn first_set_variable(variable: &dyn Fn(&str) -> Option<String>, names: &[&str])
     Ok(None)
 }
 
-fn credential(variable: &dyn Fn(&str) -> Option<String>, name: &str) -> Result<String, String> {
+fn credential(read_env: &dyn Fn(&str) -> Option<String>, name: &str) -> Result<String, String> {
     let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the credentials for the bucket";
-    first_set_variable(variable, &[name])?.ok_or_else(|| format!("{name} is not set; hint: {hint}"))
+    first_set_variable(read_env, &[name])?.ok_or_else(|| format!("{name} is not set; hint: {hint}"))
 }
 
 /// Returns the scheme of `SCHEME://ADDRESS`, or `None` if the endpoint is malformed.
@@ -234,7 +236,7 @@ fn scheme_if_valid(endpoint: &str) -> Option<&str> {
 }
 
 /// Whether `text` consists only of ASCII letters, digits and the given punctuation.
-fn is_plain(text: &str, punctuation: &[u8]) -> bool {
+fn has_only_alphanumerics_and(text: &str, punctuation: &[u8]) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
 }
 
@@ -247,7 +249,7 @@ fn is_valid_address(address: &str) -> bool {
         _ => (authority, None),
     };
     let is_valid_port = port.is_none_or(|port| port.parse::<u16>().is_ok());
-    is_valid_host(host) && is_valid_port && is_plain(path, b"-_./")
+    is_valid_host(host) && is_valid_port && has_only_alphanumerics_and(path, b"-_./")
 }
 
 fn is_valid_host(host: &str) -> bool {
@@ -256,7 +258,7 @@ fn is_valid_host(host: &str) -> bool {
     }
     // An empty host counts as numeric, and is rejected as an invalid IPv4 address.
     let is_numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    if is_numeric { host.parse::<Ipv4Addr>().is_ok() } else { is_plain(host, b"-_.") }
+    if is_numeric { host.parse::<Ipv4Addr>().is_ok() } else { has_only_alphanumerics_and(host, b"-_.") }
 }
 
 /// Returns the message of the innermost error. The outer errors contain the endpoint, which must not be shown.
@@ -280,7 +282,8 @@ fn to_io_error(error: object_store::Error) -> io::Error {
 
     let status = parse_status(response).unwrap_or("an error");
     let code = parse_error_code(response);
-    let kind = if is_not_found && code != Some("NoSuchBucket") {
+    let is_key_absent = is_not_found && code != Some("NoSuchBucket");
+    let kind = if is_key_absent {
         ErrorKind::NotFound
     } else if status.starts_with("501") {
         ErrorKind::Unsupported

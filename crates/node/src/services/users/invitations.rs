@@ -1,0 +1,193 @@
+//! Creates invitations, and looks them up when a user registers.
+//!
+//! An *invitation* is a single-use secret, of which the ledger stores only a hash. Next to it, the ledger stores a
+//! *receipt*: a hash of the ID of the request that created the invitation. The receipt keeps a retry from creating a
+//! second invitation.
+//!
+//! A *read barrier* waits until this node's ledger has caught up with the leader's.
+
+use image_cloud_base::id::{RequestId, UserId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
+
+use super::NO_SIGNATURE;
+use crate::services::rights::RightsService;
+
+/// `Retry-After` value while the cluster version is too old for named invitations, in milliseconds.
+const VERSION_RETRY_AFTER_MS: u64 = 100;
+
+impl RightsService {
+    /// Creates an invitation that is valid for `lifetime_ms` milliseconds, optionally restricted to `name`. Returns its
+    /// secret and expiry time. Until the invitation expires, every node returns the same one for the same `id`.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, too many invitations are pending, or the invitation for `id` was already used.
+    pub async fn invite(
+        &self,
+        id: RequestId,
+        lifetime_ms: u64,
+        name: Option<&str>,
+    ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
+        if let Some(name) = name {
+            if self.ledger.raft.cluster_version() < ClusterVersion::NAMED_INVITATIONS {
+                // A new cluster reaches this version shortly after it starts, so respond as if it were still starting.
+                let detail = "not all nodes support named invitations yet; hint: upgrade any nodes that run an older release, \
+                     then run `client upgrade finish`";
+                return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
+            }
+            self.read_barrier().await?;
+            if self.is_name_taken(name) {
+                return Err(LedgerError::NameTaken.problem(id));
+            }
+        }
+
+        // The ledger stores a receipt like an invitation, so both have the same ID type and the same lookup.
+        let receipt = InvitationId(blake3::derive_key("image-cloud 2026 invitation receipt v1", &id.0));
+        let worker_context = &self.tools;
+        let cluster_key = worker_context.keys.current();
+        self.read_barrier().await?;
+        let requested_expiry = UnixMillis(self.date().0.saturating_add(lifetime_ms));
+        let secret_expiring_at = |until| invitation_secret(cluster_key.secret_bytes(), id, until, lifetime_ms, name);
+        let is_first_request = self.invitation_expiry(receipt).is_none();
+        if is_first_request {
+            let secret = secret_expiring_at(requested_expiry);
+            let invitation = invitation_id(&encode_secret(&secret), name);
+            self.store_invitation(id, invitation, receipt, requested_expiry).await?;
+            self.read_barrier().await?;
+        }
+
+        let Some(recorded_expiry) = self.invitation_expiry(receipt) else {
+            // The invitation was so short-lived that it has already expired, along with its receipt.
+            return Ok((secret_expiring_at(requested_expiry), requested_expiry));
+        };
+        // An earlier or concurrent request with this ID may have stored another time than `requested_expiry`, so derive
+        // the secret from the time in the receipt.
+        let secret = secret_expiring_at(recorded_expiry);
+        let invitation = invitation_id(&encode_secret(&secret), name);
+        self.check_invitation_is_pending(id, invitation, receipt)?;
+        Ok((secret, recorded_expiry))
+    }
+
+    /// Whether the name belongs to a user. During a key reset it counts as free, so that its user can register again.
+    fn is_name_taken(&self, name: &str) -> bool {
+        let (_, is_taken) =
+            self.ledger.raft.read(|ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name));
+        is_taken
+    }
+
+    /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
+    fn invitation_expiry(&self, invitation: InvitationId) -> Option<UnixMillis> {
+        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(invitation));
+        expiry
+    }
+
+    /// Fails if the ledger has the receipt without the invitation. If it has neither, both have just expired, which is
+    /// not an error.
+    fn check_invitation_is_pending(
+        &self,
+        id: RequestId,
+        invitation: InvitationId,
+        receipt: InvitationId,
+    ) -> Result<(), ProblemDetails> {
+        if self.invitation_expiry(invitation).is_none() && self.invitation_expiry(receipt).is_some() {
+            let detail = format!(
+                "request ID {id} already created an invitation, which was used or had a different name or \
+                 lifetime; hint: retry with a new request ID"
+            );
+            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
+        }
+        Ok(())
+    }
+
+    /// Stores an invitation and its receipt. Before [`ClusterVersion::INVITATION_RECEIPTS`], that takes two log
+    /// entries, so concurrent requests with the same ID can both succeed.
+    async fn store_invitation(
+        &self,
+        id: RequestId,
+        invitation: InvitationId,
+        receipt: InvitationId,
+        until: UnixMillis,
+    ) -> Result<(), ProblemDetails> {
+        let commands = if self.ledger.raft.cluster_version() >= ClusterVersion::INVITATION_RECEIPTS {
+            vec![UserAccountCommand::InviteOnce { invitation, receipt, until }]
+        } else {
+            vec![
+                UserAccountCommand::Invite { invitation, until },
+                UserAccountCommand::Invite { invitation: receipt, until },
+            ]
+        };
+        for command in commands {
+            self.submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, command).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the invitation with which `user` may register as `name`. It is looked up before the registration is
+    /// proposed, so that guessing secrets cannot create log entries.
+    pub(super) async fn resolve_invitation(
+        &self,
+        secret: &str,
+        name: &str,
+        user: UserId,
+        id: RequestId,
+    ) -> Result<InvitationId, ProblemDetails> {
+        // The secret does not show whether the invitation is restricted to a name, so try both possible IDs.
+        let named = invitation_id(secret, Some(name));
+        let unnamed = invitation_id(secret, None);
+        let is_registered = self.user(user).is_some();
+        if let Some(invitation) = self.first_valid_invitation([named, unnamed]) {
+            return Ok(invitation);
+        }
+        if is_registered {
+            // The ledger ignores the invitation of a registered user, so any ID will do.
+            return Ok(named);
+        }
+
+        // The invitation may be so new that this node has not applied it yet.
+        self.read_barrier().await?;
+        self.first_valid_invitation([named, unnamed]).ok_or_else(|| LedgerError::NotInvited.problem(id))
+    }
+
+    fn first_valid_invitation(&self, candidates: [InvitationId; 2]) -> Option<InvitationId> {
+        let (_, invitation) = self.ledger.raft.read(|ledger| candidates.into_iter().find(|id| ledger.is_invited(*id)));
+        invitation
+    }
+}
+
+/// Derives an invitation's secret from the cluster key, so that any node can repeat a response although the ledger does
+/// not store the secret.
+fn invitation_secret(
+    cluster_key: &[u8; 32],
+    id: RequestId,
+    until: UnixMillis,
+    lifetime_ms: u64,
+    name: Option<&str>,
+) -> [u8; SECRET_BYTES] {
+    let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 invitation secret v1");
+    hasher.update(cluster_key);
+    hasher.update(&id.0);
+    hasher.update(&until.0.to_be_bytes());
+    hasher.update(&lifetime_ms.to_be_bytes());
+    hasher.update(name.unwrap_or_default().as_bytes());
+
+    let mut secret = [0; SECRET_BYTES];
+    hasher.finalize_xof().fill(&mut secret);
+    secret
+}
+
+/// Derives the hash under which the ledger stores an invitation; the secret itself is never stored. A named invitation
+/// includes the name in the hash, so its secret is invalid for any other name.
+fn invitation_id(secret: &str, name: Option<&str>) -> InvitationId {
+    let secret = secret.trim();
+    InvitationId(match name {
+        None => blake3::derive_key("image-cloud 2026 invitation v1", secret.as_bytes()),
+        Some(name) => {
+            // Names cannot contain spaces, so the concatenation is unambiguous.
+            let key_material = format!("{secret} {}", name.to_lowercase());
+            blake3::derive_key("image-cloud 2026 invitation for a name v1", key_material.as_bytes())
+        }
+    })
+}
