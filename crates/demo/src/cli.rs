@@ -102,7 +102,7 @@ fn command() -> Command {
     with_generators(command.subcommand(MergeArguments::command()))
 }
 
-fn runtime() -> Runtime {
+fn build_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.enable_all().on_thread_start(thread_scheduling::set_batch_scheduling);
     builder.build().expect("failed to build the Tokio runtime")
@@ -120,11 +120,11 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
     Ok(match DemoSubcommand::from_arg_matches(matches)? {
         DemoSubcommand::Tour(tour) => {
             let _lock = lock_output(tour.out.as_ref())?;
-            runtime().block_on(tour::run(tour))
+            build_runtime().block_on(tour::run(tour))
         }
         DemoSubcommand::Lesson(lesson) => {
             let _lock = lock_output(lesson.out.as_ref())?;
-            runtime().block_on(lesson::run(lesson))
+            build_runtime().block_on(lesson::run(lesson))
         }
         DemoSubcommand::Compare(runs) => {
             if let Some(exit_code) = reject_sweeps(&[runs.before.clone(), runs.after.clone()]) {
@@ -135,9 +135,10 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
     })
 }
 
-/// Reports the first path that holds a sweep instead of a run, and returns the exit code.
+/// Prints an error for the first path that holds a sweep instead of a run, and returns the exit code. Returns `None` if
+/// no path holds a sweep.
 fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
-    let error = paths.iter().find_map(|path| sweep::reject_as_run(path))?;
+    let error = paths.iter().find_map(|path| sweep::not_a_run_error(path))?;
     print_error(error);
     Some(ExitCode::from(EXIT_RUN_NOT_FOUND))
 }
@@ -179,7 +180,7 @@ fn claim_output(out: &PathBuf, load_test: &LoadTest) -> Result<Option<OutputLock
     let lock = lock_output(Some(out))?;
     sweep::check_not_overwritten(out)?;
     if matches!(load_test, LoadTest::Single(_)) {
-        let replaces_run = earlier_run::check(out).map_err(usage_error)?;
+        let replaces_run = earlier_run::check_replaceable(out).map_err(usage_error)?;
         if replaces_run {
             diagnostic!("note: this run replaces the one in {}", out.display());
         }
@@ -207,7 +208,7 @@ enum StartedBy {
 
 fn execute(load_test: LoadTest, started_by: StartedBy) -> Result<u8> {
     // The client actors run on this thread; their requests run on the runtime's worker threads.
-    actix::System::with_tokio_rt(runtime).block_on(async {
+    actix::System::with_tokio_rt(build_runtime).block_on(async {
         let signals = match started_by {
             StartedBy::User => interrupt::listen(),
             // The child of a sweep also stops when its stdin closes.
@@ -240,39 +241,40 @@ enum LoadTest {
 fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
     let mut spec = RunSpec::from_arg_matches(matches)?;
     // Verifying responses fully needs the cluster key. A missing key is an error only if the user asked for `--verify`.
-    spec.is_key_optional = !is_given(matches, "verify");
+    spec.is_key_optional = !is_on_command_line(matches, "verify");
     // The shared options are those that an assistant receives from the leading machine.
-    if is_given(matches, "assist")
-        && let Some(id) = spec.shared().keys().find(|id| is_given(matches, id))
+    if is_on_command_line(matches, "assist")
+        && let Some(id) = spec.shared_options().keys().find(|id| is_on_command_line(matches, id))
     {
         let flag = id.replace('_', "-");
         return Err(usage_error(format!(
             "--assist cannot be used with --{flag}; hint: omit --{flag}, because the first machine defines the run"
         )));
     }
-    if is_given(matches, "attach") {
+    if is_on_command_line(matches, "attach") {
         local_nodes::complete_attach(&mut spec.arguments, spec.cluster.clone())?;
         return Ok(spec);
     }
 
     // The demo has no `--config` flag, so errors must name the environment variable instead.
-    let (configured, mut warnings) = NodeSettings::load(|name| std::env::var_os(name))
+    let (node_settings, mut warnings) = NodeSettings::load(|name| std::env::var_os(name))
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
     // The configuration decides on failures only if the command line does not.
-    if !is_given(matches, "failures") && !is_given(matches, "down") {
-        spec.arguments.failures = configured.failures.random.then_some(FailureInjectionMode::Random);
-        if !configured.failures.random && configured.failures != Default::default() {
+    if !is_on_command_line(matches, "failures") && !is_on_command_line(matches, "down") {
+        spec.arguments.failures = node_settings.failures.random.then_some(FailureInjectionMode::Random);
+        let has_failure_settings = node_settings.failures != Default::default();
+        if has_failure_settings && !node_settings.failures.random {
             warnings.push("the [failures] settings have no effect; hint: add --failures random".to_owned());
         }
     }
     for warning in &warnings {
         print_warning(warning);
     }
-    Ok(RunSpec { configured, ..spec })
+    Ok(RunSpec { configured: node_settings, ..spec })
 }
 
 /// Returns whether `id` is an option that the user typed on the command line.
-fn is_given(matches: &ArgMatches, id: &str) -> bool {
+fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
     let is_known_option = matches.try_contains_id(id).is_ok();
     is_known_option && matches.value_source(id) == Some(ValueSource::CommandLine)
 }
@@ -283,7 +285,7 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     let seed = spec.arguments.seed.unwrap_or(fresh_seed);
     spec.arguments.seed = Some(seed);
     // Record the command that repeats the run. It includes the seed, except for an assistant, which receives its seed.
-    spec.command = flags::given_options(&command(), matches);
+    spec.command = flags::command_line_options(&command(), matches);
     if !spec.arguments.conditions.team.assist {
         spec.command = spec.command.with("seed", seed);
     }
@@ -369,8 +371,9 @@ mod tests {
                     panic!("{command}")
                 };
                 spec.arguments.conditions.team.more_runs = false;
-                let facts =
-                    |spec: &RunSpec| (spec.shared(), spec.arguments.attach.clone(), spec.arguments.images.clone());
+                let facts = |spec: &RunSpec| {
+                    (spec.shared_options(), spec.arguments.attach.clone(), spec.arguments.images.clone())
+                };
                 assert_eq!((facts(&again), &again.arguments.out), (facts(&spec), &None), "{command}");
             }
         }

@@ -62,6 +62,7 @@ pub fn format_percent(fraction: f64) -> String {
 
     let percent = if fraction < 1.0 {
         let hundredths_of_percent = (fraction * 10_000.0 + TOLERANCE).floor();
+        // The tolerance could lift a fraction just below 1 to 100%, so cap the result at 99.99%.
         hundredths_of_percent.min(9999.0) / 100.0
     } else {
         100.0

@@ -2,6 +2,8 @@
 //!
 //! A request is open from when it is due until it completes. Two measurements show an overload: the latency grows over
 //! time, and the throughput stays below the target rate even while many requests are open. Times are in seconds.
+//!
+//! A *job time* is the time that a job needs without queueing: its transfer plus its time on a worker.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,8 +17,8 @@ use crate::load::request_record::LoadRequestRecord;
 const BATCHES: usize = 8;
 /// The accepted chance of mistaking noise for growth.
 const ERROR_PROBABILITY: f64 = 0.01;
-/// A normally distributed value is more than this many standard deviations from its mean with `ERROR_PROBABILITY`.
-const ERROR_DEVIATIONS: f64 = 2.58;
+/// The z-score for `ERROR_PROBABILITY`: 99% of a normal distribution is within 2.58 standard deviations of its mean.
+const Z_SCORE: f64 = 2.58;
 /// Bounds the memory. This many requests are enough to estimate the throughput within about 1%.
 const MAX_REQUESTS: usize = 100_000;
 /// A lower bound for times that are used as divisors.
@@ -27,11 +29,10 @@ const MIN_DIVISOR_S: f64 = 1e-6;
 pub(super) struct BacklogMeter {
     period_start_s: f64,
     period_end_s: f64,
-    /// The longest time that a job spent on a worker.
-    longest_work: Duration,
+    longest_time_on_worker: Duration,
     batches: [Batch; BATCHES],
     /// The most recently completed requests, at most `MAX_REQUESTS`.
-    latest: VecDeque<CompletedRequest>,
+    recent_requests: VecDeque<CompletedRequest>,
 }
 
 /// The requests that were due in one of the equal parts of the period.
@@ -45,11 +46,11 @@ struct Batch {
 struct CompletedRequest {
     due: f64,
     done: f64,
-    /// The time of the job without its wait in a node's queue.
-    job_duration: f64,
+    job_time_s: f64,
 }
 
-/// The slope of the latency over time. In an overload, it is the fraction by which the rate exceeds the capacity.
+/// The slope of the latency over time. In an overload, it is the fraction by which the rate exceeds the capacity:
+/// at 105 requests per second and a capacity of 100, the latency grows by 0.05 s per second.
 struct Growth {
     slope: f64,
     /// Half the width of the slope's confidence interval.
@@ -65,8 +66,20 @@ struct BusyThroughput {
     completions: f64,
 }
 
+impl BusyThroughput {
+    /// Returns the lower end of the rate's confidence interval. `variation` is the standard deviation of the time
+    /// between completions, divided by its mean.
+    fn rate_lower_bound(&self, variation: f64) -> f64 {
+        // The mean of n samples has a relative standard error of `variation / √n`. For example, 10,000 completions
+        // with a variation of 1 give the rate to within 2.58 × 1 / 100, or about 2.6%.
+        let relative_error = Z_SCORE * variation / self.completions.max(1.0).sqrt();
+        // `exp(-error)` is close to `1 - error`, but stays positive for a large error.
+        self.rate * (-relative_error).exp()
+    }
+}
+
 /// A moment at which a request became due or completed.
-struct Change {
+struct RequestEvent {
     at_s: f64,
     is_completion: bool,
 }
@@ -99,37 +112,43 @@ impl BacklogMeter {
         }
 
         // Requests that were due before the period are retained too, because they may still be open during it.
-        if self.latest.len() == MAX_REQUESTS {
-            self.latest.pop_front();
+        if self.recent_requests.len() == MAX_REQUESTS {
+            self.recent_requests.pop_front();
         }
-        self.longest_work = self.longest_work.max(record.times.unwrap_or_default().work);
-        let job_duration = record.times.map_or(record.service_time(), |times| times.transfer + times.work);
-        self.latest.push_back(CompletedRequest { due, done, job_duration: job_duration.as_secs_f64() });
+        self.longest_time_on_worker = self.longest_time_on_worker.max(record.times.unwrap_or_default().work);
+        let job_time = match record.times {
+            Some(stages) => stages.transfer + stages.work,
+            // The wait in the queue is unknown, so use the whole time from sending the request to its response.
+            None => record.service_time(),
+        };
+        self.recent_requests.push_back(CompletedRequest { due, done, job_time_s: job_time.as_secs_f64() });
     }
 
     /// Returns `None` if there were too few requests.
     pub fn finish(&self, has_random_arrivals: bool) -> Option<Backlog> {
         let growth = self.growth()?;
         let busy = self.busy_throughput();
-        let job_durations = self.latest.iter().map(|request| request.job_duration);
-        let mean_job_duration = mean(job_durations.clone()).max(MIN_DIVISOR_S);
+        let job_times_s = self.recent_requests.iter().map(|request| request.job_time_s);
+        let mean_job_time_s = mean(job_times_s.clone()).max(MIN_DIVISOR_S);
 
-        // The throughput is less certain the more the jobs or the arrivals vary. A variation is a standard deviation
-        // divided by the mean, which gives 1 for the intervals between Poisson arrivals.
-        let job_variation = mean(job_durations.map(|time| (time / mean_job_duration - 1.0).powi(2))).sqrt();
+        // A variation is a standard deviation divided by the mean. It is 1 for the intervals between random (Poisson)
+        // arrivals, and 0 for evenly spaced ones.
+        let squared_deviations = job_times_s.map(|time_s| (time_s / mean_job_time_s - 1.0).powi(2));
+        let job_variation = mean(squared_deviations).sqrt();
         let arrival_variation = if has_random_arrivals { 1.0 } else { 0.0 };
+        // The jobs set the pace of completions while the workers are saturated, and the arrivals set it otherwise.
+        // Either may apply, so assume the larger variation, which gives the more cautious bound.
         let variation = job_variation.max(arrival_variation);
-        let relative_error = ERROR_DEVIATIONS * variation / busy.completions.max(1.0).sqrt();
+        let min_busy_rate = busy.rate_lower_bound(variation);
 
-        // Reduce the rate by its error. `exp(-error)` is close to `1 - error`, but stays positive for a large error.
-        let min_busy_rate = busy.rate * (-relative_error).exp();
-        let period_in_job_durations = (self.period_end_s - self.period_start_s) / mean_job_duration;
+        let period_in_job_times = (self.period_end_s - self.period_start_s) / mean_job_time_s;
         Some(Backlog {
             growth: growth.slope,
             growth_error: growth.error,
             min_busy_rate,
-            job_times: period_in_job_durations,
-            longest_work_s: self.longest_work.as_secs_f64(),
+            // This field is a ratio: a period of 10 s is 50 job times of 0.2 s.
+            job_times: period_in_job_times,
+            longest_work_s: self.longest_time_on_worker.as_secs_f64(),
         })
     }
 
@@ -150,21 +169,24 @@ impl BacklogMeter {
         let covariance = mean(centered.clone().map(|(x, y)| x * y));
         let slope = covariance / x_variance;
 
+        // A residual is a point's vertical distance from the line. The larger they are, the less certain the slope is.
         let residual_variance = mean(centered.map(|(x, y)| (y - slope * x).powi(2)));
         let standard_error = (residual_variance / x_variance / degrees_of_freedom).sqrt();
         Some(Growth { slope, error: student_t(ERROR_PROBABILITY, degrees_of_freedom) * standard_error })
     }
 
     fn busy_throughput(&self) -> BusyThroughput {
-        // The number of open requests is only known from the oldest retained completion on.
-        let known_since_s = self.latest.front().map_or(0.0, |oldest| oldest.done.max(self.period_start_s));
+        // Requests that completed before the oldest retained one may have been dropped. The number of open requests is
+        // therefore known only from that completion on.
+        let known_since_s = self.recent_requests.front().map_or(0.0, |oldest| oldest.done.max(self.period_start_s));
         let intervals = self.intervals(known_since_s);
         let total_open_time: f64 = intervals.iter().map(|interval| interval.open_requests * interval.length).sum();
 
         // If the number of open requests never changes, every interval should count as busy. Rounding could lift the
         // average just above that number, so the threshold is slightly below the average.
         let rounding_allowance = 0.999;
-        let busy_threshold = rounding_allowance * total_open_time / (self.period_end_s - known_since_s);
+        let known_duration_s = self.period_end_s - known_since_s;
+        let busy_threshold = rounding_allowance * total_open_time / known_duration_s;
 
         let busy = intervals.iter().filter(|interval| interval.open_requests >= busy_threshold);
         let completions = busy.clone().filter(|interval| interval.ends_with_completion).count() as f64;
@@ -174,16 +196,16 @@ impl BacklogMeter {
 
     /// Splits the time from `known_since_s` to the end of the period wherever a request became due or completed.
     fn intervals(&self, known_since_s: f64) -> Vec<Interval> {
-        let mut changes = Vec::with_capacity(2 * self.latest.len());
-        for request in &self.latest {
-            changes.push(Change { at_s: request.due, is_completion: false });
-            changes.push(Change { at_s: request.done, is_completion: true });
+        let mut events = Vec::with_capacity(2 * self.recent_requests.len());
+        for request in &self.recent_requests {
+            events.push(RequestEvent { at_s: request.due, is_completion: false });
+            events.push(RequestEvent { at_s: request.done, is_completion: true });
         }
-        changes.sort_by(|left, right| left.at_s.total_cmp(&right.at_s));
+        events.sort_by(|left, right| left.at_s.total_cmp(&right.at_s));
 
-        let mut intervals = Vec::with_capacity(changes.len());
+        let mut intervals = Vec::with_capacity(events.len());
         let mut open_requests = 0.0;
-        for pair in changes.windows(2) {
+        for pair in events.windows(2) {
             let start = &pair[0];
             let end = &pair[1];
             if start.is_completion {

@@ -14,38 +14,38 @@ const MIN_REQUESTS: f64 = 2.0 / SHARE_TOLERANCE;
 pub(crate) struct NodeShare {
     pub node: NodeId,
     /// The share of the successful responses.
-    pub responses: f64,
+    pub response_share: f64,
     /// The share of all requests, including those that failed on the node.
-    requests: f64,
+    request_share: f64,
     /// The number of requests that failed on the node.
-    failed: u64,
-    /// The share of the capacity. `None` if the nodes' speeds are unknown, e.g. because the demo did not start them.
-    pub capacity: Option<f64>,
+    failed_count: u64,
+    /// `None` if the nodes' speeds are unknown, e.g. because the demo did not start them.
+    pub capacity_share: Option<f64>,
 }
 
 impl NodeShare {
     /// Returns how far the node's share of the requests is above its share of the capacity.
     fn excess(&self) -> Option<f64> {
-        Some(self.requests - self.capacity?)
+        Some(self.request_share - self.capacity_share?)
     }
 }
 
 /// Returns one entry per row of `report.nodes`.
 pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
-    let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity(report, row.node)).collect();
+    let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity_in_jobs(report, row.node)).collect();
     let total_capacity: f64 = capacities.iter().flatten().sum();
     let total_failed: f64 = (0..report.nodes.len()).map(|index| failed_requests(report, index) as f64).sum();
     let total_requests = report.totals.successful as f64 + total_failed;
 
     let mut shares = Vec::new();
     for (index, row) in report.nodes.iter().enumerate() {
-        let failed = failed_requests(report, index);
+        let failed_count = failed_requests(report, index);
         shares.push(NodeShare {
             node: row.node,
-            responses: row.answers as f64 / report.totals.successful.max(1) as f64,
-            requests: (row.answers as f64 + failed as f64) / total_requests.max(1.0),
-            failed,
-            capacity: match &capacities {
+            response_share: row.answers as f64 / report.totals.successful.max(1) as f64,
+            request_share: (row.answers as f64 + failed_count as f64) / total_requests.max(1.0),
+            failed_count,
+            capacity_share: match &capacities {
                 Some(capacities) if total_capacity > 0.0 => Some(capacities[index] / total_capacity),
                 _ => None,
             },
@@ -61,12 +61,13 @@ fn failed_requests(report: &LoadTestReport, node_index: usize) -> u64 {
 
 /// Estimates how many jobs a node could have completed: its workers × its uptime ÷ the time per job. Returns `None` if
 /// links are emulated, because the estimate ignores the network.
-fn capacity(report: &LoadTestReport, node: NodeId) -> Option<f64> {
+fn capacity_in_jobs(report: &LoadTestReport, node: NodeId) -> Option<f64> {
     if !report.conditions.latency_ms.is_empty() || !report.conditions.bandwidth_mbit.is_empty() {
         return None;
     }
     let conditions = report.conditions.nodes.iter().find(|conditions| conditions.node == node)?;
-    let job_ms = conditions.delay_ms? as f64 + work_ms(report)?.max(1.0);
+    let simulated_delay_ms = conditions.delay_ms? as f64;
+    let job_ms = simulated_delay_ms + work_ms(report)?.max(1.0);
     Some(f64::from(conditions.workers) * uptime_s(report, node) * 1000.0 / job_ms)
 }
 
@@ -84,6 +85,7 @@ fn uptime_s(report: &LoadTestReport, node: NodeId) -> f64 {
     let end_s = report.totals.duration_s;
     let mut down_s = 0.0;
     for failure in report.failures.iter().filter(|failure| failure.node == node) {
+        // Clip the failure to the load, which runs from 0 to `end_s`.
         let from_s = failure.from_s.max(0.0);
         let until_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
         down_s += (until_s - from_s).max(0.0);
@@ -102,9 +104,9 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
         return None;
     }
     let shares = node_shares(report);
-    let responses = shares.iter().map(|share| format_share(share.responses)).collect::<Vec<_>>().join(", ");
+    let responses = shares.iter().map(|share| format_share(share.response_share)).collect::<Vec<_>>().join(", ");
 
-    let Some(busiest) = node_with_largest_excess(&shares) else {
+    let Some(most_overloaded) = node_with_largest_excess(&shares) else {
         // The capacities are unknown, so the balance cannot be judged.
         return Some(format!("Responses by node: {responses}."));
     };
@@ -115,10 +117,17 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
         return Some(format!("Responses by node: {responses}, in line with capacity."));
     }
 
-    let received = format_share(busiest.requests);
-    let capacity = format_share(busiest.capacity?);
-    let failed = if busiest.failed > 0 { format!("; {} of them failed", busiest.failed) } else { String::new() };
-    Some(format!("Node {} received {received} of the requests with {capacity} of the capacity{failed}.", busiest.node))
+    let received = format_share(most_overloaded.request_share);
+    let capacity = format_share(most_overloaded.capacity_share?);
+    let failed = if most_overloaded.failed_count > 0 {
+        format!("; {} of them failed", most_overloaded.failed_count)
+    } else {
+        String::new()
+    };
+    Some(format!(
+        "Node {} received {received} of the requests with {capacity} of the capacity{failed}.",
+        most_overloaded.node
+    ))
 }
 
 fn node_with_largest_excess(shares: &[NodeShare]) -> Option<&NodeShare> {

@@ -18,13 +18,14 @@ use crate::load::generator_limits::GeneratorLimitHit;
 /// A resource is saturated if it was busy for this fraction of the time.
 const SATURATED: f64 = 0.85;
 
-/// A link is also saturated if transfers waited for this fraction of their time, because its bandwidth may be unknown.
+/// A link's bandwidth may be unknown. Its saturation then shows in transfers that wait for this fraction of their time.
 const SATURATED_LINK_WAIT: f64 = 0.5;
 
 /// Slow transfers are attributed to an emulated link only if this fraction of its bandwidth was used.
 const MIN_BLAMED_LINK_USE: f64 = 0.5;
 
-/// A CPU quota is the limit if it ran out in most of its periods. Bursts exhaust it in a few even under light load.
+/// A CPU quota is renewed in short periods. It is the limit only if it ran out in more than this fraction of them,
+/// because bursts exhaust it in a few periods even under light load.
 const THROTTLED: f64 = 0.5;
 
 /// A CPU quota that ran out in more than this fraction of its periods may leave no room for more load.
@@ -34,7 +35,7 @@ const SOMETIMES_THROTTLED: f64 = 1.0 - SATURATED;
 const DOMINANT_LINK_SHARE: f64 = SATURATED;
 
 /// A throughput matches the target rate if it is within 1%, which is the resolution of three printed digits.
-const KEPT_UP: f64 = 0.99;
+const MIN_MATCHING_RATE_SHARE: f64 = 0.99;
 
 /// A wait is significant if at least this fraction of the requests in flight were waiting.
 const SIGNIFICANT_SHARE: f64 = 0.25;
@@ -50,17 +51,18 @@ type Verdict = (Bottleneck, String);
 
 pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> Verdict {
     let evidence = Evidence { report, usage };
-    let saturated =
+    let saturation_verdict =
         evidence.processor_verdict().or_else(|| evidence.worker_verdict()).or_else(|| evidence.link_verdict());
     let rate_sustained = is_rate_sustained(report);
     if rate_sustained == Some(true) {
-        let has_headroom = saturated.is_none() && evidence.reason_to_doubt_headroom().is_none();
+        let has_headroom = saturation_verdict.is_none() && evidence.reason_to_doubt_headroom().is_none();
         let advice = if has_headroom { "; a higher --rate would raise the throughput" } else { "" };
         return (Bottleneck::TargetRate, format!("Limited by the target rate{advice}."));
     }
 
-    if let Some(verdict) = saturated {
-        let matches_rate = report.run.rate.is_some_and(|rate| report.metrics.requests_per_sec >= KEPT_UP * rate);
+    if let Some(verdict) = saturation_verdict {
+        let matches_rate =
+            report.run.rate.is_some_and(|rate| report.metrics.requests_per_sec >= MIN_MATCHING_RATE_SHARE * rate);
         let is_rate_inconclusive = rate_sustained.is_none();
         if matches_rate && is_rate_inconclusive {
             let text = "The limit is unknown: a resource was busy, but the throughput matched the rate; \
@@ -111,7 +113,7 @@ impl Evidence<'_> {
         self.usage.nodes.iter().filter(|node| !node.was_down)
     }
 
-    fn sum(&self, value: impl Fn(&NodeUtilization) -> f64) -> f64 {
+    fn sum_over_nodes(&self, value: impl Fn(&NodeUtilization) -> f64) -> f64 {
         self.usage.nodes.iter().map(value).sum()
     }
 
@@ -176,7 +178,9 @@ impl Evidence<'_> {
 
         // Waiting alone may be caused by jitter. A link is only full if it was also sending nearly all the time.
         // `sending` counts the transfers that were not waiting, so it is 1 for a link that always sends.
-        let is_full = sending >= SATURATED && waiting > SATURATED_LINK_WAIT * transferring;
+        let was_nearly_always_sending = sending >= SATURATED;
+        let did_transfers_mostly_wait = waiting > SATURATED_LINK_WAIT * transferring;
+        let is_full = was_nearly_always_sending && did_transfers_mostly_wait;
         if !is_full || !self.is_significant(waiting) {
             return None;
         }
@@ -227,8 +231,8 @@ impl Evidence<'_> {
     /// Whether the run had a limit that this computer's processors cannot explain: a simulated delay, the busy workers
     /// of another computer, or a full emulated link.
     fn has_limit_beyond_processors(&self) -> bool {
-        let in_service = self.usage.in_flight - self.usage.retrying - self.sum(|node| node.queued);
-        let is_mostly_simulated = self.sum(|node| node.simulated) > MOSTLY_SIMULATED * in_service;
+        let in_service = self.usage.in_flight - self.usage.retrying - self.sum_over_nodes(|node| node.queued);
+        let is_mostly_simulated = self.sum_over_nodes(|node| node.simulated) > MOSTLY_SIMULATED * in_service;
         let limiting_remote_workers = self.limiting_nodes(|node| ResourceUse {
             busy: if node.is_local { None } else { node.workers_busy },
             waiting: node.queued,
@@ -245,7 +249,7 @@ impl Evidence<'_> {
         let has_external_nodes = !self.report.run.attached.is_empty();
         let option = if has_external_nodes {
             "`cloud-node --simulated-delay`"
-        } else if self.sum(|node| node.simulated) > 0.0 {
+        } else if self.sum_over_nodes(|node| node.simulated) > 0.0 {
             "a longer --delay"
         } else {
             "--delay"
@@ -280,10 +284,10 @@ impl Evidence<'_> {
         if self.usage.retrying >= SIGNIFICANT_SHARE * self.usage.in_flight {
             return Some("many requests failed or were retried, so see the errors");
         }
-        if self.is_significant(self.sum(|node| node.waiting_for_link)) {
+        if self.is_significant(self.sum_over_nodes(|node| node.waiting_for_link)) {
             return Some("transfer times varied, but no link was shown to be full, so try more load");
         }
-        let remote_transfers = self.sum(|node| if node.is_local { 0.0 } else { node.sending });
+        let remote_transfers = self.sum_over_nodes(|node| if node.is_local { 0.0 } else { node.sending });
         if self.is_significant(remote_transfers) {
             return Some("the link's bandwidth was not measured, so try more load");
         }

@@ -31,7 +31,8 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    /// Judges a relative change, whose confidence interval extends by `noise` in both directions.
+    /// Judges a relative change, whose confidence interval extends by `noise` in both directions. For example,
+    /// 12% ± 4% is different, 3% ± 4% is equal, and 3% ± 20% is inconclusive.
     pub fn of(change: f64, noise: f64) -> Verdict {
         let size = change.abs();
         if size > noise.max(MIN_CHANGE) {
@@ -52,17 +53,19 @@ pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: BucketMetric) -
     let before = relative_error(runs[0], metric)?;
     let after = relative_error(runs[1], metric)?;
     let comparisons = 1;
-    Some(noise([before, after], comparisons))
+    Some(noise_from_errors([before, after], comparisons))
 }
 
 /// Returns the relative difference that noise can explain in one of several `comparisons`, given two relative standard
 /// errors with their degrees of freedom. This is Welch's interval with Bonferroni's correction.
-pub(crate) fn noise(errors: [(f64, f64); 2], comparisons: usize) -> f64 {
+pub(crate) fn noise_from_errors(errors: [(f64, f64); 2], comparisons: usize) -> f64 {
     let (error_a, freedom_a) = errors[0];
     let (error_b, freedom_b) = errors[1];
+    // Independent errors combine as √(a² + b²).
     let error = error_a.hypot(error_b);
     // The Welch–Satterthwaite equation gives the degrees of freedom of the combined error.
     let freedom = error.powi(4) / (error_a.powi(4) / freedom_a + error_b.powi(4) / freedom_b);
+    // Each comparison is another chance to mistake noise for a difference, so they share the accepted probability.
     let probability = ERROR_PROBABILITY / comparisons as f64;
     // Without any variation, there is no noise, and `freedom` is NaN.
     if error > 0.0 { student_t(probability, freedom) * error } else { 0.0 }
@@ -99,6 +102,7 @@ pub(super) fn student_t(probability: f64, freedom: f64) -> f64 {
 /// Returns the standard error of a metric's mean, relative to the mean, and its degrees of freedom.
 fn relative_error(report: &LoadTestReport, metric: BucketMetric) -> Option<(f64, f64)> {
     let seconds = complete_seconds(report);
+    // Group the metric's values by the set of nodes that were down.
     let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<f64>> = BTreeMap::new();
     let conditions = condition_by_second(report, seconds.len());
     for (condition, second) in conditions.into_iter().zip(seconds) {
@@ -117,7 +121,8 @@ fn relative_error(report: &LoadTestReport, metric: BucketMetric) -> Option<(f64,
         return None;
     }
     let variance = groups.values().map(|values| squared_relative_deviations(values)).sum::<f64>() / freedom;
-    Some(((variance / count as f64).sqrt(), freedom))
+    let standard_error = (variance / count as f64).sqrt();
+    Some((standard_error, freedom))
 }
 
 /// Returns the timeline without its last second, and without the seconds after a timed run stopped sending.
@@ -138,13 +143,14 @@ enum ClusterCondition {
     Changing,
 }
 
-fn condition_by_second(report: &LoadTestReport, seconds: usize) -> Vec<ClusterCondition> {
-    let mut by_second = vec![ClusterCondition::Steady { down_nodes: BTreeSet::new() }; seconds];
+fn condition_by_second(report: &LoadTestReport, second_count: usize) -> Vec<ClusterCondition> {
+    let mut by_second = vec![ClusterCondition::Steady { down_nodes: BTreeSet::new() }; second_count];
     for failure in &report.failures {
         let from_s = failure.from_s;
         let until_s = failure.active_again_s.unwrap_or(f64::INFINITY);
+        // A failure before the load has a negative start, which the cast turns into second 0.
         let first_second = from_s as usize;
-        let end_second = (until_s.ceil() as usize).min(seconds);
+        let end_second = (until_s.ceil() as usize).min(second_count);
         for (second, condition) in by_second[..end_second].iter_mut().enumerate().skip(first_second) {
             let was_down_throughout = from_s <= second as f64 && second as f64 + 1.0 <= until_s;
             if !was_down_throughout {
@@ -170,6 +176,7 @@ pub(crate) fn success_rate_noise([run_a, run_b]: [&LoadTestReport; 2]) -> f64 {
     let successes = run_a.metrics.success_rate * requests_a + run_b.metrics.success_rate * requests_b;
     // Adding two successes and two failures keeps the error above zero if no request failed (Agresti and Coull).
     let pooled_rate = (successes + 2.0) / (requests_a + requests_b + 4.0);
+    // A success rate p over n requests has the variance p × (1 - p) / n. For a difference, the two variances add up.
     let variance = pooled_rate * (1.0 - pooled_rate) * (1.0 / requests_a + 1.0 / requests_b);
     2.0 * variance.sqrt()
 }
@@ -197,7 +204,7 @@ fn format_setting(value: Option<&Value>) -> String {
 /// Returns the settings by name, except those that always differ, such as the ID.
 fn settings(report: &RunReport) -> BTreeMap<String, Value> {
     let conditions = &report.conditions;
-    let mut delay_ms = per_node(conditions.nodes.iter().map(|node| json!(node.delay_ms)).collect());
+    let mut delay_ms = common_value_or_array(conditions.nodes.iter().map(|node| json!(node.delay_ms)).collect());
     // A delay of zero is the default, so it counts as not set.
     if delay_ms == 0 {
         delay_ms = Value::Null;
@@ -206,9 +213,9 @@ fn settings(report: &RunReport) -> BTreeMap<String, Value> {
         "duration_s": conditions.duration_s,
         "fail_for_s": conditions.fail_for_s,
         "placement": conditions.placement,
-        "workers_per_node": per_node(conditions.nodes.iter().map(|node| json!(node.workers)).collect()),
-        "latency_ms": per_node(conditions.latency_ms.iter().map(|ms| json!(ms)).collect()),
-        "bandwidth_mbit": per_node(conditions.bandwidth_mbit.iter().map(|mbit| json!(mbit)).collect()),
+        "workers_per_node": common_value_or_array(conditions.nodes.iter().map(|node| json!(node.workers)).collect()),
+        "latency_ms": common_value_or_array(conditions.latency_ms.iter().map(|ms| json!(ms)).collect()),
+        "bandwidth_mbit": common_value_or_array(conditions.bandwidth_mbit.iter().map(|mbit| json!(mbit)).collect()),
         "down": conditions.down,
         "warm_up_s": conditions.warm_up_s,
         "ramp_s": conditions.ramp_s,
@@ -216,8 +223,13 @@ fn settings(report: &RunReport) -> BTreeMap<String, Value> {
         "timeout_s": conditions.timeout_s,
         "delay_ms": delay_ms,
     });
-    let objects =
-        [json!(report.run), json!(report.tool), json!(report.host), conditions_json, json!(report.added.node_settings)];
+    let objects = [
+        json!(report.run),
+        json!(report.tool),
+        json!(report.host),
+        conditions_json,
+        json!(report.additions.node_settings),
+    ];
 
     let mut by_name = BTreeMap::new();
     for (name, value) in objects.iter().filter_map(Value::as_object).flatten() {
@@ -231,7 +243,7 @@ fn settings(report: &RunReport) -> BTreeMap<String, Value> {
 }
 
 /// Returns the value that all nodes share, or else an array with each node's value.
-fn per_node(values: Vec<Value>) -> Value {
+fn common_value_or_array(values: Vec<Value>) -> Value {
     let Some(first) = values.first() else { return Value::Null };
     if values.iter().all(|value| value == first) { first.clone() } else { Value::Array(values) }
 }

@@ -32,19 +32,20 @@ pub(super) fn count_messages(report: &LoadTestReport, usage: &ClusterUsage) -> B
 
     for sample in &usage.messages {
         let [from_ms, until_ms] = sample.period_ms;
-        let from_s = seconds_since(report.run.started_unix_ms, from_ms);
-        let until_s = seconds_since(report.run.started_unix_ms, until_ms);
+        let sample_start_s = seconds_since(report.run.started_unix_ms, from_ms);
+        let sample_end_s = seconds_since(report.run.started_unix_ms, until_ms);
 
-        // The sample belongs to the first election that had not ended before it, if that election had started.
-        let first_unfinished = report.elections.partition_point(|election| election.at_s + MARGIN_S < from_s);
-        let Some(Election { at_s, result }) = report.elections.get(first_unfinished) else { continue };
-        // An election that replaced a failed coordinator counts from the failure. For any other, the start is
-        // calculated from its end (`at_s`) and its duration.
+        // Find the first election that had not ended when the sample began. The sample belongs to that election, unless
+        // the election started only after the sample.
+        let first_unfinished = report.elections.partition_point(|election| election.at_s + MARGIN_S < sample_start_s);
+        let Some(Election { at_s: election_end_s, result }) = report.elections.get(first_unfinished) else { continue };
+        let election_duration_s = result.took_micros as f64 / 1e6;
         let election_start_s = match failure_time_by_successor.get(&result.coordinator) {
+            // An election that replaced a failed coordinator counts from the failure.
             Some(failed_at_s) => *failed_at_s,
-            None => at_s - result.took_micros as f64 / 1e6 - MARGIN_S,
+            None => election_end_s - election_duration_s - MARGIN_S,
         };
-        if election_start_s > until_s {
+        if election_start_s > sample_end_s {
             continue;
         }
 

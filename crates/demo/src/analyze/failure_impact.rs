@@ -4,8 +4,10 @@
 //! A response counts in the period in which it arrived. A request's latency counts in every failure that it overlaps,
 //! or in normal operation if it overlaps none.
 //!
-//! A period consists of spans, which are unbroken stretches of time. A failure has at most one span, and normal
-//! operation has the spans between the failures. Failures of different nodes may overlap.
+//! A span is an unbroken stretch of time. A failure's period is one span, which covers the node's time down and its
+//! recovery. Normal operation has the spans between the failures. Failures of different nodes may overlap.
+//!
+//! Probe writes are key-value writes that the demo sends one at a time, to measure how long writes are unavailable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,11 +19,6 @@ use super::failure::NodeFailureReport;
 use super::statistics::LatencyDistribution;
 use crate::load::request_record::LoadRequestRecord;
 use crate::load::write_probe::{WriteProbeGroup, WriteProbeSample};
-
-/// The index of the period of normal operation.
-const NORMAL_PERIOD: usize = 0;
-/// The index of the first failure's period. The other failures follow in order.
-const FIRST_FAILURE_PERIOD: usize = 1;
 
 /// Metrics for normal operation, or for one failure up to the node becoming Active again.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -57,7 +54,7 @@ pub struct ProbeWriteStats {
 
 /// Fills in the impact of each failure. Returns normal operation first, then each failure that overlaps the load.
 ///
-/// The failures are in order of time, and the records in order of completion. The last one completes at `end_s`.
+/// The failures are in order of time, and the records in order of completion. The last record completes at `end_s`.
 pub(super) fn measure_impact(
     failures: &mut [NodeFailureReport],
     records: impl Iterator<Item = LoadRequestRecord>,
@@ -76,10 +73,9 @@ pub(super) fn measure_impact(
             continue;
         }
         if is_successful {
-            // `intended` is when the request was due. Under an open-loop load, that can be earlier than `sent`.
-            periods.update_meters((record.intended.as_secs_f64(), finished_s), |meter| {
-                meter.latencies.record(record.latency());
-            });
+            // Latency counts from when the request was due, even if it was sent later.
+            let due_s = record.intended.as_secs_f64();
+            periods.update_overlapping_meters(due_s, finished_s, |meter| meter.latencies.record(record.latency()));
         }
         periods.count_affected_request(&record, failures);
     }
@@ -87,65 +83,76 @@ pub(super) fn measure_impact(
         periods.count_writes(group);
     }
 
-    let mut metrics = periods.finish();
-    for (failure, period) in failures.iter_mut().zip(&mut metrics[FIRST_FAILURE_PERIOD..]) {
-        period.failed = Some(failure.node);
-        // Both fields mean the longest gap between successful responses during the failure.
-        failure.cluster_window_ms = period.longest_silence_ms;
+    let mut all_metrics = vec![periods.normal_meter.summarize(&periods.normal_spans)];
+    let mut metrics_by_failure_index = periods.summarize_failures();
+    for (index, failure) in failures.iter_mut().enumerate() {
+        let Some(metrics) = metrics_by_failure_index.remove(&index) else {
+            // The failure lies entirely outside the load, so nothing was measured.
+            failure.cluster_window_ms = None;
+            continue;
+        };
+        let longest_gap_ms = metrics.longest_silence_ms;
+        failure.cluster_window_ms = longest_gap_ms;
+        all_metrics.push(FailurePeriodMetrics { failed: Some(failure.node), ..metrics });
     }
-    // Drop the failures that lie entirely outside the load.
-    metrics.retain(|period| period.failed.is_none() || period.seconds > 0.0);
-    metrics
+    all_metrics
 }
 
-/// Start and end, in seconds since the load started.
-type TimeRange = (f64, f64);
-
-/// The periods of a run, with their measurements.
+/// The periods of a run, with their measurements. Times are seconds since the load started.
 struct Periods {
-    /// The spans in which no node was down.
-    normal: Vec<Span>,
-    /// The spans in which each node was down.
-    failure_spans: BTreeMap<NodeId, Vec<Span>>,
-    /// One meter per period.
-    meters: Vec<PeriodMeter>,
+    /// The spans in which all nodes were Active, in order of time.
+    normal_spans: Vec<Span>,
+    normal_meter: PeriodMeter,
+    /// The periods of each node's failures, in order of time.
+    failure_periods: BTreeMap<NodeId, Vec<FailurePeriod>>,
+}
+
+/// The part of one failure that overlaps the load.
+struct FailurePeriod {
+    /// The failure's position in the list of all failures.
+    failure_index: usize,
+    span: Span,
+    meter: PeriodMeter,
 }
 
 impl Periods {
     fn new(failures: &[NodeFailureReport], end_s: f64) -> Periods {
-        let mut normal = Vec::new();
-        let mut failure_spans = BTreeMap::<NodeId, Vec<Span>>::new();
+        let mut normal_spans = Vec::new();
+        let mut failure_periods = BTreeMap::<NodeId, Vec<FailurePeriod>>::new();
         // Normal operation fills the time from the end of all earlier failures to the start of the next one.
         let mut all_active_since_s = 0.0;
-        for (index, failure) in failures.iter().enumerate() {
-            let from_s = failure.from_s.max(0.0);
-            // The span includes the node's recovery, whereas `failure.until_s` is when the recovery starts.
-            let until_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
-            let overlaps_load = from_s < until_s;
+        for (failure_index, failure) in failures.iter().enumerate() {
+            // Clip the failure to the load, which runs from 0 to `end_s`.
+            let failed_s = failure.from_s.max(0.0);
+            let active_again_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
+            let overlaps_load = failed_s < active_again_s;
             if !overlaps_load {
                 continue;
             }
-            if from_s > all_active_since_s {
-                normal.push(Span::new(all_active_since_s, from_s));
+            if failed_s > all_active_since_s {
+                normal_spans.push(Span::new(all_active_since_s, failed_s));
             }
-            let failure_span = Span { period: FIRST_FAILURE_PERIOD + index, ..Span::new(from_s, until_s) };
-            failure_spans.entry(failure.node).or_default().push(failure_span);
-            all_active_since_s = until_s.max(all_active_since_s);
+            let span = Span::new(failed_s, active_again_s);
+            let period = FailurePeriod { failure_index, span, meter: PeriodMeter::new() };
+            failure_periods.entry(failure.node).or_default().push(period);
+            all_active_since_s = active_again_s.max(all_active_since_s);
         }
         if end_s > all_active_since_s {
-            normal.push(Span::new(all_active_since_s, end_s));
+            normal_spans.push(Span::new(all_active_since_s, end_s));
         }
-
-        let meters = (0..FIRST_FAILURE_PERIOD + failures.len()).map(|_| PeriodMeter::new()).collect();
-        Periods { normal, failure_spans, meters }
+        Periods { normal_spans, normal_meter: PeriodMeter::new(), failure_periods }
     }
 
     fn count_response(&mut self, at_s: f64) {
-        for spans in self.failure_spans.values_mut().chain([&mut self.normal]) {
-            for span in containing(spans, at_s) {
-                span.record_response(at_s);
-                self.meters[span.period].responses += 1;
+        for node_periods in self.failure_periods.values_mut() {
+            for period in periods_containing(node_periods, at_s) {
+                period.span.record_response(at_s);
+                period.meter.responses += 1;
             }
+        }
+        for span in spans_containing(&mut self.normal_spans, at_s) {
+            span.record_response(at_s);
+            self.normal_meter.responses += 1;
         }
     }
 
@@ -153,58 +160,63 @@ impl Periods {
     fn count_affected_request(&mut self, record: &LoadRequestRecord, failures: &mut [NodeFailureReport]) {
         let sent_s = record.sent.as_secs_f64();
         let finished_s = record.finished.as_secs_f64();
-        for (node, spans) in &mut self.failure_spans {
-            if !record.failed_nodes().any(|failed| failed == *node) {
+        for (node, node_periods) in &mut self.failure_periods {
+            let has_failed_on_node = record.failed_nodes().any(|failed| failed == *node);
+            if !has_failed_on_node {
                 continue;
             }
-            for span in overlapping(spans, (sent_s, finished_s)) {
-                let failure = &mut failures[span.period - FIRST_FAILURE_PERIOD];
-                add_to_failure(failure, record);
+            for period in periods_overlapping(node_periods, sent_s, finished_s) {
+                add_to_failure(&mut failures[period.failure_index], record);
             }
         }
     }
 
-    /// Counts a group of consecutive probe writes. Only the times of its slowest write were recorded.
+    /// Counts a group of consecutive probe writes. Only the times of its slowest write were recorded, so the group
+    /// counts in the period in which that write was sent.
     fn count_writes(&mut self, group: &WriteProbeGroup) {
         let WriteProbeSample { sent, finished, .. } = group.slowest;
         let sent_s = sent.as_secs_f64();
 
-        // The writes count only once, even if they started during several failures.
-        let first_failure_span = self.failure_spans.values_mut().find_map(|spans| containing(spans, sent_s).next());
-        let period = first_failure_span.map_or(NORMAL_PERIOD, |span| span.period);
-        self.meters[period].acknowledged_writes += group.done;
-        self.meters[period].failed_writes += group.failed;
+        let meter = self.meter_at(sent_s);
+        meter.acknowledged_writes += group.done;
+        meter.failed_writes += group.failed;
 
         let latency = finished.saturating_sub(sent);
-        self.update_meters((sent_s, finished.as_secs_f64()), |meter| {
-            meter.longest_write = Some(meter.longest_write.unwrap_or_default().max(latency));
+        self.update_overlapping_meters(sent_s, finished.as_secs_f64(), |meter| {
+            let longest_so_far = meter.longest_write.unwrap_or_default();
+            meter.longest_write = Some(longest_so_far.max(latency));
         });
     }
 
+    /// Returns the meter of the period that contains `at_s`. If several nodes were down, the lowest node ID is used.
+    fn meter_at(&mut self, at_s: f64) -> &mut PeriodMeter {
+        for node_periods in self.failure_periods.values_mut() {
+            if let Some(period) = periods_containing(node_periods, at_s).next() {
+                return &mut period.meter;
+            }
+        }
+        &mut self.normal_meter
+    }
+
     /// Updates the meter of each failure that overlaps the time range, or that of normal operation if none does.
-    fn update_meters(&mut self, range: TimeRange, mut update: impl FnMut(&mut PeriodMeter)) {
+    fn update_overlapping_meters(&mut self, from_s: f64, until_s: f64, mut update: impl FnMut(&mut PeriodMeter)) {
         let mut overlaps_failure = false;
-        for spans in self.failure_spans.values_mut() {
-            for span in overlapping(spans, range) {
-                update(&mut self.meters[span.period]);
+        for node_periods in self.failure_periods.values_mut() {
+            for period in periods_overlapping(node_periods, from_s, until_s) {
+                update(&mut period.meter);
                 overlaps_failure = true;
             }
         }
         if !overlaps_failure {
-            update(&mut self.meters[NORMAL_PERIOD]);
+            update(&mut self.normal_meter);
         }
     }
 
-    fn finish(self) -> Vec<FailurePeriodMetrics> {
-        let mut metrics: Vec<FailurePeriodMetrics> = self.meters.iter().map(PeriodMeter::summarize).collect();
-        for span in self.failure_spans.values().flatten().chain(&self.normal) {
-            let period = &mut metrics[span.period];
-            period.seconds += span.until_s - span.from_s;
-            // The rate is final once the period's last span has been added.
-            period.answers_per_sec = period.answers as f64 / period.seconds;
-            if let Some(gap_ms) = span.longest_gap_ms() {
-                update_maximum(&mut period.longest_silence_ms, gap_ms);
-            }
+    /// Returns the metrics of each failure's period, keyed by the failure's index.
+    fn summarize_failures(self) -> BTreeMap<usize, FailurePeriodMetrics> {
+        let mut metrics = BTreeMap::new();
+        for FailurePeriod { failure_index, span, meter } in self.failure_periods.into_values().flatten() {
+            metrics.insert(failure_index, meter.summarize(&[span]));
         }
         metrics
     }
@@ -213,7 +225,8 @@ impl Periods {
 /// Adds a request to a failure's count of affected ("touched") requests, if it was sent before the recovery started.
 fn add_to_failure(failure: &mut NodeFailureReport, record: &LoadRequestRecord) {
     let sent_s = record.sent.as_secs_f64();
-    let was_sent_before_recovery = failure.until_s.is_none_or(|recovery_start_s| sent_s <= recovery_start_s);
+    let recovery_start_s = failure.until_s;
+    let was_sent_before_recovery = recovery_start_s.is_none_or(|start_s| sent_s <= start_s);
     if !was_sent_before_recovery {
         return;
     }
@@ -228,6 +241,7 @@ fn add_to_failure(failure: &mut NodeFailureReport, record: &LoadRequestRecord) {
     }
 }
 
+/// Accumulates the responses, latencies and probe writes of one period.
 struct PeriodMeter {
     responses: u64,
     latencies: LatencyDistribution,
@@ -247,12 +261,20 @@ impl PeriodMeter {
         }
     }
 
-    fn summarize(&self) -> FailurePeriodMetrics {
+    /// Returns the metrics of the period, which consists of `spans`.
+    fn summarize(&self, spans: &[Span]) -> FailurePeriodMetrics {
+        let mut seconds = 0.0;
+        for span in spans {
+            seconds += span.until_s - span.from_s;
+        }
         let latency = self.latencies.summary();
         FailurePeriodMetrics {
+            seconds,
             answers: self.responses,
+            answers_per_sec: if spans.is_empty() { 0.0 } else { self.responses as f64 / seconds },
             p50_ms: latency.as_ref().map(|latency| latency.p50),
             max_ms: latency.as_ref().map(|latency| latency.max),
+            longest_silence_ms: spans.iter().filter_map(Span::longest_gap_ms).reduce(f64::max),
             writes: self.longest_write.map(|longest| ProbeWriteStats {
                 done: self.acknowledged_writes,
                 failed: self.failed_writes,
@@ -267,15 +289,14 @@ impl PeriodMeter {
 pub(super) struct Span {
     from_s: f64,
     until_s: f64,
-    /// The index of the period that the span belongs to.
-    period: usize,
+    /// Initially the start of the span, so that the wait for the first response counts as a gap.
     last_response_s: f64,
     longest_gap_s: f64,
 }
 
 impl Span {
     pub fn new(from_s: f64, until_s: f64) -> Span {
-        Span { from_s, until_s, period: NORMAL_PERIOD, last_response_s: from_s, longest_gap_s: 0.0 }
+        Span { from_s, until_s, last_response_s: from_s, longest_gap_s: 0.0 }
     }
 
     pub fn ending_at(self, until_s: f64) -> Span {
@@ -297,15 +318,24 @@ impl Span {
     }
 }
 
-/// Returns the spans that overlap a time range, from a sorted list of disjoint ones.
-fn overlapping(spans: &mut [Span], (from_s, until_s): TimeRange) -> impl Iterator<Item = &mut Span> {
-    let first = spans.partition_point(|span| span.until_s < from_s);
-    spans[first..].iter_mut().take_while(move |span| span.from_s <= until_s)
+/// Returns the periods that overlap a time range, from a sorted list of disjoint ones.
+fn periods_overlapping(
+    periods: &mut [FailurePeriod],
+    from_s: f64,
+    until_s: f64,
+) -> impl Iterator<Item = &mut FailurePeriod> {
+    let first = periods.partition_point(|period| period.span.until_s < from_s);
+    periods[first..].iter_mut().take_while(move |period| period.span.from_s <= until_s)
 }
 
-/// Returns the spans that contain a point in time.
-fn containing(spans: &mut [Span], at_s: f64) -> impl Iterator<Item = &mut Span> {
-    overlapping(spans, (at_s, at_s))
+fn periods_containing(periods: &mut [FailurePeriod], at_s: f64) -> impl Iterator<Item = &mut FailurePeriod> {
+    periods_overlapping(periods, at_s, at_s)
+}
+
+/// Returns the spans that contain a point in time, from a sorted list of disjoint ones.
+fn spans_containing(spans: &mut [Span], at_s: f64) -> impl Iterator<Item = &mut Span> {
+    let first = spans.partition_point(|span| span.until_s < at_s);
+    spans[first..].iter_mut().take_while(move |span| span.from_s <= at_s)
 }
 
 fn update_maximum(maximum: &mut Option<f64>, value: f64) {

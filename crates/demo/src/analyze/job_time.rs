@@ -41,7 +41,7 @@ impl JobTimeSums {
             && record.attempts.len() == 1
             && !job_time.is_zero()
         {
-            // Nodes before 0.4.0 report only a time that includes the upload.
+            // Nodes before 0.4.0 do not time the stages. For them, use `job_time`, although it includes the upload.
             let on_node = record.times.map_or(job_time, |times| times.queue + times.work);
             self.service_time += service_time;
             self.on_node += on_node.min(service_time);

@@ -79,7 +79,7 @@ fn generate(rng: &mut SmallRng, limit: Bottleneck) -> (RunManifest, Vec<LoadRequ
     let mut schedules: Vec<_> = (0..clients).map(|client| shape.schedule(client, clients)).collect();
     let mut next = |client: u32, after: Duration| {
         let schedule = &mut schedules[client as usize];
-        Reverse((rate.map_or(after.max(schedule.start()), |rate| schedule.next_arrival(rate)), client))
+        Reverse((rate.map_or(after.max(schedule.start_offset()), |rate| schedule.take_next_arrival(rate)), client))
     };
     let mut due: BinaryHeap<_> = (0..clients).map(|client| next(client, Duration::ZERO)).collect();
     let mut records = Vec::new();

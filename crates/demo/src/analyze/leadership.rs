@@ -66,10 +66,18 @@ impl<'a> TermHistory<'a> {
             let start = TermStart { coordinator, at_ms: event.at_unix_ms, reporter: event.node, election };
             // Several events may report a term. Prefer one with the election record, and then the earliest.
             let best = by_term.entry(coordinator.term).or_insert(start);
-            *best = std::cmp::min_by_key(*best, start, |start| (start.election.is_none(), start.at_ms));
+            let is_better = match (start.election, best.election) {
+                (Some(_), None) => true,
+                (None, Some(_)) => false,
+                _ => start.at_ms < best.at_ms,
+            };
+            if is_better {
+                *best = start;
+            }
         }
         let mut terms: Vec<TermStart<'a>> = by_term.into_values().collect();
-        // A node may learn of a term only after it has ended. Limit each term's start to that of the next term.
+        // A node may report a term only after that term has ended, which makes the recorded start too late. To keep the
+        // terms in order of time, limit each term's start to that of the next term.
         for index in (1..terms.len()).rev() {
             terms[index - 1].at_ms = terms[index - 1].at_ms.min(terms[index].at_ms);
         }

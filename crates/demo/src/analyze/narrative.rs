@@ -113,10 +113,13 @@ pub(crate) fn format_workers(node: &NodeUtilization) -> String {
 
 fn utilization_sentence(usage: &Utilization) -> Option<String> {
     let processors = format_share(usage.processors?.total());
-    let workers = usage.nodes.iter().map(format_workers).reduce(|list, busy| format!("{list}, {busy}"))?;
+    if usage.nodes.is_empty() {
+        return None;
+    }
+    let workers = usage.nodes.iter().map(format_workers).collect::<Vec<_>>().join(", ");
     // Each link counts with its busier direction.
-    let rate = usage.nodes.iter().map(|node| node.upload_bytes_per_s.max(node.download_bytes_per_s)).sum();
-    Some(format!("Utilization: workers {workers}; processors {processors}; links {}.", format_bit_rate(rate)))
+    let bytes_per_s = usage.nodes.iter().map(|node| node.upload_bytes_per_s.max(node.download_bytes_per_s)).sum();
+    Some(format!("Utilization: workers {workers}; processors {processors}; links {}.", format_bit_rate(bytes_per_s)))
 }
 
 /// Describes a run in which no failure was found, and says whether one could have been missed.
@@ -268,8 +271,9 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
 
     if let Some(failover) = failure.failover {
         let election = report.elections.iter().find(|election| election.result.coordinator == failover.coordinator);
-        let merit = election.and_then(|election| describe_win(&election.result));
-        let reason = merit.map_or_else(String::new, |merit| format!(" because it {merit}"));
+        let winning_quality = election.and_then(|election| describe_win(&election.result));
+        let reason =
+            winning_quality.map_or_else(String::new, |winning_quality| format!(" because it {winning_quality}"));
         let delay = match format_failover(failover) {
             Some(delay) if !failure.has_unknown_start => delay,
             _ => "an unknown time".to_owned(),
@@ -300,16 +304,16 @@ fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) 
         return None;
     }
 
-    let mut down = BTreeSet::new();
+    let mut down_nodes = BTreeSet::new();
     for other in &report.failures {
         let overlaps = other.from_s <= until_s && other.active_again_s.is_none_or(|at_s| at_s >= from_s);
         if overlaps {
-            down.insert(other.node);
+            down_nodes.insert(other.node);
         }
     }
     // Even without an election, the coordinator may have failed too, or lost its majority.
-    let is_majority_up = 2 * down.len() < report.nodes.len();
-    if is_majority_up && !down.contains(&coordinator) { Some(coordinator) } else { None }
+    let is_majority_up = 2 * down_nodes.len() < report.nodes.len();
+    if is_majority_up && !down_nodes.contains(&coordinator) { Some(coordinator) } else { None }
 }
 
 /// Reports failed writes, and a failure during which no response arrived for a second.
@@ -336,7 +340,8 @@ fn impact_sentence(report: &LoadTestReport) -> Option<String> {
     comparisons.extend(latency.describe("max latency", format_latency));
     comparisons.extend(gap.describe("longest gap between responses", format_ms));
     if comparisons.is_empty() {
-        return Some(format!("Longest gap between responses: {}.", format_ms(gap.in_normal_operation?)));
+        let normal_gap_ms = gap.in_normal_operation?;
+        return Some(format!("Longest gap between responses: {}.", format_ms(normal_gap_ms)));
     }
     Some(format!("During failures: {}.", comparisons.join(", ")))
 }
@@ -365,7 +370,8 @@ impl WorstValues {
     }
 }
 
-/// Reports a gap that spans several periods, each of which shows only its own part.
+/// Reports the whole run's longest gap between responses, if the periods understate it. That happens when a gap spans
+/// several periods, because each period measures only its own part.
 fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
     let longest_part = report.periods.iter().filter_map(|period| period.longest_silence_ms).fold(0.0, f64::max);
     let notable_ms = NOTABLE_GAP_FACTOR * longest_part + NOTABLE_GAP_MARGIN_MS;

@@ -13,22 +13,22 @@
 //! Times are milliseconds on the load generator's clock. `start_ms` is the start of the load, and `end_ms` the end of
 //! the observation.
 
+mod failover;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::NodeState;
 
-use super::failure::{Failover, NO_REASON, NodeCatchUpStats, NodeFailureReport, NodeRole, NodeUnavailabilityKind};
-use super::leadership::{TermHistory, TermStart};
+use self::failover::failure_report;
+use super::failure::{NO_REASON, NodeCatchUpStats, NodeFailureReport, NodeUnavailabilityKind};
+use super::leadership::TermHistory;
 use super::silences::{ConnectionLoss, Downtime, MIN_SILENCE_MS, QuietPeriod};
 use crate::format::seconds_since;
 use crate::record::manifest::RunManifest;
 
-/// How long a node that has transferred leadership for a planned stop may keep running to finish its jobs.
-const MAX_STOP_MS: u64 = 35_000;
 /// How long after a poll found a node Active the node's own event for that recovery may be timestamped.
 const MAX_RECOVERY_LAG_MS: u64 = 1000;
 /// How far a node's own time for a failure may lag behind the time that its peers observed.
@@ -88,12 +88,19 @@ impl Outage {
         if self.has_unknown_start() { MAX_DISAGREEMENT_MS } else { 0 }
     }
 
-    /// Ends both the time down and the recovery at `at`. Either keeps its end if that is earlier.
+    /// Ends the outage at `at`, unless it has ended earlier. Preserves `from <= down_until <= active_again`.
     fn end(&mut self, at: u64) {
-        let at = at.max(self.from);
-        let active_again = self.active_again.unwrap_or(at).min(at);
+        let end = at.max(self.from);
+        let active_again = match self.active_again {
+            Some(earlier_end) if earlier_end < end => earlier_end,
+            _ => end,
+        };
         self.active_again = Some(active_again);
-        self.down_until = Some(self.down_until.unwrap_or(active_again).min(active_again));
+
+        let started_recovering_earlier = self.down_until.is_some_and(|until| until < active_again);
+        if !started_recovering_earlier {
+            self.down_until = Some(active_again);
+        }
     }
 }
 
@@ -224,8 +231,9 @@ fn connection_losses(
 
     let mut losses = Vec::new();
     for (from, until) in unexplained_parts(period, outages, end_ms) {
+        let length_ms = until.saturating_sub(from);
         // Time in which the load generator itself was paused says nothing about the connection.
-        let observed_ms = until.saturating_sub(from).saturating_sub(paused_ms(&manifest.pauses_ms, from, until));
+        let observed_ms = length_ms.saturating_sub(paused_ms(&manifest.pauses_ms, from, until));
         let is_whole_period = from == period.from_ms && until == period.until_ms.unwrap_or(end_ms);
         let is_notable = observed_ms >= MIN_SILENCE_MS || (matters_if_short && is_whole_period);
         if is_notable && until > start_ms {
@@ -259,7 +267,13 @@ fn unexplained_parts(period: &QuietPeriod, outages: &[Outage], end_ms: u64) -> V
 fn paused_ms(pauses: &[(u64, u64)], from: u64, until: u64) -> u64 {
     let first = pauses.partition_point(|(_, end)| *end < from);
     let overlapping = pauses[first..].iter().take_while(|(start, _)| *start < until);
-    overlapping.map(|(start, end)| until.min(*end).saturating_sub(from.max(*start))).sum()
+    let mut total_ms = 0;
+    for &(pause_start, pause_end) in overlapping {
+        let overlap_start = pause_start.max(from);
+        let overlap_end = pause_end.min(until);
+        total_ms += overlap_end.saturating_sub(overlap_start);
+    }
+    total_ms
 }
 
 /// Returns the outages that a node's own events describe, in order.
@@ -386,7 +400,7 @@ fn silent_outage(downtime: &Downtime, period: &QuietPeriod, events: &[&NodeEvent
         why: NO_REASON.to_owned(),
         from: downtime.from_ms,
         start_error: downtime.error_ms,
-        running_at: downtime.running_ms,
+        running_at: downtime.last_running_ms,
         down_until: until.map(|until| until.max(downtime.from_ms)),
         ..Outage::default()
     };
@@ -445,120 +459,9 @@ fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
     merged
 }
 
-/// Describes an outage for the report. `active_since` is the end of the node's previous outage.
-fn failure_report(
-    node: NodeId,
-    outage: Outage,
-    active_since: u64,
-    terms: &TermHistory<'_>,
-    manifest: &RunManifest,
-) -> NodeFailureReport {
-    let (role, next_term) = find_role(node, &outage, active_since, terms, manifest);
-    // A coordinator that won the next term itself was not replaced.
-    let successor = next_term.filter(|start| start.coordinator.node != node);
-    let from = match successor {
-        // The node must have failed before it was replaced.
-        Some(successor) if outage.has_unknown_start() => successor.at_ms.min(outage.from),
-        _ => outage.from,
-    };
-    let seconds = |at_ms: u64| seconds_since(manifest.run.started_unix_ms, at_ms);
-    NodeFailureReport {
-        node,
-        loss: outage.kind,
-        was_coordinator: role == NodeRole::Coordinator,
-        role,
-        failover: successor.map(|successor| measure_failover(node, &outage, successor, manifest)),
-        has_unknown_start: outage.has_unknown_start(),
-        why: outage.why,
-        from_s: seconds(from),
-        until_s: outage.down_until.map(seconds),
-        active_again_s: outage.active_again.map(seconds),
-        recovery: outage.recovery,
-        ..NodeFailureReport::default()
-    }
-}
-
-/// Returns the node's role when it failed. For a coordinator, also returns the term that followed its own, if that term
-/// started before the outage ended.
-///
-/// Clocks differ between nodes, so the best evidence is an election record that names the node as the lost coordinator.
-/// Times select the records to look at, with a margin for the errors of two clocks.
-fn find_role<'a>(
-    node: NodeId,
-    outage: &Outage,
-    active_since: u64,
-    terms: &'a TermHistory<'a>,
-    manifest: &RunManifest,
-) -> (NodeRole, Option<&'a TermStart<'a>>) {
-    let margin = 2 * manifest.cluster.clocks.iter().map(|clock| clock.error_ms).max().unwrap_or(0);
-    let earliest = outage.running_at.saturating_sub(margin);
-    let deadline = outage.active_again.unwrap_or(u64::MAX).saturating_add(margin);
-    let is_term_known = outage.term.is_some();
-    let (current, later) = terms.split(earliest, outage.term);
-
-    // A coordinator transfers leadership before a planned stop, and may exit before its Stopping event can be read. The
-    // outage then has no term, and the successor's term has started shortly before the outage.
-    if !is_term_known && let Some(start) = current {
-        let earliest_transfer = outage.running_at.saturating_sub(MAX_STOP_MS).max(active_since);
-        if start.at_ms >= earliest_transfer && cause_of_replacing(node, start) == Some(ElectionCause::PlannedStop) {
-            return (NodeRole::Coordinator, Some(start));
-        }
-    }
-
-    // Look for an election during the outage that replaced the node. If the node's last term is known, only the very
-    // next term is a candidate.
-    let candidate_count = if is_term_known { 1 } else { later.len() };
-    let candidates = later.iter().take(candidate_count).take_while(|start| start.at_ms <= deadline);
-    for start in candidates {
-        if cause_of_replacing(node, start).is_some_and(is_coordinator_loss) {
-            return (NodeRole::Coordinator, Some(start));
-        }
-    }
-
-    // No record names the node, so its role depends on who led the term that was current when it failed. If the node
-    // reported its term, `split` advances from `earliest` to that term. Otherwise, only the time can decide, so use the
-    // best estimate without the margin.
-    let failed_at = if is_term_known { earliest } else { outage.running_at };
-    let (current, later) = terms.split(failed_at, outage.term);
-    match current {
-        Some(current) if current.coordinator.node == node => {
-            (NodeRole::Coordinator, later.first().filter(|start| start.at_ms <= deadline))
-        }
-        Some(_) => (NodeRole::Follower, None),
-        None => (NodeRole::Unknown, None),
-    }
-}
-
-/// Returns the cause of a term's election, if its record names `node` as the previous coordinator.
-fn cause_of_replacing(node: NodeId, start: &TermStart<'_>) -> Option<ElectionCause> {
-    let election = start.election?;
-    let previous_coordinator = election.vacancy?;
-    if previous_coordinator.node == node { Some(election.cause) } else { None }
-}
-
-/// Whether the previous coordinator failed or stopped, as opposed to transferring leadership and continuing to run.
-fn is_coordinator_loss(cause: ElectionCause) -> bool {
-    cause == ElectionCause::PlannedStop || !cause.is_leadership_transfer()
-}
-
-fn measure_failover(node: NodeId, outage: &Outage, successor: &TermStart<'_>, manifest: &RunManifest) -> Failover {
-    let elapsed_ms = successor.at_ms.saturating_sub(outage.from) as f64;
-    // The election began after the failure, so its duration is a lower bound that does not depend on comparing clocks.
-    let election_ms = successor.election.map_or(0.0, |result| result.took_micros as f64 / 1000.0);
-
-    let clocks = &manifest.cluster.clocks;
-    let clock_error = |node| clocks.iter().find(|clock| clock.node == node).map_or(0, |clock| clock.error_ms);
-    // An unknown start can be anywhere between `running_at` and `from`.
-    let start_error = outage.start_error.unwrap_or(outage.from.saturating_sub(outage.running_at));
-    Failover {
-        coordinator: successor.coordinator,
-        took_ms: elapsed_ms.max(election_ms),
-        error_ms: (start_error + clock_error(node) + clock_error(successor.reporter)) as f64,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::protocol::election::ElectionCause;
     use image_cloud_base::protocol::network_faults::NetworkLinkFault;
     use image_cloud_client::JobPlacementSource;
 

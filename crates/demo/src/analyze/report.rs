@@ -118,7 +118,7 @@ impl LoadTestReport {
     }
 
     pub(crate) fn utilization(&self) -> Option<&Utilization> {
-        self.concurrency.as_ref().map(|run| &run.utilization)
+        self.concurrency.as_ref().map(|concurrency| &concurrency.utilization)
     }
 
     /// Returns whether the run's directory has a log of each node. That requires that this run started the nodes
@@ -139,7 +139,7 @@ pub(crate) struct RunReport {
     #[serde(flatten)]
     pub base: LoadTestReport,
     #[serde(flatten)]
-    pub added: ReportAdditions,
+    pub additions: ReportAdditions,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -166,7 +166,7 @@ impl std::ops::Deref for RunReport {
 
 impl From<&LoadTestReport> for RunReport {
     fn from(base: &LoadTestReport) -> RunReport {
-        RunReport { base: base.clone(), added: ReportAdditions::default() }
+        RunReport { base: base.clone(), additions: ReportAdditions::default() }
     }
 }
 
@@ -302,9 +302,10 @@ pub(crate) struct Backlog {
     pub growth: f64,
     /// Half the width of the 99% confidence interval of `growth`.
     pub growth_error: f64,
-    /// A lower bound for the responses per second while at least the average number of requests were open.
+    /// A lower bound for the responses per second while the cluster was busy. It counts as busy while at least the
+    /// average number of requests are in flight.
     pub min_busy_rate: f64,
-    /// A ratio: the time at the full rate, divided by the mean time of a job without queueing.
+    /// How long the run was at its full rate, in multiples of the mean time of one job without queueing.
     pub job_times: f64,
     /// The longest time of a job on a worker.
     pub longest_work_s: f64,

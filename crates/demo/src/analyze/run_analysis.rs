@@ -46,13 +46,13 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
     let manifest = &record.manifest;
-    let added = ReportAdditions {
+    let additions = ReportAdditions {
         election_messages: count_messages(&report, &manifest.cluster.usage),
         command: repeat_command(manifest),
         options: manifest.command.clone(),
         node_settings: manifest.node_settings.clone(),
     };
-    RunReport { base: report, added }
+    RunReport { base: report, additions }
 }
 
 /// Returns the command that repeats the run, or the merge that produced it.
@@ -75,14 +75,14 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
 
     // In the second pass, both meters see the records as `measure_impact` reads them, which saves a third pass.
     let full_load_period = first_pass.load.full_load_period(manifest, first_pass.end_s);
-    let mut utilization = UtilizationMeter::new(manifest, full_load_period);
-    let mut backlog = BacklogMeter::new(full_load_period);
+    let mut utilization_meter = UtilizationMeter::new(manifest, full_load_period);
+    let mut backlog_meter = BacklogMeter::new(full_load_period);
     let is_open_loop = manifest.run.rate.is_some();
     let records = requests_in_order(requests, manifest.conditions.warm_up()).inspect(|record| {
         // Utilization also uses requests that ended in the warm-up, because they show how fast a transfer can be.
-        utilization.add(record);
+        utilization_meter.add(record);
         if is_open_loop && ends_after_warm_up(record) && record.successful_node().is_some() {
-            backlog.add(record);
+            backlog_meter.add(record);
         }
     });
     let periods = measure_impact(&mut failures, records.filter(ends_after_warm_up), first_pass.end_s, &manifest.writes);
@@ -101,7 +101,8 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
     report.attempts.retries = first_pass.load.retries;
 
     if !first_pass.statistics.duration.is_zero() {
-        report.concurrency = Some(concurrency(manifest, &first_pass, utilization.finish(&report), &backlog));
+        let utilization = utilization_meter.finish(&report);
+        report.concurrency = Some(concurrency(manifest, &first_pass, utilization, &backlog_meter));
         fill_in_bottleneck(&mut report);
     }
     report.notes.extend(notes(manifest, first_pass.end_s));
@@ -150,11 +151,13 @@ impl FirstPass {
         if let Some(schedule_s) = manifest.conditions.schedule_s(&manifest.run, statistics.requests)
             && let Ok(schedule) = Duration::try_from_secs_f64(schedule_s)
         {
-            statistics.duration = statistics.duration.max(schedule.min(MAX_DURATION));
+            let capped_schedule = schedule.min(MAX_DURATION);
+            statistics.duration = statistics.duration.max(capped_schedule);
         }
 
         let end_s = end.as_secs_f64();
-        let observed_until_ms = manifest.cluster.until_ms.max(start_ms.saturating_add(end.as_millis() as u64));
+        let load_end_ms = start_ms.saturating_add(end.as_millis() as u64);
+        let observed_until_ms = manifest.cluster.until_ms.max(load_end_ms);
         FirstPass {
             statistics,
             job_times,
@@ -179,9 +182,10 @@ fn concurrency(
     manifest: &RunManifest,
     first_pass: &FirstPass,
     utilization: Utilization,
-    backlog: &BacklogMeter,
+    backlog_meter: &BacklogMeter,
 ) -> Concurrency {
     let is_ramped_closed_loop = manifest.conditions.ramp_s.is_some() && manifest.target_in_flight.is_some();
+    let has_poisson_arrivals = manifest.conditions.arrivals == "poisson";
     Concurrency {
         mean_in_flight: first_pass.load.total_service_time.as_secs_f64() / first_pass.statistics.duration.as_secs_f64(),
         target_in_flight: manifest.target_in_flight,
@@ -196,13 +200,13 @@ fn concurrency(
         limited_by: Bottleneck::Unknown,
         explanation: String::new(),
         utilization,
-        backlog: backlog.finish(manifest.conditions.arrivals == "poisson"),
+        backlog: backlog_meter.finish(has_poisson_arrivals),
     }
 }
 
 fn fill_in_bottleneck(report: &mut LoadTestReport) {
-    let Some(usage) = report.utilization() else { return };
-    let (bottleneck, explanation) = find_bottleneck(report, usage);
+    let Some(utilization) = report.utilization() else { return };
+    let (bottleneck, explanation) = find_bottleneck(report, utilization);
     if let Some(concurrency) = &mut report.concurrency {
         concurrency.limited_by = bottleneck;
         concurrency.explanation = explanation;

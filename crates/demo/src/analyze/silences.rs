@@ -7,6 +7,8 @@
 //!
 //! A silence has two start times: `from_ms` is the last poll that the node answered, and `missed_ms` is the first poll
 //! that it missed. Its `is_down` flag means that the node had accepted a command to simulate a failure.
+//!
+//! A *gap* is a period in which the node's peers received no heartbeats from it.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +28,7 @@ const MAX_TRANSIT_MS: u64 = 1000;
 const HEARTBEAT_INTERVAL_MS: u64 = 20;
 /// How many of a node's latest silences a response can narrow. Silences overlap only in merged runs, where each load
 /// generator records its own.
-const MAX_OVERLAPPING: usize = 32;
+const MAX_OVERLAPPING_SILENCES: usize = 32;
 
 /// A period in which the load generator could not reach a node. Times are seconds since the load started.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -53,10 +55,10 @@ pub(super) struct QuietPeriod {
 #[derive(Clone, Copy)]
 pub(super) struct Downtime {
     pub from_ms: u64,
-    /// The largest possible error of `from_ms`, or `None` if that is only the latest possible time.
+    /// The largest possible error of `from_ms`. `None` means that the node may have failed much earlier than `from_ms`.
     pub error_ms: Option<u64>,
     /// The node was still running at this time.
-    pub running_ms: u64,
+    pub last_running_ms: u64,
     /// The gap in the node's heartbeats, if `from_ms` was taken from it.
     pub gap: Option<HeartbeatGap>,
     /// When its heartbeats resumed, if that was long before it responded again.
@@ -64,22 +66,22 @@ pub(super) struct Downtime {
 }
 
 impl QuietPeriod {
-    /// Returns the node's downtime if there is evidence that it failed. The observation ended at `end_ms`.
-    pub fn downtime(&self, end_ms: u64) -> Option<Downtime> {
-        let until_ms = self.until_ms.unwrap_or(end_ms);
+    /// Returns the node's downtime if there is evidence that it failed.
+    pub fn downtime(&self, observation_end_ms: u64) -> Option<Downtime> {
+        let until_ms = self.until_ms.unwrap_or(observation_end_ms);
         let gap = self.heartbeat_gap(until_ms);
         if !self.shows_failure(gap, until_ms) {
             return None;
         }
 
         if let Some(gap) = gap
-            && self.starts_at_failure(gap)
+            && self.gap_starts_at_failure(gap)
         {
             let resumed_early = gap.has_ended && gap.end_ms() + MIN_SILENCE_MS < until_ms;
             return Some(Downtime {
                 from_ms: gap.from_ms,
                 error_ms: Some(HEARTBEAT_INTERVAL_MS),
-                running_ms: gap.from_ms,
+                last_running_ms: gap.from_ms,
                 gap: Some(gap),
                 resumed_ms: resumed_early.then(|| gap.end_ms()),
             });
@@ -106,11 +108,14 @@ impl QuietPeriod {
             return true;
         }
         let has_lost_peers = gap.is_some_and(|gap| gap.length_ms > MAX_HEARTBEAT_GAP_MS);
-        has_lost_peers && (silence.was_refused || until_ms >= self.from_ms + MIN_SILENCE_MS)
+        if !has_lost_peers {
+            return false;
+        }
+        silence.was_refused || until_ms >= self.from_ms + MIN_SILENCE_MS
     }
 
     /// Whether a heartbeat gap shows when the node failed. It does not if the node still responded well into the gap.
-    fn starts_at_failure(&self, gap: HeartbeatGap) -> bool {
+    fn gap_starts_at_failure(&self, gap: HeartbeatGap) -> bool {
         // For a node that never answered a poll, both start times of the silence are equal.
         let has_ever_responded = self.silence.from_ms < self.silence.missed_ms;
         let responded_during_gap = has_ever_responded && self.from_ms > gap.from_ms + MAX_TRANSIT_MS;
@@ -124,7 +129,7 @@ impl QuietPeriod {
         // response may have been in transit for a while.
         let last_poll_ms = silence.from_ms;
         let last_response_ms = self.from_ms;
-        let running_ms = last_poll_ms.max(last_response_ms.saturating_sub(MAX_TRANSIT_MS));
+        let last_running_ms = last_poll_ms.max(last_response_ms.saturating_sub(MAX_TRANSIT_MS));
 
         // A command to fail or a refused connection shows that the node was down by the first missed poll. Otherwise,
         // the link may have failed first, and the node at any time up to its restart.
@@ -134,14 +139,21 @@ impl QuietPeriod {
 
         // If the restart came much later, the time of the failure is unknown. Report the latest possible time.
         if latest_failure_ms.saturating_sub(silence.missed_ms) > MIN_SILENCE_MS {
-            return Downtime { from_ms: latest_failure_ms, error_ms: None, running_ms, gap: None, resumed_ms: None };
+            return Downtime {
+                from_ms: latest_failure_ms,
+                error_ms: None,
+                last_running_ms,
+                gap: None,
+                resumed_ms: None,
+            };
         }
 
         // The estimate is the time of the last response. The node failed between the last poll that it answered and
         // `latest_failure_ms`, so the error is the distance to the farther of these two times.
         let since_last_poll_ms = last_response_ms - last_poll_ms;
-        let error_ms = latest_failure_ms.abs_diff(last_response_ms).max(since_last_poll_ms);
-        Downtime { from_ms: last_response_ms, error_ms: Some(error_ms), running_ms, gap: None, resumed_ms: None }
+        let to_latest_failure_ms = latest_failure_ms.abs_diff(last_response_ms);
+        let error_ms = to_latest_failure_ms.max(since_last_poll_ms);
+        Downtime { from_ms: last_response_ms, error_ms: Some(error_ms), last_running_ms, gap: None, resumed_ms: None }
     }
 }
 
@@ -174,15 +186,15 @@ impl SilenceNarrower {
         let Some(node) = record.successful_node() else { return };
         let Some(splits) = self.by_node.get_mut(&node) else { return };
         let at_ms = self.start_ms + record.finished.as_millis() as u64;
-        let begun = splits.partition_point(|split| split.silence.from_ms < at_ms);
-        for split in splits[..begun].iter_mut().rev().take(MAX_OVERLAPPING) {
+        let started_count = splits.partition_point(|split| split.silence.from_ms < at_ms);
+        for split in splits[..started_count].iter_mut().rev().take(MAX_OVERLAPPING_SILENCES) {
             split.record_response(at_ms);
         }
     }
 
-    /// Returns the periods in order of node and time. A silence that never ended lasts at least until `end_ms`.
-    pub fn finish(self, end_ms: u64) -> Vec<QuietPeriod> {
-        self.by_node.into_values().flatten().map(|split| split.longest_part(end_ms)).collect()
+    /// Returns the periods in order of node and time. An ongoing silence is measured up to `observation_end_ms`.
+    pub fn finish(self, observation_end_ms: u64) -> Vec<QuietPeriod> {
+        self.by_node.into_values().flatten().map(|split| split.longest_part(observation_end_ms)).collect()
     }
 }
 
@@ -209,9 +221,9 @@ impl SplitSilence {
         self.current_part_from_ms = at_ms;
     }
 
-    fn longest_part(self, end_ms: u64) -> QuietPeriod {
+    fn longest_part(self, observation_end_ms: u64) -> QuietPeriod {
         let silence = self.silence;
-        let last_length_ms = silence.until_ms.unwrap_or(end_ms).saturating_sub(self.current_part_from_ms);
+        let last_length_ms = silence.until_ms.unwrap_or(observation_end_ms).saturating_sub(self.current_part_from_ms);
         match self.longest_ended_part {
             Some((from_ms, until_ms)) if until_ms - from_ms > last_length_ms => {
                 QuietPeriod { silence, from_ms, until_ms: Some(until_ms) }

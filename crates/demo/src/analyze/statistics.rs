@@ -133,18 +133,18 @@ impl RequestStatistics {
             }
         }
         match &record.outcome {
-            LoadRequestOutcome::Answered { node, bytes_out, .. } => {
+            LoadRequestOutcome::Answered { node, bytes_out: response_bytes, .. } => {
                 self.successful += 1;
                 self.all.record(record.latency());
                 self.service.record(record.service_time());
                 self.by_operation.entry(record.kind.name()).or_default().record(record.latency());
                 self.by_node.entry(*node).or_default().record(record.latency());
                 self.bytes_in += record.bytes_in;
-                self.bytes_out += bytes_out;
+                self.bytes_out += response_bytes;
                 if record.kind.is_job() {
                     let (responses, bytes) = self.by_picture.entry(record.picture).or_default();
                     *responses += 1;
-                    *bytes += bytes_out;
+                    *bytes += response_bytes;
                 }
             }
             LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
@@ -168,7 +168,7 @@ impl RequestStatistics {
     }
 
     /// Returns Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node
-    /// served them all.
+    /// served them all. The formula is `(Σ count)² / (n × Σ count²)`.
     pub fn balance(&self, nodes: usize) -> Option<f64> {
         let counts: Vec<f64> = self.by_node.values().map(|latencies| latencies.count() as f64).collect();
         let sum_of_squares: f64 = counts.iter().map(|count| count * count).sum();
@@ -199,11 +199,10 @@ fn describe_failure(record: &LoadRequestRecord) -> Option<String> {
 #[derive(Debug, Default)]
 pub(super) struct StatisticsBuilder {
     statistics: RequestStatistics,
-    /// The earliest scheduled send time.
-    first_start: Option<Duration>,
+    first_scheduled_send: Option<Duration>,
     end: Duration,
     /// Latencies of the successful requests in the last timeline bucket.
-    current_latencies: Option<LatencyDistribution>,
+    last_bucket_latencies: Option<LatencyDistribution>,
 }
 
 impl StatisticsBuilder {
@@ -213,7 +212,9 @@ impl StatisticsBuilder {
         if !record.is_warm_up {
             self.statistics.add(record);
         }
-        self.first_start = Some(self.first_start.map_or(record.intended, |first| first.min(record.intended)));
+        let scheduled_send = record.intended;
+        let earliest_so_far = self.first_scheduled_send.unwrap_or(scheduled_send);
+        self.first_scheduled_send = Some(earliest_so_far.min(scheduled_send));
         self.end = self.end.max(record.finished);
         self.add_to_timeline(record);
     }
@@ -224,17 +225,17 @@ impl StatisticsBuilder {
     }
 
     pub fn finish(mut self) -> RequestStatistics {
-        self.close_current_second();
-        self.statistics.duration = self.end.saturating_sub(self.first_start.unwrap_or_default());
+        self.finish_last_bucket();
+        self.statistics.duration = self.end.saturating_sub(self.first_scheduled_send.unwrap_or_default());
         self.statistics
     }
 
     fn add_to_timeline(&mut self, record: &LoadRequestRecord) {
         let second = record.finished.as_secs();
-        let known_seconds = self.statistics.seconds.len() as u64;
-        if second >= known_seconds {
-            self.close_current_second();
-            let new_buckets = (known_seconds..=second).map(|t| TimelineBucket { t, ..TimelineBucket::default() });
+        let bucket_count = self.statistics.seconds.len() as u64;
+        if second >= bucket_count {
+            self.finish_last_bucket();
+            let new_buckets = (bucket_count..=second).map(|t| TimelineBucket { t, ..TimelineBucket::default() });
             self.statistics.seconds.extend(new_buckets);
         }
         let bucket = &mut self.statistics.seconds[second as usize];
@@ -249,12 +250,12 @@ impl StatisticsBuilder {
         let last_second = self.statistics.seconds.len() as u64 - 1;
         let is_in_last_bucket = second == last_second;
         if is_in_last_bucket && !record.is_warm_up {
-            self.current_latencies.get_or_insert_with(LatencyDistribution::compact).record(record.latency());
+            self.last_bucket_latencies.get_or_insert_with(LatencyDistribution::compact).record(record.latency());
         }
     }
 
-    fn close_current_second(&mut self) {
-        let summary = self.current_latencies.take().and_then(|latencies| latencies.summary());
+    fn finish_last_bucket(&mut self) {
+        let summary = self.last_bucket_latencies.take().and_then(|latencies| latencies.summary());
         if let Some(summary) = summary
             && let Some(bucket) = self.statistics.seconds.last_mut()
         {

@@ -3,8 +3,7 @@
 //! If the rate exceeds the cluster's capacity, requests pile up and the latency grows: an overload of 5% adds 0.05 s of
 //! latency per second. A rate counts as sustained only if the run rules out such growth.
 //!
-//! The job time is the mean time of one job without queueing. `Backlog::job_times` is the length of the run in that
-//! unit.
+//! The job time is the mean time of one job without queueing. A gap is a time without any successful response.
 
 use super::report::{Backlog, LoadTestReport};
 use crate::load::generator_limits::{GeneratorLimitHit, MAX_OPEN_LOOP_IN_FLIGHT};
@@ -24,9 +23,9 @@ const MIN_GROWTH_ERROR: f64 = MIN_OVERLOAD / 2.0;
 const COLLAPSE_GROWTH: f64 = 2.0 * MIN_OVERLOAD;
 const COLLAPSE_JOB_TIMES: f64 = MIN_RUN_IN_JOB_TIMES;
 /// Runs from several client machines count as simultaneous if each starts late by at most this fraction of its length.
-const MAX_START_DELAY: f64 = MIN_OVERLOAD;
-/// A rate does not count as sustained if responses paused for this much longer than a job explains.
-const MAX_SUSTAINED_GAP_S: f64 = 2.0;
+const MAX_START_DELAY_FRACTION: f64 = MIN_OVERLOAD;
+/// A rate does not count as sustained if a gap is this much longer than a job explains.
+const MAX_STALL_S: f64 = 2.0;
 /// A pause between random arrivals counts as part of the schedule if it is expected once in this many runs.
 const RUNS_PER_RARE_PAUSE: f64 = 100.0;
 
@@ -47,8 +46,8 @@ pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
 }
 
 pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
-    if let Some(remedy) = remedy_for_schedule(report) {
-        return RateVerdict::Inconclusive(remedy);
+    if let Some(advice) = advice_for_schedule(report) {
+        return RateVerdict::Inconclusive(advice);
     }
     if report.metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
         return RateVerdict::NotSustained;
@@ -62,7 +61,7 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
     if shows_overload(&backlog) {
         return RateVerdict::NotSustained;
     }
-    // `remedy_for_schedule` has ruled out every other limit of the load generator.
+    // `advice_for_schedule` has ruled out every other limit of the load generator.
     let reached_in_flight_limit = !report.generator_limits.is_empty();
     if has_stalled(report, &backlog, rate) || reached_in_flight_limit {
         return RateVerdict::Inconclusive(
@@ -73,15 +72,15 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
 }
 
 /// Returns advice if the load was not sent at the full rate for a known time.
-fn remedy_for_schedule(report: &LoadTestReport) -> Option<&'static str> {
+fn advice_for_schedule(report: &LoadTestReport) -> Option<&'static str> {
     let was_interrupted = report.run.partial;
     let has_unrelated_limit = report.generator_limits.iter().any(|hit| !is_caused_by_overload(hit));
     if was_interrupted || has_unrelated_limit {
         return Some("the load was not sent as planned, so remove the cause and repeat the run");
     }
-    for part in &report.merged_from {
-        let delay_s = part.started_unix_ms.saturating_sub(report.run.started_unix_ms) as f64 / 1000.0;
-        if delay_s > MAX_START_DELAY * part.duration_s {
+    for merged_run in &report.merged_from {
+        let delay_s = merged_run.started_unix_ms.saturating_sub(report.run.started_unix_ms) as f64 / 1000.0;
+        if delay_s > MAX_START_DELAY_FRACTION * merged_run.duration_s {
             return Some("start the merged runs together");
         }
     }
@@ -108,7 +107,8 @@ fn shows_overload(backlog: &Backlog) -> bool {
     // If the cluster collapses late in the run, the latency does not follow a line, and the large error hides the
     // growth. Steep growth therefore counts whatever its error.
     let grows_steeply = backlog.growth > COLLAPSE_GROWTH;
-    let added_latency_in_job_times = backlog.growth * backlog.job_times;
+    let run_length_in_job_times = backlog.job_times;
+    let added_latency_in_job_times = backlog.growth * run_length_in_job_times;
     let has_collapsed = grows_steeply && added_latency_in_job_times > COLLAPSE_JOB_TIMES;
 
     grows_steadily || has_collapsed
@@ -116,15 +116,18 @@ fn shows_overload(backlog: &Backlog) -> bool {
 
 fn rules_out_overload(backlog: &Backlog, rate: f64) -> bool {
     let highest_growth = backlog.growth + backlog.growth_error.max(MIN_GROWTH_ERROR);
-    let is_long_enough = backlog.job_times >= MIN_RUN_IN_JOB_TIMES;
+    let run_length_in_job_times = backlog.job_times;
+    let is_long_enough = run_length_in_job_times >= MIN_RUN_IN_JOB_TIMES;
     // `min_busy_rate` is a lower bound for the capacity: the throughput while many requests were waiting.
     let has_capacity = rate < backlog.min_busy_rate * (1.0 + MIN_OVERLOAD);
     highest_growth < MIN_OVERLOAD && is_long_enough && has_capacity
 }
 
-/// Whether responses paused for much longer than the schedule and the time of a job explain.
+/// Whether a gap was much longer than the schedule and the time of a job explain.
 fn has_stalled(report: &LoadTestReport, backlog: &Backlog, rate: f64) -> bool {
-    // The longest pause of the schedule itself, in mean intervals. Among n Poisson arrivals, it is about ln(n).
+    // The schedule itself pauses between requests, for 1 / `rate` seconds on average. Among n Poisson arrivals, the
+    // longest pause is about ln(n) such intervals. To allow for rare pauses, n counts the requests of many runs.
+    // For example, 1,000 requests at 10 per second allow a pause of ln(100 × 1,000) / 10 = 1.15 s.
     let pause_intervals = if report.conditions.arrivals == "poisson" {
         (RUNS_PER_RARE_PAUSE * report.totals.requests as f64).ln()
     } else {
@@ -141,5 +144,5 @@ fn has_stalled(report: &LoadTestReport, backlog: &Backlog, rate: f64) -> bool {
     // A single job explains a gap as long as the longest work, or as the fastest response, which includes the network.
     let fastest_ms = report.metrics.latency_ms.as_ref().map_or(0.0, |latency| latency.min);
     let job_ms = fastest_ms.max(1000.0 * backlog.longest_work_s);
-    stall_ms > 1000.0 * MAX_SUSTAINED_GAP_S + job_ms
+    stall_ms > 1000.0 * MAX_STALL_S + job_ms
 }

@@ -97,17 +97,17 @@ impl FromStr for MetricThreshold {
             format!("\"{text}\" has no comparison operator; hint: use METRIC<LIMIT, e.g. \"p95<250ms\"")
         })?;
         let (name, rest) = text.split_at(position);
-        let (comparison, limit) = if let Some(limit) = rest.strip_prefix("<=") {
-            (ComparisonOperator::LessOrEqual, limit)
-        } else if let Some(limit) = rest.strip_prefix(">=") {
-            (ComparisonOperator::GreaterOrEqual, limit)
-        } else if let Some(limit) = rest.strip_prefix('<') {
-            (ComparisonOperator::Less, limit)
+        let (comparison, limit_text) = if let Some(limit_text) = rest.strip_prefix("<=") {
+            (ComparisonOperator::LessOrEqual, limit_text)
+        } else if let Some(limit_text) = rest.strip_prefix(">=") {
+            (ComparisonOperator::GreaterOrEqual, limit_text)
+        } else if let Some(limit_text) = rest.strip_prefix('<') {
+            (ComparisonOperator::Less, limit_text)
         } else {
             (ComparisonOperator::Greater, &rest[1..])
         };
         let metric = parse_metric(name.trim())?;
-        let limit = parse_limit(metric, limit.trim())?;
+        let limit = parse_limit(metric, limit_text.trim())?;
         Ok(MetricThreshold { expression: text.trim().to_owned(), metric, comparison, limit })
     }
 }
@@ -157,11 +157,11 @@ fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
     }
 }
 
-/// Parses a non-negative number. `limit` is the text that the user entered, for the error message.
-fn parse_number(digits: &str, limit: &str) -> Result<f64, String> {
+/// Parses a non-negative number.
+fn parse_number(digits: &str, text_for_error: &str) -> Result<f64, String> {
     match digits.trim().parse::<f64>() {
         Ok(value) if value.is_finite() && value >= 0.0 => Ok(value),
-        _ => Err(format!("invalid limit \"{limit}\"; hint: use a non-negative number")),
+        _ => Err(format!("invalid limit \"{text_for_error}\"; hint: use a non-negative number")),
     }
 }
 

@@ -56,6 +56,7 @@ pub(super) fn requests_in_order(
 
 /// Whether a request from [`requests_in_order`] ended after the warm-up.
 pub(super) fn ends_after_warm_up(record: &LoadRequestRecord) -> bool {
+    // `requests_in_order` has turned every time within the warm-up into zero.
     let ended_during_warm_up = record.is_warm_up && record.finished.is_zero();
     !ended_during_warm_up
 }
@@ -135,13 +136,16 @@ impl OfferedLoad {
 
     /// Returns the period in which nearly all clients ran, or in which an open loop had its full rate, in seconds.
     pub fn full_load_period(&self, manifest: &RunManifest, end_s: f64) -> (f64, f64) {
-        let (from_s, until_s) = match manifest.run.rate {
+        let (mut from_s, mut until_s) = match manifest.run.rate {
             Some(_) => (manifest.conditions.ramp_end_s(), self.last_scheduled_send.as_secs_f64()),
             None => self.period_near_peak(end_s),
         };
-        // Extend the period to the minimum length, as far as the run allows.
-        let until_s = until_s.max(MIN_FULL_LOAD_S).min(end_s);
-        let from_s = from_s.min(until_s - MIN_FULL_LOAD_S).max(0.0);
+        // End late enough to leave room for the minimum length, but not after the run.
+        until_s = until_s.max(MIN_FULL_LOAD_S);
+        until_s = until_s.min(end_s);
+        // Start early enough to reach the minimum length, but not before the run.
+        from_s = from_s.min(until_s - MIN_FULL_LOAD_S);
+        from_s = from_s.max(0.0);
         (from_s, until_s)
     }
 

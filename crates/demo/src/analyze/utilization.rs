@@ -1,6 +1,8 @@
 //! How busy each resource was while the run was under full load, from `from_s` to `until_s`.
 //!
-//! Numbers of requests are means over that period, and shares run from 0 to 1. `None` means that a value was not measured.
+//! A fractional number of requests is a mean over that period: `queued: 2.5` says that 2.5 requests were waiting on
+//! average. Shares run from 0 to 1. `None` means that a value was not measured. A link is the network connection
+//! between the load generator and a node.
 
 use image_cloud_base::id::NodeId;
 use serde::{Deserialize, Serialize};
@@ -24,7 +26,7 @@ pub(crate) struct Utilization {
 pub(crate) struct QuotaUse {
     /// The CPU quota of the load generator's control group.
     pub cores: f64,
-    /// The share of the quota's periods in which it ran out.
+    /// The system renews the quota at fixed intervals. This is the share of those intervals in which it ran out.
     pub throttled: f64,
 }
 
@@ -50,7 +52,8 @@ pub(crate) struct NodeUtilization {
     pub link_busy: Option<f64>,
     /// Requests in transfer, or waiting for the link.
     pub transferring: f64,
-    /// The part of `transferring` by which transfers were slower than the fastest one of their size.
+    /// The part of `transferring` that was waiting. A transfer counts as waiting for as long as it was slower than the
+    /// fastest transfer of its size.
     pub waiting_for_link: f64,
     /// The part of `transferring` that an idle link would also need, without round trips. It includes the requests that
     /// timed out before they were sent.

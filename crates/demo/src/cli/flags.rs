@@ -19,8 +19,8 @@ const OUTPUT_OPTIONS: [&str; 4] = ["out", "exit", "keep_running", "no_progress"]
 
 /// Adds lists, `--repeat`, and `--attach` without a value to the command of a single run.
 pub fn with_lists(command: Command) -> Command {
-    let lists = Axis::ALL.map(|axis| format!("--{}", axis.name)).join(", ");
-    let help = format!("Number of runs per combination; lists run every combination: {lists}");
+    let list_options = Axis::ALL.map(|axis| format!("--{}", axis.name)).join(", ");
+    let help = format!("Number of runs per combination; lists run every combination: {list_options}");
     let repeat = Arg::new(REPEAT).long(REPEAT).value_name("N").value_parser(integer_parser(1..=MAX_RUNS)).help(help);
     command.mut_args(extend_option).arg(repeat.conflicts_with("assist"))
 }
@@ -65,19 +65,19 @@ pub fn ambiguity_warning(matches: &ArgMatches) -> Option<String> {
     None
 }
 
-/// Returns the options that were given, except those that only concern the output.
-pub fn given_options(command: &Command, matches: &ArgMatches) -> RunCommand {
+/// Returns the options from the command line, except those that only concern the output.
+pub fn command_line_options(command: &Command, matches: &ArgMatches) -> RunCommand {
     let mut options = BTreeMap::new();
     for argument in command.get_arguments() {
         let id = argument.get_id().as_str();
-        let is_given = matches.value_source(id) == Some(ValueSource::CommandLine);
-        if !is_given || OUTPUT_OPTIONS.contains(&id) {
+        let is_on_command_line = matches.value_source(id) == Some(ValueSource::CommandLine);
+        if !is_on_command_line || OUTPUT_OPTIONS.contains(&id) {
             continue;
         }
         let Some(occurrences) = matches.get_raw_occurrences(id) else { continue };
         let Some(long_name) = argument.get_long() else { continue };
 
-        // Each occurrence of the option becomes one comma-separated list.
+        // Each occurrence of the option becomes one comma-separated list. An option without a value has no lists.
         let mut lists = Vec::new();
         for occurrence in occurrences {
             let values: Vec<_> = occurrence.map(OsStr::to_string_lossy).collect();

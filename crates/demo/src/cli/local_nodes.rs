@@ -23,13 +23,13 @@ pub fn running_notice() -> Option<String> {
     let config = ClusterOptions::from_env().load_local().ok()?.config;
     let is_local = |node: &&ConfiguredNode| node.http.is_loopback() && config.node_directory(node.id).exists();
     let running_count = config.nodes.iter().filter(is_local).filter(|node| is_listening(&node.http)).count();
-    let running = match running_count {
+    let nodes_are = match running_count {
         0 => return None,
         1 => "1 node is".to_owned(),
         count => format!("{count} nodes are"),
     };
     Some(format!(
-        "note: {running} already running here, but the demo starts its own cluster\nhint: to test the running \
+        "note: {nodes_are} already running here, but the demo starts its own cluster\nhint: to test the running \
          cluster, run `{}`",
         attach_command(&config)
     ))
@@ -51,16 +51,16 @@ fn attach_command(config: &ClusterConfig) -> String {
 
 /// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
 pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -> Result<(), SetupError> {
-    let DemoArguments { attach, cluster_key, admin_token_file, ca, .. } = arguments;
+    let DemoArguments { attach: attach_urls, cluster_key, admin_token_file, ca, .. } = arguments;
     let mut options = ClusterOptions {
         cluster,
         ca: ca.clone(),
         admin_token_file: admin_token_file.clone(),
         ..ClusterOptions::from_env()
     };
-    let user_gave_addresses = !attach.is_empty();
+    let user_gave_addresses = !attach_urls.is_empty();
     if user_gave_addresses {
-        options.nodes.clone_from(attach);
+        options.nodes.clone_from(attach_urls);
     }
     // The errors are worded for `client`, whose `--nodes` is the demo's `--attach`.
     let selection =
@@ -70,19 +70,19 @@ pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -
     }
     let other_cluster_hints = selection.hints();
     let selected_urls: Vec<String> = selection.nodes.into_iter().map(|node| node.url).collect();
-    attach.clone_from(&selected_urls);
+    attach_urls.clone_from(&selected_urls);
 
-    // A user who gave the addresses needs no further defaults, provided that nothing is missing to connect.
+    // With explicit addresses, the stored secrets are used only if TLS needs a CA certificate and none was specified.
     let is_ca_missing = !is_plaintext(&selected_urls) && ca.is_none();
     if user_gave_addresses && !is_ca_missing {
         return Ok(());
     }
 
     fail_early_if_down(&selected_urls, &other_cluster_hints)?;
-    if let Some(secrets) = &selection.secrets {
-        default_to_existing(cluster_key, secrets.join(CLUSTER_KEY_FILE));
-        default_to_existing(admin_token_file, secrets.join(ADMIN_TOKEN_FILE));
-        default_to_existing(ca, secrets.join(CA_CERT_FILE));
+    if let Some(secrets_directory) = &selection.secrets {
+        default_to_existing(cluster_key, secrets_directory.join(CLUSTER_KEY_FILE));
+        default_to_existing(admin_token_file, secrets_directory.join(ADMIN_TOKEN_FILE));
+        default_to_existing(ca, secrets_directory.join(CA_CERT_FILE));
     }
     Ok(())
 }

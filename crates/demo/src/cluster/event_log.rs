@@ -23,8 +23,7 @@ const LINE_WIDTH: usize = 80;
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     pending: Vec<PendingLine>,
-    /// The nodes that have been shown as down.
-    down: BTreeMap<NodeId, Outage>,
+    shown_outages: BTreeMap<NodeId, Outage>,
     /// The coordinator at the previous poll.
     pub coordinator: Option<NodeId>,
 }
@@ -56,7 +55,7 @@ impl EventLog {
     pub(crate) fn add_failure(&mut self, at_unix_ms: u64, node: NodeId) {
         // An unconfirmed outage may have been a false alarm, so it must not suppress this line.
         if self.has_unconfirmed_outage(node) {
-            self.down.remove(&node);
+            self.shown_outages.remove(&node);
         }
         let line = self.on_outage(node, Outage::Confirmed { since_ms: at_unix_ms }, "failed (simulated)");
         if let Some(text) = line {
@@ -73,9 +72,9 @@ impl EventLog {
         }
     }
 
-    /// Updates which nodes are down, and returns the text to announce, without its time. `polled` holds all events of
-    /// the same poll. Returns `None` if the event is minor, or if another line says the same.
-    pub(crate) fn apply_event(&mut self, event: &NodeEvent, polled: &[NodeEvent]) -> Option<String> {
+    /// Updates which nodes are down, and returns the text to announce, without its time. Returns `None` if the event is
+    /// minor, or if another line says the same. `poll_events` holds all events of the same poll.
+    pub(crate) fn apply_event(&mut self, event: &NodeEvent, poll_events: &[NodeEvent]) -> Option<String> {
         // A failed node's changes of state are shown, but nothing else that it records.
         let is_state_change = matches!(event.what, NodeEventKind::StateChanged { .. });
         if event.state == NodeState::Failed && !is_state_change {
@@ -88,7 +87,7 @@ impl EventLog {
                 NodeState::Failed => self.on_failed(event, why),
                 NodeState::Stopping => self.on_outage(node, Outage::Unconfirmed, "is stopping"),
                 NodeState::Recovering => Some(self.on_recovering(event)),
-                NodeState::Active => self.on_active(event, why, polled),
+                NodeState::Active => self.on_active(event, why, poll_events),
             },
             NodeEventKind::Recovered { from, entries, took_ms } => {
                 Some(narration::recovery(node, *from, *entries, *took_ms))
@@ -106,8 +105,9 @@ impl EventLog {
     }
 
     /// Removes and returns, in order, the lines up to `polled_unix_ms`, which is when the last poll started. A later
-    /// line waits for at most one poll, so that a clock that is ahead cannot hold it back.
-    pub(crate) fn release(&mut self, polled_unix_ms: u64, start_unix_ms: u64) -> Vec<String> {
+    /// line waits, because the next poll may still bring earlier events. It waits only once: otherwise, a line from a
+    /// clock that is far ahead would be held back for a long time.
+    pub(crate) fn take_due_lines(&mut self, polled_unix_ms: u64, start_unix_ms: u64) -> Vec<String> {
         self.pending.sort_by_key(|line| line.at_unix_ms);
         let last_due = self.pending.iter().rposition(|line| line.has_waited || line.at_unix_ms <= polled_unix_ms);
         let due_count = last_due.map_or(0, |index| index + 1);
@@ -120,20 +120,20 @@ impl EventLog {
     }
 
     fn has_unconfirmed_outage(&self, node: NodeId) -> bool {
-        self.down.get(&node) == Some(&Outage::Unconfirmed)
+        self.shown_outages.get(&node) == Some(&Outage::Unconfirmed)
     }
 
     /// Records an outage and returns its line, unless the node has already been shown as down.
-    fn on_outage(&mut self, node: NodeId, outage: Outage, what: &str) -> Option<String> {
-        if let Some(known) = self.down.get_mut(&node) {
+    fn on_outage(&mut self, node: NodeId, outage: Outage, description: &str) -> Option<String> {
+        if let Some(known) = self.shown_outages.get_mut(&node) {
             if matches!(outage, Outage::Confirmed { .. }) {
                 *known = outage;
             }
             return None;
         }
-        self.down.insert(node, outage);
+        self.shown_outages.insert(node, outage);
         let role = if self.coordinator == Some(node) { "; it was the coordinator" } else { "" };
-        Some(format!("node {node} {what}{role}"))
+        Some(format!("node {node} {description}{role}"))
     }
 
     fn on_failed(&mut self, event: &NodeEvent, why: &str) -> Option<String> {
@@ -144,9 +144,9 @@ impl EventLog {
         self.on_outage(event.node, outage, &format!("failed ({})", printable(why)))
     }
 
-    fn on_active(&mut self, event: &NodeEvent, why: &str, polled: &[NodeEvent]) -> Option<String> {
-        self.down.remove(&event.node);
-        if has_recovered_event(event, polled) {
+    fn on_active(&mut self, event: &NodeEvent, why: &str, poll_events: &[NodeEvent]) -> Option<String> {
+        self.shown_outages.remove(&event.node);
+        if has_recovered_event(event, poll_events) {
             return None;
         }
         Some(format!("node {} is active: {}", event.node, printable(why)))
@@ -157,7 +157,7 @@ impl EventLog {
         if !self.has_unconfirmed_outage(peer) {
             return None;
         }
-        self.down.remove(&peer);
+        self.shown_outages.remove(&peer);
         Some(event.what.to_string())
     }
 
@@ -167,21 +167,21 @@ impl EventLog {
             return None;
         }
         let returned_node = [event.node, coordinator].into_iter().find(|id| self.has_unconfirmed_outage(*id))?;
-        self.down.remove(&returned_node);
+        self.shown_outages.remove(&returned_node);
         Some(format!("node {returned_node} is reachable again"))
     }
 
     /// Ends the outage of the event's node, and returns the line for that.
     fn on_recovering(&mut self, event: &NodeEvent) -> String {
-        let outage = self.down.remove(&event.node);
-        let after = match outage {
+        let outage = self.shown_outages.remove(&event.node);
+        let downtime_suffix = match outage {
             Some(Outage::Confirmed { since_ms }) => {
                 let down_ms = event.at_unix_ms.saturating_sub(since_ms) as f64;
                 format!(" after {} down", format_ms(down_ms))
             }
             _ => String::new(),
         };
-        format!("node {} is recovering{after}", event.node)
+        format!("node {} is recovering{downtime_suffix}", event.node)
     }
 
     /// Records the event's node as the coordinator, and returns the text for its election.
@@ -192,7 +192,7 @@ impl EventLog {
         };
         self.coordinator = Some(event.node);
 
-        let after = match predecessor.and_then(|node| self.down.get(&node)) {
+        let failover_suffix = match predecessor.and_then(|node| self.shown_outages.get(&node)) {
             Some(&Outage::Confirmed { since_ms }) => {
                 // This is an estimate. The final report has the exact time, from the failed node's own events.
                 let failover_ms = event.at_unix_ms.saturating_sub(since_ms) as f64;
@@ -201,13 +201,13 @@ impl EventLog {
             }
             _ => String::new(),
         };
-        narration::election(result, &after)
+        narration::election(result, &failover_suffix)
     }
 }
 
 /// Returns whether a node's change to Active comes with a `Recovered` event, whose line already says that it is active.
-fn has_recovered_event(activation: &NodeEvent, polled: &[NodeEvent]) -> bool {
-    polled.iter().any(|event| {
+fn has_recovered_event(activation: &NodeEvent, poll_events: &[NodeEvent]) -> bool {
+    poll_events.iter().any(|event| {
         event.node == activation.node
             && event.at_unix_ms.abs_diff(activation.at_unix_ms) < SAME_RECOVERY_MS
             && matches!(event.what, NodeEventKind::Recovered { .. })
@@ -236,7 +236,7 @@ mod tests {
         for split in 0..=2 {
             let mut log = EventLog { coordinator: Some(NodeId(1)), ..EventLog::default() };
             log.add_failure(START + 2000, NodeId(1));
-            assert_eq!(log.release(START + 1900, START), [""; 0], "an earlier event may still arrive");
+            assert_eq!(log.take_due_lines(START + 1900, START), [""; 0], "an earlier event may still arrive");
             [&others, &failed_node[..split], &failed_node[split..]]
                 .into_iter()
                 .for_each(|events| log.add_events(events));
@@ -247,7 +247,7 @@ mod tests {
             node 3   load  0.53
    4.0 s  node 1 is recovering after 2.0 s down
    4.1 s  node 1 is active: synced 12 log entries from node 2 in 140 ms";
-            assert_eq!(log.release(START + 4200, START).join("\n"), expected);
+            assert_eq!(log.take_due_lines(START + 4200, START).join("\n"), expected);
         }
     }
 
@@ -270,7 +270,7 @@ mod tests {
     fn skewed_clocks_do_not_hold_lines_back() {
         let mut log = EventLog::default();
         log.add(START + 60_000, "ahead".to_owned());
-        assert_eq!(log.release(START, START), [""; 0]);
-        assert_eq!(log.release(START + 200, START), ["  60.0 s  ahead"]);
+        assert_eq!(log.take_due_lines(START, START), [""; 0]);
+        assert_eq!(log.take_due_lines(START + 200, START), ["  60.0 s  ahead"]);
     }
 }

@@ -111,7 +111,7 @@ impl FailureScenario {
     /// exactly `fail_for` if that is set.
     pub fn with_timing(self, run_duration: Option<Duration>, fail_for: Option<Duration>) -> Self {
         let fixed_duration = fail_for.or(run_duration.map(Self::timed_failure_duration));
-        // With a known duration, the node ends its own failure.
+        // `Estimated` means that the node recovers on its own after a given duration, so it also covers a fixed one.
         let ending = if fixed_duration.is_some() { FailureEndTrigger::Estimated } else { self.settings.ending };
         let settings = FailureScenarioSettings { ending, ..self.settings };
         FailureScenario { settings, run_duration, fixed_duration, ..self }
@@ -166,7 +166,8 @@ impl FailureScenario {
 
     /// Returns whether a failure that starts now would affect too few requests.
     fn is_too_late(&self, observed: &ScenarioObservation) -> bool {
-        if observed.done >= self.settings.total {
+        let are_all_requests_done = observed.done >= self.settings.total;
+        if are_all_requests_done {
             return true;
         }
         self.run_duration.is_some() && self.percent_done(observed) >= LAST_TIMED_START_PERCENT
@@ -206,11 +207,11 @@ impl FailureScenario {
     /// Estimates how long the next 20% of the requests will take at the current rate with one node down.
     fn estimate_duration(&self, observed: &ScenarioObservation) -> Duration {
         // Assume at least two nodes, so that the division by the remaining nodes is defined.
-        let nodes = observed.nodes.len().max(2) as f64;
+        let node_count = observed.nodes.len().max(2) as f64;
         let span_requests = self.settings.total as f64 * FAILURE_SPAN_PERCENT as f64 / 100.0;
         let seconds_per_request = observed.now.as_secs_f64() / observed.done.max(1) as f64;
         let seconds_with_all_nodes = seconds_per_request * span_requests;
-        let seconds = seconds_with_all_nodes * nodes / (nodes - 1.0);
+        let seconds = seconds_with_all_nodes * node_count / (node_count - 1.0);
         Duration::from_millis((seconds * 1000.0) as u64).clamp(MIN_FAILURE_DURATION, MAX_FAILURE_DURATION)
     }
 }
@@ -252,7 +253,7 @@ impl RandomFailureScheduler {
     }
 
     /// Like [`Self::step`], but never takes a second node down, which could cost the quorum during a user's experiment.
-    pub(crate) fn step_singly(&mut self, observed: &ScenarioObservation) -> Option<FailureCommand> {
+    pub(crate) fn step_without_overlap(&mut self, observed: &ScenarioObservation) -> Option<FailureCommand> {
         let commands = self.step(observed);
         if observed.all_active() { commands.into_iter().next() } else { None }
     }
@@ -425,7 +426,7 @@ mod tests {
     fn single_failures_wait_until_every_node_is_active() {
         let count = |states| {
             let mut failures = RandomFailureScheduler::new(5, Duration::ZERO);
-            (1..=100).filter_map(|draw| failures.step_singly(&observe(draw * 30_000, 0, 1, states))).count()
+            (1..=100).filter_map(|draw| failures.step_without_overlap(&observe(draw * 30_000, 0, 1, states))).count()
         };
         assert!(count([ACTIVE; 3]) > 0);
         assert_eq!(count([ACTIVE, None, ACTIVE]), 0);

@@ -26,9 +26,9 @@ use super::usage::ClusterUsage;
 /// Maximum number of events, and of silences, that are retained.
 const MAX_RECORDS: usize = 50_000;
 /// A shorter silence is retained only if the node was down or refused connections.
-const MIN_RETAINED_MS: u64 = 1000;
+const MIN_RETAINED_SILENCE_MS: u64 = 1000;
 /// Heartbeats in this first part of a silence do not show that the node kept running.
-const HEARTBEAT_GRACE_MS: u64 = MIN_RETAINED_MS;
+const HEARTBEAT_GRACE_MS: u64 = MIN_RETAINED_SILENCE_MS;
 /// An event's time is unreliable if it needs a larger correction than this. Smaller ones are normal for a node whose
 /// clock is known only to the second, from the HTTP `Date` header.
 const MAX_CORRECTION_MS: u64 = 3000;
@@ -47,8 +47,7 @@ pub(crate) struct ClusterHistory {
     /// The terms whose coordinator is named in `events`.
     known_terms: BTreeSet<Term>,
     silences: Vec<Silence>,
-    /// Whether events or silences were lost.
-    has_gaps: bool,
+    has_lost_records: bool,
     /// When the load test started, if it has.
     load_start_ms: Option<u64>,
     node_load: NodeLoadRecorder,
@@ -57,14 +56,15 @@ pub(crate) struct ClusterHistory {
 
 impl ClusterHistory {
     /// Records that a query that was sent at `sent_ms` has failed or is overdue.
-    pub fn query_missed(&mut self, node: NodeId, address: &str, sent_ms: u64, was_refused: bool) {
+    pub fn record_miss(&mut self, node: NodeId, address: &str, sent_ms: u64, was_refused: bool) {
         let history = self.nodes.entry(node).or_default();
         if history.address.is_empty() {
             address.clone_into(&mut history.address);
         }
         history.has_missed_query = true;
 
-        // A refusal at another address is no evidence: one that peers advertise may never have worked from here.
+        // The poller also tries addresses that peers advertise. Those may never have worked from this computer, so only
+        // a refusal at the node's known address suggests that it is down.
         let is_known_address = history.address == address;
         let silence = history.ensure_silence(node, sent_ms);
         if was_refused && is_known_address {
@@ -73,15 +73,15 @@ impl ClusterHistory {
     }
 
     /// Records that a node has accepted a command to fail.
-    pub fn failure_injected(&mut self, node: NodeId, at_ms: u64) {
+    pub fn record_injection(&mut self, node: NodeId, at_ms: u64) {
         let history = self.nodes.entry(node).or_default();
         let silence = history.ensure_silence(node, at_ms);
         silence.is_down = true;
-        history.injected_ms = at_ms;
+        history.failure_injected_ms = at_ms;
     }
 
     /// Records a node's status, including what it says about its peers' heartbeats.
-    pub fn status_received(&mut self, address: &str, response: ClockedStatus, exchange: Exchange) {
+    pub fn record_status(&mut self, address: &str, response: ClockedStatus, exchange: Exchange) {
         let ClockedStatus { status, clock, counters } = response;
         let Exchange { sent_ms, received_ms } = exchange;
         let node = status.node;
@@ -113,7 +113,7 @@ impl ClusterHistory {
         // The counters of a new process start at zero, so they need no baseline.
         let baseline = if has_restarted {
             None
-        } else if let Some(last) = &history.last {
+        } else if let Some(last) = &history.last_received {
             Some(&last.status)
         } else {
             // A node's first status is its own baseline, so that earlier work is not counted.
@@ -122,7 +122,7 @@ impl ClusterHistory {
         history.meter.add(baseline, &status);
 
         address.clone_into(&mut history.address);
-        history.last = Some(ReceivedStatus { status, received_ms });
+        history.last_received = Some(ReceivedStatus { status, received_ms });
         self.end_silence(node, exchange);
     }
 
@@ -130,28 +130,28 @@ impl ClusterHistory {
     fn end_silence(&mut self, node: NodeId, Exchange { sent_ms, received_ms }: Exchange) {
         let history = self.nodes.entry(node).or_default();
         // The response to a query from before an injected failure does not show that the node has recovered.
-        if sent_ms <= history.injected_ms {
+        if sent_ms <= history.failure_injected_ms {
             return;
         }
 
         if let Some(silence) = history.silence_to_retain(received_ms) {
             let index = self.silences.len();
-            history.silence_awaiting_active = Some(index);
+            history.recovering_silence_index = Some(index);
             if index < MAX_RECORDS {
                 self.silences.push(Silence { until_ms: Some(received_ms), ..silence });
             } else {
-                self.has_gaps = true;
+                self.has_lost_records = true;
             }
         }
         history.current_silence = None;
         history.has_missed_query = false;
-        history.answered_ms = Some(sent_ms);
+        history.last_answered_query_ms = Some(sent_ms);
 
         // A node responds while it is still recovering, so it may become Active several polls after its silence ended.
         if history.reachable_state() == Some(NodeState::Active)
-            && let Some(index) = history.silence_awaiting_active
+            && let Some(index) = history.recovering_silence_index
         {
-            history.silence_awaiting_active = None;
+            history.recovering_silence_index = None;
             // The silence is missing if the list was already full.
             if let Some(silence) = self.silences.get_mut(index) {
                 silence.active_ms = Some(received_ms);
@@ -165,14 +165,14 @@ impl ClusterHistory {
     }
 
     /// Records a node's new events, and converts their times to the run's clock.
-    pub fn events_received(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
+    pub fn record_events(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
         let history = self.nodes.entry(node).or_default();
         // A node numbers its events consecutively, so a skipped number means that events were lost.
         if let Some(previous) = &history.last_event
             && let Some(first) = events.first()
             && first.seq > previous.seq + 1
         {
-            self.has_gaps = true;
+            self.has_lost_records = true;
         }
         if let Some(last) = events.last() {
             history.last_event = Some(last.clone());
@@ -194,7 +194,8 @@ impl ClusterHistory {
             let estimated_ms = event.at_unix_ms.saturating_add_signed(offset_ms.saturating_neg());
             // Whatever the clocks say, the event happened after everything that was read earlier, and before this
             // response arrived.
-            let corrected_ms = estimated_ms.max(history.events_read_until_ms).min(exchange.received_ms);
+            let after_earlier_events_ms = estimated_ms.max(history.events_read_until_ms);
+            let corrected_ms = after_earlier_events_ms.min(exchange.received_ms);
             event.at_unix_ms = corrected_ms;
             history.events_read_until_ms = corrected_ms;
 
@@ -203,7 +204,7 @@ impl ClusterHistory {
             let latest_ms = estimated_ms.max(corrected_ms);
             let may_be_during_load = self.load_start_ms.is_some_and(|start_ms| latest_ms > start_ms);
             if is_time_lost && may_be_during_load {
-                self.has_gaps = true;
+                self.has_lost_records = true;
             }
         }
         history.events_read_until_ms = history.events_read_until_ms.max(exchange.sent_ms);
@@ -213,7 +214,7 @@ impl ClusterHistory {
     /// because a node retains only its recent events.
     fn add_missing_coordinator_event(&mut self, node: NodeId) {
         if let Some(history) = self.nodes.get(&node)
-            && let Some(last) = &history.last
+            && let Some(last) = &history.last_received
             && let Some(coordinator) = last.status.coordinator
             && !self.known_terms.contains(&coordinator.term)
         {
@@ -228,7 +229,7 @@ impl ClusterHistory {
         if self.events.len() < MAX_RECORDS {
             self.events.push(event);
         } else {
-            self.has_gaps = true;
+            self.has_lost_records = true;
         }
     }
 
@@ -244,8 +245,8 @@ impl ClusterHistory {
         Some(event)
     }
 
-    /// Returns the coordinators since the start of the load whose own report of their election is missing, each with
-    /// the event that first named it.
+    /// Returns the coordinators during the load that have no `Elected` event, which is a winner's own report of its
+    /// election. Each comes with the earliest event that names it.
     pub fn unreported_elections(&self) -> BTreeMap<ElectedCoordinator, NodeEvent> {
         let mut evidence: BTreeMap<ElectedCoordinator, &NodeEvent> = BTreeMap::new();
         for event in &self.events {
@@ -258,8 +259,8 @@ impl ClusterHistory {
 
         // The coordinators are ordered by term. Start with the one that was in office when the load started.
         let start_ms = self.load_start_ms.unwrap_or(0);
-        let initial = evidence.values().rposition(|event| event.at_unix_ms < start_ms).unwrap_or(0);
-        let unreported = evidence.into_iter().skip(initial).filter(|(_, event)| !is_election_report(event));
+        let initial_index = evidence.values().rposition(|event| event.at_unix_ms < start_ms).unwrap_or(0);
+        let unreported = evidence.into_iter().skip(initial_index).filter(|(_, event)| !is_election_report(event));
         unreported.map(|(coordinator, event)| (coordinator, event.clone())).collect()
     }
 
@@ -293,7 +294,7 @@ impl ClusterHistory {
 
     /// Returns each node that has ever responded, with its state if it is reachable.
     pub fn states(&self) -> BTreeMap<NodeId, Option<NodeState>> {
-        let known = self.nodes.iter().filter(|(_, history)| history.last.is_some());
+        let known = self.nodes.iter().filter(|(_, history)| history.last_received.is_some());
         known.map(|(node, history)| (*node, history.reachable_state())).collect()
     }
 
@@ -349,7 +350,8 @@ impl ClusterHistory {
             if !was_queried {
                 continue;
             }
-            let measured_ms = history.last.as_ref().map_or(0, |last| last.received_ms.saturating_sub(start_ms));
+            let measured_ms =
+                history.last_received.as_ref().map_or(0, |last| last.received_ms.saturating_sub(start_ms));
             rows.push(NodeReportRow {
                 node,
                 address: history.address.trim_start_matches("http://").to_owned(),
@@ -371,7 +373,7 @@ impl ClusterHistory {
             clocks,
             silences: self.silences.iter().copied().chain(ongoing).collect(),
             until_ms: now_ms,
-            has_gaps: self.has_gaps,
+            has_gaps: self.has_lost_records,
         }
     }
 }
@@ -453,16 +455,16 @@ impl HeartbeatGap {
 struct NodeHistory {
     /// The address at which the node last responded, or else the first one tried. Empty if it was never queried.
     address: String,
-    last: Option<ReceivedStatus>,
+    last_received: Option<ReceivedStatus>,
     /// When the last query that the node answered was sent.
-    answered_ms: Option<u64>,
+    last_answered_query_ms: Option<u64>,
     current_silence: Option<Silence>,
     /// Whether a query has failed or become overdue during the current silence.
     has_missed_query: bool,
     /// When the node last accepted a command to fail, or 0.
-    injected_ms: u64,
-    /// The index in [`ClusterHistory::silences`] of the silence after which the node has not been Active yet.
-    silence_awaiting_active: Option<usize>,
+    failure_injected_ms: u64,
+    /// The index of the node's last silence in [`ClusterHistory::silences`], until the node is Active again.
+    recovering_silence_index: Option<usize>,
     /// The time of the node's last heartbeat that any peer reported, or [`NO_HEARTBEAT`].
     last_heartbeat_ms: u64,
     clock_offset: Option<OffsetBounds>,
@@ -481,7 +483,7 @@ struct ReceivedStatus {
 
 impl NodeHistory {
     fn last_status(&self) -> Option<&NodeStatus> {
-        self.last.as_ref().map(|last| &last.status)
+        self.last_received.as_ref().map(|last| &last.status)
     }
 
     fn reachable_status(&self) -> Option<&NodeStatus> {
@@ -495,16 +497,17 @@ impl NodeHistory {
     /// Returns whether `status`, which was requested at `sent_ms`, comes from a new process.
     fn has_restarted(&self, status: &NodeStatus, sent_ms: u64) -> bool {
         let started_ms = sent_ms.saturating_sub(status.uptime_ms);
-        let Some(last) = &self.last else {
+        let Some(last) = &self.last_received else {
             // The node has never responded. Its process is new if it started after the first missed query.
             return self.current_silence.is_some_and(|silence| started_ms > silence.missed_ms);
         };
         if status.uptime_ms < last.status.uptime_ms {
             return true;
         }
-        // A new process can also have a longer uptime than the old one last reported. Two signs together show that
-        // case: a later start and lower counters. A later start alone also occurs after the computer has slept, because
-        // the uptime stands still. A lower CPU time alone also occurs if measuring it fails.
+        // After a long silence, a new process can have a longer uptime than the old one last reported. It then has a
+        // later start and lower counters. Both signs are required, because each also occurs without a restart:
+        // - The uptime stands still while a computer sleeps, which makes the start appear later.
+        // - The CPU time drops if measuring it fails.
         let started_after_last_status = started_ms > last.received_ms;
         let has_lower_counts = status.cpu_ms < last.status.cpu_ms || status.jobs_done < last.status.jobs_done;
         started_after_last_status && has_lower_counts
@@ -512,7 +515,7 @@ impl NodeHistory {
 
     /// Returns the current silence, starting one at `at_ms` if there is none.
     fn ensure_silence(&mut self, node: NodeId, at_ms: u64) -> &mut Silence {
-        let from_ms = self.answered_ms.unwrap_or(at_ms);
+        let from_ms = self.last_answered_query_ms.unwrap_or(at_ms);
         self.current_silence.get_or_insert(Silence {
             node,
             from_ms,
@@ -527,7 +530,7 @@ impl NodeHistory {
     fn silence_to_retain(&self, at_ms: u64) -> Option<Silence> {
         let silence = self.current_silence?;
         let length_ms = at_ms.saturating_sub(silence.missed_ms);
-        let suggests_failure = length_ms >= MIN_RETAINED_MS || silence.is_down || silence.was_refused;
+        let suggests_failure = length_ms >= MIN_RETAINED_SILENCE_MS || silence.is_down || silence.was_refused;
         // A restart always matters. Any other silence matters only once the node has actually missed a query.
         let has_restarted = silence.restarted_ms.is_some();
         let is_retained = has_restarted || (self.has_missed_query && suggests_failure);

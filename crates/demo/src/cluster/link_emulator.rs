@@ -70,7 +70,7 @@ impl EmulatedLink {
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         let address = socket.local_addr()?;
 
-        let (stop, stopped) = oneshot::channel();
+        let (stop_sender, stop_receiver) = oneshot::channel();
         let link = Arc::new(Mutex::new(Link { shape, free_at: Default::default() }));
         let shared_link = link.clone();
         let (ready_sender, ready_receiver) = std::sync::mpsc::channel();
@@ -80,7 +80,7 @@ impl EmulatedLink {
                 let listener = socket.listen(LISTEN_BACKLOG)?;
                 let _ = ready_sender.send(());
                 tokio::spawn(accept_connections(listener, node, shared_link));
-                let _ = stopped.await;
+                let _ = stop_receiver.await;
                 Ok(())
             })
         })?;
@@ -90,7 +90,7 @@ impl EmulatedLink {
             let thread_result = thread.join().map_err(|_| io::Error::other("the link's thread panicked"))?;
             thread_result?;
         }
-        Ok(EmulatedLink { address, link, _stop: stop })
+        Ok(EmulatedLink { address, link, _stop: stop_sender })
     }
 
     pub fn set_shape(&self, shape: LinkShape) {
@@ -168,10 +168,10 @@ async fn forward(
     link: &Mutex<Link>,
     direction: usize,
 ) -> io::Result<()> {
-    let (sender, mut in_flight) = mpsc::channel(WINDOW_CHUNKS);
+    let (chunk_sender, mut chunk_receiver) = mpsc::channel(WINDOW_CHUNKS);
     let transmit = async move {
         let mut last_sent_at = now();
-        let mut woken_at = now();
+        let mut last_sleep_ended_at = now();
         while from.readable().await.is_ok() {
             let mut chunk = Vec::with_capacity(link.lock().chunk_bytes());
             let bytes = match from.read_buf(&mut chunk).await {
@@ -179,21 +179,21 @@ async fn forward(
                 Ok(bytes) => bytes,
             };
 
-            // `woken_at` is when the sleep for the previous chunk ended. If more data was ready by then, the new chunk
-            // is backdated to the end of the previous one, so that oversleeping costs no bandwidth.
-            let was_idle = now().since(woken_at) >= MIN_IDLE_TIME;
+            // The sleep below can end late, which would waste bandwidth. So if this chunk was already waiting when the
+            // last sleep ended, it is backdated to directly follow the previous chunk.
+            let was_idle = now().since(last_sleep_ended_at) >= MIN_IDLE_TIME;
             let ready_at = if was_idle { now() } else { last_sent_at.max(now() - MAX_CATCH_UP) };
             let (sent_at, arrives_at) = link.lock().reserve(now(), ready_at, direction, bytes);
-            if sender.send((arrives_at, chunk)).await.is_err() {
+            if chunk_sender.send((arrives_at, chunk)).await.is_err() {
                 break;
             }
             sleep_precisely_until(sent_at).await;
             last_sent_at = sent_at;
-            woken_at = now();
+            last_sleep_ended_at = now();
         }
     };
     let deliver = async move {
-        while let Some((arrives_at, chunk)) = in_flight.recv().await {
+        while let Some((arrives_at, chunk)) = chunk_receiver.recv().await {
             sleep_precisely_until(arrives_at).await;
             to.write_all(&chunk).await?;
         }

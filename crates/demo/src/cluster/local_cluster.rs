@@ -98,7 +98,7 @@ pub struct LocalCluster {
     secrets: NodeSecrets,
     processes: NodeProcesses,
     /// The lock on [`LOCK_FILE`], until the cluster is stopped.
-    lock: Option<File>,
+    directory_lock: Option<File>,
 }
 
 impl LocalCluster {
@@ -168,7 +168,7 @@ impl LocalCluster {
             log,
             secrets,
             processes: NodeProcesses::default(),
-            lock: Some(lock),
+            directory_lock: Some(lock),
         };
         cluster.write_configs(node_jobs)?;
         cluster.start_nodes()?;
@@ -271,7 +271,7 @@ impl LocalCluster {
     /// Stops the nodes and removes their directory.
     pub fn stop(&mut self) {
         self.stop_nodes();
-        self.lock = None;
+        self.directory_lock = None;
         remove_directory(&self.directory);
     }
 
@@ -304,14 +304,14 @@ impl SharedLocalCluster {
         &self,
         restart_delay: Duration,
     ) -> impl Fn(NodeId) -> Result<(), LocalClusterError> + Send + Sync + 'static {
-        let weak = Arc::downgrade(&self.0);
+        let weak_cluster = Arc::downgrade(&self.0);
         move |node| {
-            let Some(cluster) = weak.upgrade() else { return Ok(()) };
+            let Some(cluster) = weak_cluster.upgrade() else { return Ok(()) };
             cluster.lock().kill(node)?;
-            let weak = weak.clone();
+            let weak_cluster = weak_cluster.clone();
             spawn(async move {
                 tokio::time::sleep(restart_delay).await;
-                let result = match weak.upgrade() {
+                let result = match weak_cluster.upgrade() {
                     Some(cluster) => cluster.lock().restart(node),
                     None => return,
                 };
@@ -379,7 +379,8 @@ fn create_locked_file(path: &Path) -> std::io::Result<File> {
     Ok(file)
 }
 
-/// Whether the demo that created `directory` has exited. Another node may already have removed the lock file.
+/// Whether the demo that created `directory` has exited, which releases its lock. A missing lock file also counts,
+/// because another orphaned node may already have started to remove the directory.
 fn is_abandoned(directory: &Path) -> bool {
     match File::open(directory.join(LOCK_FILE)) {
         Ok(file) => file.try_lock_shared().is_ok(),

@@ -1,8 +1,11 @@
 //! Queries each node in a task of its own, so that a slow node does not delay the observation of the others.
 //!
-//! A query is overdue after a few round trips, which is its soft timeout. An overdue query stays open, because the link
+//! A *poll* starts one such task per address. The task sends two *queries*: one for the node's status, and then one for
+//! its new events.
+//!
+//! A query is *overdue* if it has no response after a few round trips. Its first attempt stays open, because the link
 //! may only have become slower. Meanwhile, retries with a short timeout detect the moment when a failed node returns.
-//! A query that fails or becomes overdue is a miss.
+//! A query that fails or becomes overdue is a *miss*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +26,10 @@ use super::clock_offset::Exchange;
 use super::history::ClusterHistory;
 
 /// A query is overdue after this many round trips, which leaves time for a TLS handshake.
-const SOFT_TIMEOUT_ROUND_TRIPS: u32 = 4;
-/// A healthy node on a busy machine may pause for almost this long.
-const MIN_SOFT_TIMEOUT: Duration = Duration::from_millis(300);
+const OVERDUE_ROUND_TRIPS: u32 = 4;
+/// No query is overdue sooner, because a healthy node on a busy machine may pause for almost this long.
+const MIN_OVERDUE_DELAY: Duration = Duration::from_millis(300);
+/// A query and its retries are abandoned after this long.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bounds the number of addresses that nodes can advertise.
 const MAX_ADDRESSES: usize = 128;
@@ -58,119 +62,145 @@ impl NodePoller {
         self.run_time_ms(now())
     }
 
-    /// Queries every address that has no open query. Waits for the nodes that responded last time, until they are
-    /// overdue.
+    /// Starts a task for every address that does not have one, and waits until each task is done or overdue. It does
+    /// not wait for addresses that missed their last query.
     pub async fn poll(self: &Arc<Self>) {
-        self.state.lock().polled_ms = self.now_ms();
-        let mut awaited = Vec::new();
+        self.state.lock().last_poll_started_ms = self.now_ms();
+        let mut receivers = Vec::new();
         for (address, target) in &mut self.state.lock().targets {
-            if target.is_busy {
+            if target.has_task {
                 continue;
             }
-            target.is_busy = true;
+            target.has_task = true;
 
-            // Nothing is sent on this channel. The task drops the sender when it is done or overdue, which ends the
-            // wait.
             let (sender, receiver) = oneshot::channel();
             if !target.missed_last_query {
-                awaited.push(receiver);
+                receivers.push(receiver);
             }
             let poller = self.clone();
             let address = address.clone();
             spawn(async move {
-                let mut poll_blocker = Some(sender);
-                poller.query_node(&address, &mut poll_blocker).await;
+                let mut waiting_poll = WaitingPoll { sender: Some(sender) };
+                poller.poll_address(&address, &mut waiting_poll).await;
                 if let Some(target) = poller.state.lock().targets.get_mut(&address) {
-                    target.is_busy = false;
+                    target.has_task = false;
                 }
+                waiting_poll.release();
             });
         }
-        futures::future::join_all(awaited).await;
+        futures::future::join_all(receivers).await;
     }
 
     /// Fetches and records a node's status, and then its new events.
-    async fn query_node(&self, address: &str, poll_blocker: &mut Option<oneshot::Sender<()>>) {
-        let request_status = || fetch_status(&self.cluster, address);
-        let Some((response, exchange)) = self.send_with_retries(address, poll_blocker, request_status).await else {
+    async fn poll_address(&self, address: &str, waiting_poll: &mut WaitingPoll) {
+        let status_query = || fetch_status(&self.cluster, address);
+        let Some((response, exchange)) = self.send_with_retries(address, waiting_poll, status_query).await else {
             return;
         };
         let node = response.status.node;
         let last_event = {
             let mut state = self.state.lock();
-            // The address has been removed if the node has responded at another one in the meantime.
+            // If the node has meanwhile responded at another address, `update_targets` has removed this one.
             if !state.targets.contains_key(address) {
                 return;
             }
             state.update_targets(address, &response);
-            state.history.status_received(address, response, exchange);
+            state.history.record_status(address, response, exchange);
             state.history.last_event(node)
         };
 
-        let request_events = || fetch_new_events(&self.cluster, address, last_event.as_ref());
-        let Some((mut events, exchange)) = self.send_with_retries(address, poll_blocker, request_events).await else {
+        let events_query = || fetch_new_events(&self.cluster, address, last_event.as_ref());
+        let Some((mut events, exchange)) = self.send_with_retries(address, waiting_poll, events_query).await else {
             return;
         };
         let mut state = self.state.lock();
         if !state.targets.contains_key(address) {
             return;
         }
-        state.history.events_received(node, &mut events, exchange);
+        state.history.record_events(node, &mut events, exchange);
         state.new_events.append(&mut events);
     }
 
-    /// Sends a request, and retries in parallel once it is overdue. At that point, it drops the sender in
-    /// `poll_blocker`, so that [`Self::poll`] stops waiting. Returns the first response, or `None` after an error or
-    /// [`QUERY_TIMEOUT`].
+    /// Sends a query. Once it is overdue, this records a miss, releases `waiting_poll` and retries in parallel.
+    /// Returns the first response with its send and arrival times, or `None` after an error or [`QUERY_TIMEOUT`].
     async fn send_with_retries<T, F: Future<Output = Result<T, NodeRequestError>>>(
         &self,
         address: &str,
-        poll_blocker: &mut Option<oneshot::Sender<()>>,
-        request: impl Fn() -> F,
+        waiting_poll: &mut WaitingPoll,
+        send_query: impl Fn() -> F,
     ) -> Option<(T, Exchange)> {
         let started_ms = self.now_ms();
-        let soft_timeout = self.state.lock().targets.get(address)?.soft_timeout();
+        let overdue_delay = self.state.lock().targets.get(address)?.overdue_delay();
 
-        // Each attempt yields its response together with the time at which it was sent.
         let attempt = || {
-            let sent = now();
-            let response = request();
-            async move { response.await.map(|response| (response, sent)) }
+            let sent_at = now();
+            let pending_response = send_query();
+            async move {
+                let result = pending_response.await;
+                FinishedAttempt { sent_at, result }
+            }
         };
-        // When the first attempt is overdue, this retries until an attempt returns a response or an error in time.
         let retry_once_overdue = async {
-            sleep(soft_timeout).await;
-            let no_error = None;
-            self.state.lock().record_miss(address, started_ms, no_error);
-            // Drop the sender, so that `poll` stops waiting for this node.
-            *poll_blocker = None;
+            sleep(overdue_delay).await;
+            self.state.lock().record_miss(address, started_ms, Miss::Overdue);
+            waiting_poll.release();
             loop {
-                if let Ok(result) = timeout(soft_timeout, attempt()).await {
-                    return result;
+                if let Ok(finished) = timeout(overdue_delay, attempt()).await {
+                    break finished;
                 }
             }
         };
-        let result = tokio::select! {
+        let FinishedAttempt { sent_at, result } = tokio::select! {
             biased;
-            // On a timeout, `?` returns `None` from the function. `retry_once_overdue` has already recorded the miss.
-            result = timeout(QUERY_TIMEOUT, attempt()) => result.ok()?,
-            result = retry_once_overdue => result,
+            first_attempt = timeout(QUERY_TIMEOUT, attempt()) => match first_attempt {
+                Ok(finished) => finished,
+                // The miss was already recorded when the query became overdue.
+                Err(_timed_out) => return None,
+            },
+            finished = retry_once_overdue => finished,
         };
-        let (response, sent) = match result {
-            Ok(answered) => answered,
+        let response = match result {
+            Ok(response) => response,
             Err(error) => {
-                self.state.lock().record_miss(address, started_ms, Some(&error));
+                self.state.lock().record_miss(address, started_ms, Miss::Failed(&error));
                 return None;
             }
         };
 
         let mut state = self.state.lock();
         let target = state.targets.get_mut(address)?;
-        // Cap the sample, because a response that a failed node held back says little about the link.
-        let round_trip = now().since(sent).min(soft_timeout * 2);
+        // A failed node may hold a response back until it recovers. That wait says little about the link, so cap it.
+        let round_trip = now().since(sent_at).min(overdue_delay * 2);
         target.record_round_trip(round_trip);
         target.missed_last_query = false;
-        Some((response, Exchange { sent_ms: self.run_time_ms(sent), received_ms: self.now_ms() }))
+        Some((response, Exchange { sent_ms: self.run_time_ms(sent_at), received_ms: self.now_ms() }))
     }
+}
+
+/// A task's handle to the call of [`NodePoller::poll`] that may be waiting for it.
+struct WaitingPoll {
+    sender: Option<oneshot::Sender<()>>,
+}
+
+impl WaitingPoll {
+    /// Lets the poll stop waiting for this task. Further calls do nothing.
+    fn release(&mut self) {
+        if let Some(sender) = self.sender.take() {
+            // Sending fails if the poll is not waiting, which is harmless.
+            let _ = sender.send(());
+        }
+    }
+}
+
+struct FinishedAttempt<T> {
+    sent_at: MonotonicTime,
+    result: Result<T, NodeRequestError>,
+}
+
+#[derive(Clone, Copy)]
+enum Miss<'a> {
+    Overdue,
+    Failed(&'a NodeRequestError),
 }
 
 /// The state that the polling tasks share with the observer.
@@ -179,8 +209,7 @@ pub(super) struct PollState {
     pub history: ClusterHistory,
     /// The events that have not been displayed yet.
     pub new_events: Vec<NodeEvent>,
-    /// When the last poll started.
-    pub polled_ms: u64,
+    pub last_poll_started_ms: u64,
     /// The targets, by address.
     targets: BTreeMap<String, Target>,
 }
@@ -188,17 +217,17 @@ pub(super) struct PollState {
 impl PollState {
     /// Makes `address` the responding node's only address, and adds the addresses of its unreachable peers.
     fn update_targets(&mut self, address: &str, response: &ClockedStatus) {
-        let node = Some(response.status.node);
+        let node = response.status.node;
         self.targets.retain(|other_address, target| {
-            let is_superseded = target.node == node && other_address != address;
+            let is_superseded = target.node == Some(node) && other_address != address;
             !is_superseded
         });
-        self.targets.entry(address.to_owned()).or_default().node = node;
+        self.targets.entry(address.to_owned()).or_default().node = Some(node);
 
         // All nodes of a cluster use the same scheme.
         let scheme = address.split("://").next().unwrap_or("http");
         for peer in &response.status.peers {
-            if self.history.is_reachable(peer.node) || self.has_promising_address(peer.node) {
+            if self.history.is_reachable(peer.node) || self.has_address_without_miss(peer.node) {
                 continue;
             }
             if let Some(peer_address) = &peer.address
@@ -210,18 +239,19 @@ impl PollState {
         }
     }
 
-    /// Returns whether the node has an address that is untried, or that responded last time.
-    fn has_promising_address(&self, node: NodeId) -> bool {
+    fn has_address_without_miss(&self, node: NodeId) -> bool {
         self.targets.values().any(|target| target.node == Some(node) && !target.missed_last_query)
     }
 
-    /// Records that a query has failed with `error`, or is overdue if there is no error.
-    fn record_miss(&mut self, address: &str, sent_ms: u64, error: Option<&NodeRequestError>) {
+    fn record_miss(&mut self, address: &str, sent_ms: u64, miss: Miss<'_>) {
         let Some(target) = self.targets.get_mut(address) else { return };
         target.missed_last_query = true;
         if let Some(node) = target.node {
-            let was_refused = error.is_some_and(NodeRequestError::is_connection_refused);
-            self.history.query_missed(node, address, sent_ms, was_refused);
+            let was_refused = match miss {
+                Miss::Overdue => false,
+                Miss::Failed(error) => error.is_connection_refused(),
+            };
+            self.history.record_miss(node, address, sent_ms, was_refused);
         }
     }
 }
@@ -232,15 +262,14 @@ struct Target {
     node: Option<NodeId>,
     /// The smoothed round-trip time.
     round_trip: Duration,
-    /// Whether a task is querying this address.
-    is_busy: bool,
+    has_task: bool,
     /// Whether there was a miss since the last response.
     missed_last_query: bool,
 }
 
 impl Target {
-    fn soft_timeout(&self) -> Duration {
-        (self.round_trip * SOFT_TIMEOUT_ROUND_TRIPS).clamp(MIN_SOFT_TIMEOUT, QUERY_TIMEOUT / 2)
+    fn overdue_delay(&self) -> Duration {
+        (self.round_trip * OVERDUE_ROUND_TRIPS).clamp(MIN_OVERDUE_DELAY, QUERY_TIMEOUT / 2)
     }
 
     /// Moves the smoothed round-trip time a quarter of the way toward `sample`.

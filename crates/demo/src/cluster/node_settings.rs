@@ -93,8 +93,9 @@ fn invalid_variable(name: &str, text: &OsStr, expected: &str) -> ConfigError {
 
 /// Warns about settings that the demo's nodes ignore, and about values in the file that were replaced by defaults.
 fn unused_setting_warnings(config: &ClusterConfig) -> Vec<String> {
-    let ignored = differences(&ignored_sections(config), &ignored_sections(&ClusterConfig::default()));
-    let mut warnings: Vec<String> = ignored.keys().map(|key| format!("the demo's own nodes ignore {key}")).collect();
+    let ignored_settings = differences(&ignored_sections(config), &ignored_sections(&ClusterConfig::default()));
+    let mut warnings: Vec<String> =
+        ignored_settings.keys().map(|key| format!("the demo's own nodes ignore {key}")).collect();
     if let Some(warning) = config.origins.warning() {
         warnings.push(warning.into());
     }

@@ -79,20 +79,25 @@ impl DemoClusterObserver {
 
     /// Yields the latest observations for the live page. It polls the nodes only if nothing else has done so recently.
     pub(crate) fn shared_polls(self: Arc<Self>) -> BoxStream<'static, ClusterPollResult> {
+        // The stream counts the events that it has yielded, so that each item holds only new ones.
         let seen_event_count = 0;
         let polls = stream::unfold((self, seen_event_count), |(observer, seen_event_count)| async move {
-            let polled_ms = observer.poller.state.lock().polled_ms;
-            let is_stale = observer.now_ms() > polled_ms + MAX_SHARED_AGE_MS;
-            if is_stale {
-                let _guard = observer.poll_lock.lock().await;
-                // Unlike `Self::poll`, this leaves the new events for the task that prints them.
-                observer.poller.poll().await;
-            }
+            observer.poll_if_stale().await;
             let result = observer.latest_poll_result(seen_event_count);
             let next_state = (observer, seen_event_count + result.events.len());
             Some((result, next_state))
         });
         polls.boxed()
+    }
+
+    /// Unlike [`poll`](Self::poll), this leaves the new events for the task that prints them.
+    async fn poll_if_stale(&self) {
+        let last_poll_started_ms = self.poller.state.lock().last_poll_started_ms;
+        let is_stale = self.now_ms() > last_poll_started_ms + MAX_SHARED_AGE_MS;
+        if is_stale {
+            let _guard = self.poll_lock.lock().await;
+            self.poller.poll().await;
+        }
     }
 
     /// Returns the latest statuses, with the events that follow the first `seen_event_count`.
@@ -105,8 +110,11 @@ impl DemoClusterObserver {
 
     /// Polls all nodes once and returns the lines to print, in chronological order. Times are relative to
     /// `start_unix_ms`, the start of the load.
+    ///
+    /// A line about something that happened during this poll is held back until the next call. The nodes respond at
+    /// different times, so the next poll may still bring an earlier event, which must be printed first.
     pub(crate) async fn poll_lines(&self, start_unix_ms: u64) -> Vec<String> {
-        let polled_ms = self.now_ms();
+        let poll_started_ms = self.now_ms();
         // Read the coordinator before polling, so that the line about a failure can state the node's former role.
         let coordinator = self.history().coordinator().map(|elected| elected.node);
         let events = self.poll().await;
@@ -115,13 +123,13 @@ impl DemoClusterObserver {
         // Skip the events from before this observer: a node that was down at first reports its whole history later.
         let first_recent = events.partition_point(|event| event.at_unix_ms < self.created_ms);
         event_log.add_events(&events[first_recent..]);
-        event_log.release(polled_ms, start_unix_ms)
+        event_log.take_due_lines(poll_started_ms, start_unix_ms)
     }
 
     /// Returns the lines that [`poll_lines`](Self::poll_lines) is still holding back.
     pub(crate) fn flush_lines(&self, start_unix_ms: u64) -> Vec<String> {
         let end_of_time_ms = u64::MAX;
-        self.event_log.lock().release(end_of_time_ms, start_unix_ms)
+        self.event_log.lock().take_due_lines(end_of_time_ms, start_unix_ms)
     }
 
     /// Adds one of the demo's own actions to the lines to print.
@@ -131,7 +139,7 @@ impl DemoClusterObserver {
 
     /// Records that a node has accepted a command to fail. It reports the failure itself only after it recovers.
     pub(crate) fn record_injection(&self, node: NodeId, sent_ms: u64) {
-        self.history().failure_injected(node, self.now_ms());
+        self.history().record_injection(node, self.now_ms());
         let coordinator = self.history().coordinator().map(|elected| elected.node);
         let mut event_log = self.event_log.lock();
         event_log.coordinator = coordinator;
@@ -152,11 +160,11 @@ impl DemoClusterObserver {
         }
     }
 
-    /// Waits until [`poll`](Self::poll), which another task calls, has read the events so far. Then fetches the records
-    /// of elections whose winner failed before it could report them.
+    /// Waits until the events so far have been read, which requires another task to keep calling [`poll`](Self::poll).
+    /// Then fetches the records of elections whose winner failed before it could report them.
     pub(crate) async fn complete_history(&self) {
         let until_ms = self.now_ms();
-        let complete = async {
+        let collect_missing = async {
             while !self.history().has_events_until(until_ms) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -166,7 +174,7 @@ impl DemoClusterObserver {
                 self.history().add_election_records(records);
             }
         };
-        let _ = tokio::time::timeout(COMPLETION_TIMEOUT, complete).await;
+        let _ = tokio::time::timeout(COMPLETION_TIMEOUT, collect_missing).await;
     }
 
     /// Polls until the cluster has settled with at least `expected` nodes. Passes each poll's new events to
@@ -221,7 +229,7 @@ impl DemoClusterObserver {
 
     /// Returns the latest status of each reachable node.
     pub(crate) fn statuses(&self) -> Vec<NodeStatus> {
-        self.history().status_results().into_iter().filter_map(|node| node.result.ok()).collect()
+        self.history().status_results().into_iter().filter_map(|report| report.result.ok()).collect()
     }
 
     pub fn snapshot(&self) -> PolledClusterState {
@@ -261,9 +269,9 @@ pub struct PolledClusterState {
 impl PolledClusterState {
     /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
     pub fn is_settled(&self, expected: usize) -> bool {
-        let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
+        let active_count = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
         let has_coordinator = self.coordinator.is_some_and(|elected| self.nodes.contains_key(&elected.node));
-        active >= expected && active == self.nodes.len() && has_coordinator
+        active_count >= expected && active_count == self.nodes.len() && has_coordinator
     }
 
     /// Formats the nodes for the progress bar, omitting the `Active` state: `1  2*  3 unreachable`.
@@ -290,8 +298,10 @@ impl PolledClusterState {
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
 pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
+    // A log omits an event that repeats what other events have shown. An empty log judges this event on its own.
+    let mut empty_log = EventLog::default();
     let other_events = [];
-    let text = EventLog::default().apply_event(event, &other_events)?;
+    let text = empty_log.apply_event(event, &other_events)?;
     Some(format_line(start_unix_ms, event.at_unix_ms, &text))
 }
 

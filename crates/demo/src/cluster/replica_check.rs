@@ -23,10 +23,10 @@ pub async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHashResponse
         let hashes: Vec<StateHashResponse> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
         if let Some(first) = hashes.first()
             && hashes.len() == node_count
-            && hashes.iter().all(|state| state.commit == first.commit)
+            && hashes.iter().all(|other| other.commit == first.commit)
         {
-            let is_equal = hashes.iter().all(|state| state.hash == first.hash);
-            ensure!(is_equal, "replicas differ after {} entries: {hashes:?}", first.commit);
+            let are_hashes_equal = hashes.iter().all(|other| other.hash == first.hash);
+            ensure!(are_hashes_equal, "replicas differ after {} entries: {hashes:?}", first.commit);
             return Ok(first.clone());
         }
         ensure!(now() < deadline, "timed out waiting for the nodes to apply the same entries: {hashes:?}");

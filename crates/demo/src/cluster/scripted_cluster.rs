@@ -31,9 +31,9 @@ pub struct ScriptedCluster {
 
 impl ScriptedCluster {
     /// Starts the nodes, but does not wait for them. The first ones get the simulated `loads`.
-    pub fn start(nodes: u16, loads: &[f64], seed: u64, run_id: &str, logs: &Path) -> Result<ScriptedCluster> {
-        let plan = LocalClusterSettings {
-            nodes,
+    pub fn start(node_count: u16, loads: &[f64], seed: u64, run_id: &str, logs: &Path) -> Result<ScriptedCluster> {
+        let cluster_settings = LocalClusterSettings {
+            nodes: node_count,
             workers: 1,
             failures: FailureConfig { random: false, ..FailureConfig::default() },
             seed,
@@ -45,13 +45,13 @@ impl ScriptedCluster {
             .iter()
             .map(|&simulated_load| JobsConfig { workers: 1, simulated_load, ..JobsConfig::default() })
             .collect();
-        let local = LocalCluster::start_with_jobs(&plan, &jobs)?;
+        let local = LocalCluster::start_with_jobs(&cluster_settings, &jobs)?;
 
-        let settings = local.client_settings(seed);
+        let client_settings = local.client_settings(seed);
         let connect = |settings| Cluster::new(settings).context("cannot set up the client");
-        let status_client = connect(ClientSettings { query_timeout: STATUS_TIMEOUT, ..settings.clone() })?;
-        let cluster = connect(settings)?;
-        Ok(ScriptedCluster { local, cluster, status_client, nodes: (1..=nodes).map(NodeId).collect() })
+        let status_client = connect(ClientSettings { query_timeout: STATUS_TIMEOUT, ..client_settings.clone() })?;
+        let cluster = connect(client_settings)?;
+        Ok(ScriptedCluster { local, cluster, status_client, nodes: (1..=node_count).map(NodeId).collect() })
     }
 
     /// Waits until all nodes are Active and agree on a coordinator.
@@ -60,7 +60,7 @@ impl ScriptedCluster {
     /// Fails on timeout, or as soon as a node has exited.
     pub async fn wait_until_ready(&mut self) -> Result<ElectedCoordinator, LocalClusterError> {
         let local = &mut self.local;
-        let exit = async {
+        let node_exited = async {
             loop {
                 match local.check() {
                     Ok(()) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -70,7 +70,7 @@ impl ScriptedCluster {
         };
         let ready = poll_statuses_until(&self.status_client, &self.nodes, agreed_coordinator);
         tokio::select! {
-            error = exit => Err(error),
+            error = node_exited => Err(error),
             result = ready => result.map_err(|error| LocalClusterError::NotReady(error.to_string())),
         }
     }

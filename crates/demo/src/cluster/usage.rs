@@ -43,12 +43,12 @@ impl ClusterUsage {
             _ => NodeTotals { at_ms: at_ms.saturating_sub(status.uptime_ms), ..NodeTotals::default() },
         };
 
-        let cpu_ms = status.cpu_ms.saturating_sub(baseline.cpu_ms);
-        self.processors.entry(status.node).or_default().add(at_ms, cpu_ms);
+        let cpu_increase_ms = status.cpu_ms.saturating_sub(baseline.cpu_ms);
+        self.processors.entry(status.node).or_default().add(at_ms, cpu_increase_ms);
 
         let Some(counters) = counters else { return };
-        let busy_ms = counters.worker_busy_ms.saturating_sub(baseline.counters.worker_busy_ms);
-        self.workers.entry(status.node).or_default().add(at_ms, busy_ms);
+        let busy_increase_ms = counters.worker_busy_ms.saturating_sub(baseline.counters.worker_busy_ms);
+        self.workers.entry(status.node).or_default().add(at_ms, busy_increase_ms);
 
         let mut counts = counters.election_messages;
         for (name, count) in &mut counts {
@@ -106,8 +106,7 @@ impl BusyTime {
             Some((_, last_total)) => last_total.saturating_add(increase_ms),
             None => 0,
         };
-        // The newest reading is always stored, and is thinned out only when the next one arrives. Readings are totals,
-        // so removing one loses no busy time.
+        // To save memory, the new reading may replace the last one. Readings are totals, so that loses no busy time.
         if self.is_last_reading_too_close() {
             self.0.pop();
         }

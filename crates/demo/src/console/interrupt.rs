@@ -21,7 +21,8 @@ pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
     listen_with(|_| {})
 }
 
-/// Like [`listen`], and treats the end of stdin as SIGTERM. The parent process holds stdin open.
+/// Like [`listen`], and treats the end of stdin as SIGTERM. The parent process holds stdin open, so stdin ends when
+/// the parent exits.
 pub(crate) fn listen_with_parent() -> std::io::Result<ShutdownSignalWatcher> {
     listen_with(|sender| {
         std::thread::spawn(move || {
@@ -73,11 +74,15 @@ impl ShutdownSignalWatcher {
     }
 
     /// Returns a watcher that also treats the completion of `source` as Ctrl-C.
-    pub(crate) fn or(&self, source: impl Future<Output = ()> + Send + 'static) -> ShutdownSignalWatcher {
+    pub(crate) fn also_interrupted_by(
+        &self,
+        source: impl Future<Output = ()> + Send + 'static,
+    ) -> ShutdownSignalWatcher {
         let signals = ShutdownSignalWatcher(self.0.clone());
         let (sender, receiver) = watch::channel(None);
         spawn(async move {
             tokio::select! {
+                // The new watcher was dropped, so there is nothing to notify.
                 () = sender.closed() => {}
                 result = signals.run_until_interrupted(source) => {
                     let signal = match result {
@@ -103,7 +108,7 @@ impl ShutdownSignalWatcher {
             {
                 return signal;
             }
-            // All senders are gone, so no signal can arrive.
+            // The wait fails only if all senders are gone. No signal can arrive then, so `work` runs to its end.
             std::future::pending().await
         };
         tokio::select! {

@@ -41,14 +41,15 @@ impl ProgressDisplay {
         Self::with_length(duration.as_millis() as u64, Some(duration), visibility)
     }
 
-    fn with_length(total: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
+    /// `length` is the position of a full bar: milliseconds in a timed run, and requests otherwise.
+    fn with_length(length: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
         let is_drawn = visibility == ProgressBarVisibility::Shown && !ProgressDrawTarget::stderr().is_hidden();
         let target = if is_drawn {
             ProgressDrawTarget::term_like_with_hz(Box::new(QueuedTerminal::default()), FRAMES_PER_SECOND)
         } else {
             ProgressDrawTarget::hidden()
         };
-        let bar = ProgressBar::with_draw_target(Some(total), target);
+        let bar = ProgressBar::with_draw_target(Some(length), target);
         let template =
             if duration.is_some() { "{bar:12} {prefix}  {wide_msg}" } else { "{bar:12} {pos}/{len}  {wide_msg}" };
         bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -95,7 +96,7 @@ impl ProgressDisplay {
         }
         let total_requests = self.bar.length()?;
         let total_seconds = elapsed.as_secs_f64() * total_requests as f64 / done as f64;
-        // The conversion fails if no request has completed yet.
+        // If no request has completed yet, the division above was by zero, and the conversion fails.
         let total_time = Duration::try_from_secs_f64(total_seconds).ok()?;
         if total_time > MIN_TOTAL { Some(total_time.saturating_sub(elapsed)) } else { None }
     }

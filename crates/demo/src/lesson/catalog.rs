@@ -48,11 +48,16 @@ impl DemoLesson {
 }
 
 /// Selects the message-by-message election walkthrough, which needs no cluster.
-const INSIDE_KEYWORD: &str = "inside";
+const WALKTHROUGH_KEYWORD: &str = "inside";
 
 /// The lessons selected by one argument: one lesson by name or number, all of them for `all`, or none for `inside`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LessonSelection(Vec<DemoLesson>);
+
+impl LessonSelection {
+    /// The election walkthrough is not a lesson, so it is the only selection without lessons.
+    const WALKTHROUGH: LessonSelection = LessonSelection(Vec::new());
+}
 
 impl FromStr for LessonSelection {
     type Err = String;
@@ -62,8 +67,8 @@ impl FromStr for LessonSelection {
         if word == "all" {
             return Ok(LessonSelection(DemoLesson::ALL.into()));
         }
-        if word == INSIDE_KEYWORD {
-            return Ok(LessonSelection(Vec::new()));
+        if word == WALKTHROUGH_KEYWORD {
+            return Ok(LessonSelection::WALKTHROUGH);
         }
         let number: Option<usize> = word.parse().ok();
         for (index, lesson) in DemoLesson::ALL.into_iter().enumerate() {
@@ -72,13 +77,13 @@ impl FromStr for LessonSelection {
             }
         }
         let names = DemoLesson::ALL.map(DemoLesson::name).join(", ");
-        Err(format!("unknown lesson; expected {names}, all or {INSIDE_KEYWORD}"))
+        Err(format!("unknown lesson; expected {names}, all or {WALKTHROUGH_KEYWORD}"))
     }
 }
 
-/// Returns whether the election walkthrough was selected. It is the only selection without lessons.
-pub fn wants_inside(selection: &[LessonSelection]) -> bool {
-    selection.iter().any(|LessonSelection(lessons)| lessons.is_empty())
+/// Returns whether the election walkthrough was selected.
+pub fn wants_walkthrough(selection: &[LessonSelection]) -> bool {
+    selection.contains(&LessonSelection::WALKTHROUGH)
 }
 
 /// Returns the selected lessons in argument order.

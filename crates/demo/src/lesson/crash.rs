@@ -1,7 +1,7 @@
 //! The `crash` lesson: kills nodes during writes to demonstrate durability.
 //!
-//! The lesson runs on five local nodes. Each step first presents a [`LessonStep`], in which `done` describes the
-//! experiment, `watch_for` is the expected result, and `by_hand` lists commands that reproduce it.
+//! The lesson runs on five local nodes. Each step first presents a [`LessonStep`], and then runs the experiment on
+//! `lab`: `lab.cluster` is a client of the nodes, and `lab.local` controls their processes.
 
 use std::time::Duration;
 
@@ -18,17 +18,17 @@ use super::lesson_cluster::{LessonCluster, format_node_list, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
 
 const PREFIX: &str = "crash/";
-/// Number of values written before each kill, and again after it.
-const WRITES_PER_PHASE: usize = 50;
-const WRITES_PER_STEP: usize = 2 * WRITES_PER_PHASE;
+/// A step writes this many values, kills a node, and then writes as many again.
+const WRITES_PER_HALF: usize = 50;
+const WRITES_PER_STEP: usize = 2 * WRITES_PER_HALF;
 const MAX_IN_FLIGHT_WRITES: usize = 8;
 
 pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let mut acknowledged = RevisionsByKey::new();
-    let victim = nodes_except(&[lab.initial_leader.node])[0];
-    kill_follower(lab, transcript, victim, &mut acknowledged).await?;
-    kill_coordinator(lab, transcript, victim, &mut acknowledged).await?;
-    let mut killed = [lab.initial_leader.node, victim];
+    let follower = nodes_except(&[lab.initial_coordinator.node])[0];
+    kill_follower(lab, transcript, follower, &mut acknowledged).await?;
+    kill_coordinator(lab, transcript, follower, &mut acknowledged).await?;
+    let mut killed = [lab.initial_coordinator.node, follower];
     killed.sort_unstable();
     verify_survivors(lab, transcript, &killed, &acknowledged).await?;
     restart_killed_nodes(lab, transcript, &killed, &acknowledged).await
@@ -37,24 +37,24 @@ pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> 
 async fn kill_follower(
     lab: &mut LessonCluster,
     transcript: &mut LessonTranscript,
-    victim: NodeId,
+    follower: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     let first_key = 1;
     let step = LessonStep {
         title: "Kill a follower",
-        done: format!(
-            "The client writes {WRITES_PER_STEP} values. After half of them are acknowledged, node {victim} is \
+        description: format!(
+            "The client writes {WRITES_PER_STEP} values. After half of them are acknowledged, node {follower} is \
              killed without warning. A write is acknowledged once a majority has stored it on disk. Four of \
-             five nodes are still a majority, so writes do not wait for node {victim}."
+             five nodes are still a majority, so writes do not wait for node {follower}."
         ),
-        watch_for: "all writes are still acknowledged",
-        by_hand: manual_commands(victim, first_key),
+        expected_result: "all writes are still acknowledged",
+        manual_commands: manual_commands(follower, first_key),
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
 
-    write_and_kill(lab, transcript, victim, acknowledged).await?;
+    write_and_kill(lab, transcript, follower, acknowledged).await?;
     transcript.pass(format!("All {} writes were acknowledged.", acknowledged.len()));
     Ok(())
 }
@@ -65,28 +65,30 @@ async fn kill_coordinator(
     killed_follower: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
-    let first = lab.initial_leader;
+    let old_coordinator = lab.initial_coordinator;
     let first_key = WRITES_PER_STEP + 1;
     let step = LessonStep {
         title: "Kill the coordinator too",
-        done: format!(
+        description: format!(
             "The experiment is repeated with node {}, the coordinator, which orders all writes. In-flight writes get \
              no response, so the client retries them, and the new coordinator uses their request IDs to detect the \
              ones that were already applied. Three of five nodes remain: the smallest possible majority.",
-            first.node
+            old_coordinator.node
         ),
-        watch_for: "another node becomes coordinator, and all writes are acknowledged",
-        by_hand: manual_commands(first.node, first_key),
+        expected_result: "another node becomes coordinator, and all writes are acknowledged",
+        manual_commands: manual_commands(old_coordinator.node, first_key),
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
 
-    write_and_kill(lab, transcript, first.node, acknowledged).await?;
-    let next = lab.wait_for_coordinator(&nodes_except(&[first.node, killed_follower]), Some(first)).await?;
+    write_and_kill(lab, transcript, old_coordinator.node, acknowledged).await?;
+    let new_coordinator = lab
+        .wait_for_coordinator(&nodes_except(&[old_coordinator.node, killed_follower]), Some(old_coordinator))
+        .await?;
     transcript.pass(format!(
         "Node {} is the coordinator in term {}, and {} writes were acknowledged in total.",
-        next.node,
-        next.term,
+        new_coordinator.node,
+        new_coordinator.term,
         acknowledged.len()
     ));
     Ok(())
@@ -101,14 +103,15 @@ async fn verify_survivors(
     let survivors = nodes_except(killed);
     let step = LessonStep {
         title: "Check for data loss",
-        done: "Every acknowledged write was stored on at least three of the five nodes, so every majority includes a \
+        description:
+            "Every acknowledged write was stored on at least three of the five nodes, so every majority includes a \
              node that has it. A node votes only for a candidate whose log is at least as up to date as its own: \
              the log whose last entry has the later term is more up to date, and length only breaks a tie. The new \
              coordinator therefore has every committed entry (Raft's Leader Completeness property) and replicates \
              it to its followers. Each surviving node is now queried in turn."
-            .to_owned(),
-        watch_for: "every surviving node has every acknowledged write",
-        by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
+                .to_owned(),
+        expected_result: "every surviving node has every acknowledged write",
+        manual_commands: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
@@ -126,13 +129,16 @@ async fn restart_killed_nodes(
 ) -> Result<()> {
     let step = LessonStep {
         title: "Restart the killed nodes",
-        done: format!(
+        description: format!(
             "Nodes {} are restarted, as `cloud-node up` would do automatically. They recover their state from disk \
              and receive the entries they missed from the coordinator.",
             format_list(killed)
         ),
-        watch_for: "the restarted nodes have every value, and all nodes have the same state hash",
-        by_hand: vec![format!("cloud-node up --nodes {} --detach", format_node_list(killed)), "client hash".to_owned()],
+        expected_result: "the restarted nodes have every value, and all nodes have the same state hash",
+        manual_commands: vec![
+            format!("cloud-node up --nodes {} --detach", format_node_list(killed)),
+            "client hash".to_owned(),
+        ],
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
@@ -140,27 +146,29 @@ async fn restart_killed_nodes(
     for node in killed {
         lab.local.restart(*node)?;
     }
-    for line in lab.wait_for_catch_up(killed).await? {
+    let recovery_lines = lab.wait_for_catch_up(killed).await?;
+    for line in recovery_lines {
         transcript.observe(line);
     }
     verify_no_data_loss(lab, transcript, killed, acknowledged).await?;
-    transcript.pass(lab.verify_replicas().await?);
+    let replica_summary = lab.verify_replicas().await?;
+    transcript.pass(replica_summary);
     Ok(())
 }
 
-/// Returns the commands for reproducing a step manually. The `lock` file in a node's directory contains its PID, but
-/// Windows does not let other processes read it.
+/// Returns the commands for reproducing a step manually. They read the node's PID from the `lock` file in its
+/// directory. Windows does not let other processes read that file, so there they find the process by its port.
 fn manual_commands(victim: NodeId, first_key: usize) -> Vec<String> {
-    let last = first_key + WRITES_PER_STEP - 1;
+    let last_key = first_key + WRITES_PER_STEP - 1;
     if !HAS_POSIX_SHELL {
         let port = ConfiguredNode::localhost(victim.0).http.port();
         return vec![
-            format!("Start-Process powershell '{first_key}..{last} | % {{ client set {PREFIX}$_ x }}'"),
+            format!("Start-Process powershell '{first_key}..{last_key} | % {{ client set {PREFIX}$_ x }}'"),
             format!("Stop-Process -Id (Get-NetTCPConnection -State Listen -LocalPort {port}).OwningProcess"),
         ];
     }
     vec![
-        format!("for n in $(seq {first_key} {last}); do client set {PREFIX}$n x; done &"),
+        format!("for n in $(seq {first_key} {last_key}); do client set {PREFIX}$n x; done &"),
         format!("kill -9 $(cat data/node-{victim}/lock)"),
     ]
 }
@@ -193,13 +201,13 @@ async fn write_and_kill(
         longest_gap = longest_gap.max(now().since(last_ack));
         last_ack = now();
         ack_count += 1;
-        if ack_count == WRITES_PER_PHASE {
+        if ack_count == WRITES_PER_HALF {
             lab.local.kill(victim)?;
-            transcript.observe(format!("{WRITES_PER_PHASE} writes were acknowledged before node {victim} was killed"));
+            transcript.observe(format!("{WRITES_PER_HALF} writes were acknowledged before node {victim} was killed"));
         }
     }
     transcript.observe(format!(
-        "{WRITES_PER_PHASE} more were acknowledged afterward; longest gap: {} ms",
+        "{WRITES_PER_HALF} more were acknowledged afterward; longest gap: {} ms",
         longest_gap.as_millis()
     ));
     Ok(())
@@ -213,7 +221,8 @@ async fn verify_no_data_loss(
     acknowledged: &RevisionsByKey,
 ) -> Result<()> {
     for node in nodes {
-        let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, acknowledged).await?;
+        let client = lab.cluster.for_node(*node).await?;
+        let lost = find_missing(&client, PREFIX, acknowledged).await?;
         transcript.observe(format!(
             "node {node} has {} of {} values",
             acknowledged.len() - lost.len(),

@@ -1,8 +1,7 @@
 //! The `integration` lesson: keys and an encrypted ("sealed") image stay available while two successive coordinators
 //! shut down.
 //!
-//! Each step first announces a [`LessonStep`], in which `done` describes the experiment, `watch_for` is the expected
-//! result and `by_hand` lists the equivalent commands. It then runs the experiment on `lab`, the lesson's five nodes,
+//! Each step first announces a [`LessonStep`]. It then runs the experiment on `lab`, the lesson's five nodes,
 //! whose client is `lab.cluster`. Any error fails the step.
 
 use std::io::Cursor;
@@ -28,10 +27,10 @@ use crate::console::terminal::error_reason;
 
 const PREFIX: &str = "message/";
 /// Bob's view quota. He spends one view after each of the two shutdowns.
-const VIEWS: u64 = 2;
+const VIEW_QUOTA: u64 = 2;
 
 /// The data written by the lesson so far.
-struct IntegrationLessonState {
+struct LessonData {
     revisions: RevisionsByKey,
     sealed: SealedImageFile,
     original: Bytes,
@@ -39,7 +38,7 @@ struct IntegrationLessonState {
 }
 
 pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
-    let first = lab.initial_leader;
+    let first = lab.initial_coordinator;
     let mut data = store_initial_data(lab, transcript).await?;
     let none_stopped = [];
     let second = shut_down_coordinator(lab, transcript, &none_stopped, first, &mut data).await?;
@@ -48,19 +47,19 @@ pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> 
     restart_old_coordinators(lab, transcript, &[first.node, second.node], &data).await
 }
 
-async fn store_initial_data(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<IntegrationLessonState> {
+async fn store_initial_data(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<LessonData> {
     let step = LessonStep {
         title: "Store a key and encrypt an image",
-        done: format!(
-            "A message is stored in the key-value store. Alice encrypts an image for Bob, who may view it {VIEWS} \
+        description: format!(
+            "A message is stored in the key-value store. Alice encrypts an image for Bob, who may view it {VIEW_QUOTA} \
              times. His view count is recorded in the log, like all other state."
         ),
-        watch_for: "the key reads back as written, and the image is encrypted",
-        by_hand: vec![
+        expected_result: "the key reads back as written, and the image is encrypted",
+        manual_commands: vec![
             "client set message/1 hello; client get message/1".to_owned(),
             "client register alice; client register bob".to_owned(),
             "# use any photo as photo.jpg:".to_owned(),
-            format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o encrypted.png"),
+            format!("client encrypt photo.jpg --owner alice --to bob={VIEW_QUOTA} -o encrypted.png"),
         ],
         ..LessonStep::default()
     };
@@ -71,12 +70,12 @@ async fn store_initial_data(lab: &LessonCluster, transcript: &mut LessonTranscri
     let alice = register(lab, "alice").await?;
     let bob = register(lab, "bob").await?;
     let original = generate_photo()?;
-    let options = ShareOptions { to: vec![("bob".to_owned(), VIEWS)], ..ShareOptions::default() };
+    let options = ShareOptions { to: vec![("bob".to_owned(), VIEW_QUOTA)], ..ShareOptions::default() };
     let photo = ("photo.png", original.clone());
     let response = sharing::seal_on_node(&lab.cluster, &alice, photo, &options, new_request_id()).await?;
     let sealed = SealedImageFile::parse(response.image, ImageSizeLimits::default())?;
     transcript.pass(format!("Node {} encrypted the image, and the key is stored.", response.node));
-    Ok(IntegrationLessonState { revisions, sealed, original, bob })
+    Ok(LessonData { revisions, sealed, original, bob })
 }
 
 /// Generates a small image that seals quickly.
@@ -116,8 +115,8 @@ enum ViewResult {
 }
 
 /// Requests a view as Bob. If it is granted, checks that he sees Alice's original.
-async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Result<ViewResult> {
-    let IntegrationLessonState { sealed, bob, .. } = data;
+async fn view_as_bob(lab: &LessonCluster, data: &LessonData) -> Result<ViewResult> {
+    let LessonData { sealed, bob, .. } = data;
     let secrets = std::iter::once(bob.secret());
     let (_tried_nodes, outcome) = sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await;
     match outcome? {
@@ -130,29 +129,29 @@ async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Resu
     }
 }
 
-/// Shuts down `leader` and returns its successor. `stopped` lists the nodes that earlier steps shut down.
+/// Shuts down `coordinator` and returns its successor. `stopped` lists the nodes that earlier steps shut down.
 async fn shut_down_coordinator(
     lab: &mut LessonCluster,
     transcript: &mut LessonTranscript,
     stopped: &[NodeId],
-    leader: ElectedCoordinator,
-    data: &mut IntegrationLessonState,
+    coordinator: ElectedCoordinator,
+    data: &mut LessonData,
 ) -> Result<ElectedCoordinator> {
     let key_number = data.revisions.len() + 1;
     // Bob has viewed the image once for each earlier shutdown.
     let view_number = stopped.len() + 1;
     let mut remaining = nodes_except(stopped);
-    remaining.retain(|node| *node != leader.node);
+    remaining.retain(|node| *node != coordinator.node);
     let step = LessonStep {
         title: if stopped.is_empty() { "Shut down the coordinator" } else { "Shut down the next coordinator" },
-        done: format!(
+        description: format!(
             "Node {} is put on standby: its process keeps running but no longer participates in the cluster. It \
              transfers leadership first, so the other nodes do not have to wait to detect a failure. Nodes {} remain.",
-            leader.node,
+            coordinator.node,
             format_list(&remaining)
         ),
-        watch_for: "another node becomes coordinator, a key is written and read, and Bob views the image",
-        by_hand: vec![
+        expected_result: "another node becomes coordinator, a key is written and read, and Bob views the image",
+        manual_commands: vec![
             "client shutdown coordinator".to_owned(),
             format!("client set message/{key_number} hello; client get message/{key_number}"),
             format!("client view encrypted.png --user bob -o bob-{view_number}.jpg"),
@@ -161,32 +160,33 @@ async fn shut_down_coordinator(
     };
     transcript.start_step(step).await;
 
-    lab.cluster.shut_down(leader.node).await?;
+    lab.cluster.shut_down(coordinator.node).await?;
     write_and_read_key(lab, transcript, &mut data.revisions).await?;
     match view_as_bob(lab, data).await? {
         ViewResult::Granted { views_left } => {
-            transcript.observe(format!("Bob viewed the image and has {views_left} of {VIEWS} views left"));
+            transcript.observe(format!("Bob viewed the image and has {views_left} of {VIEW_QUOTA} views left"));
         }
         ViewResult::Denied { reason } => bail!("Bob was denied access: {reason}"),
     }
-    let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
-    transcript.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
-    Ok(next)
+    let successor = lab.wait_for_coordinator(&remaining, Some(coordinator)).await?;
+    transcript
+        .pass(format!("Node {} took over from node {} in term {}.", successor.node, coordinator.node, successor.term));
+    Ok(successor)
 }
 
 async fn verify_quota_exhausted(
     lab: &LessonCluster,
     transcript: &mut LessonTranscript,
-    data: &IntegrationLessonState,
+    data: &LessonData,
 ) -> Result<()> {
     let step = LessonStep {
         title: "The view quota is enforced",
-        done: format!(
-            "Bob has viewed the image {VIEWS} times, under two different coordinators. Both views are in the log, so \
-             every later coordinator counts them."
+        description: format!(
+            "Bob has viewed the image {VIEW_QUOTA} times, under two different coordinators. Both views are in the \
+             log, so every later coordinator counts them."
         ),
-        watch_for: "Bob is denied access",
-        by_hand: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
+        expected_result: "Bob is denied access",
+        manual_commands: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
@@ -202,13 +202,16 @@ async fn restart_old_coordinators(
     lab: &mut LessonCluster,
     transcript: &mut LessonTranscript,
     stopped: &[NodeId],
-    data: &IntegrationLessonState,
+    data: &LessonData,
 ) -> Result<()> {
     let step = LessonStep {
         title: "Restart the old coordinators",
-        done: format!("Nodes {} rejoin the cluster and catch up on the entries they missed.", format_list(stopped)),
-        watch_for: "the restarted nodes have every key, and all nodes have the same state hash",
-        by_hand: vec![
+        description: format!(
+            "Nodes {} rejoin the cluster and catch up on the entries they missed.",
+            format_list(stopped)
+        ),
+        expected_result: "the restarted nodes have every key, and all nodes have the same state hash",
+        manual_commands: vec![
             stopped.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
             format!("client list {PREFIX}; client hash"),
         ],
@@ -219,11 +222,13 @@ async fn restart_old_coordinators(
     for node in stopped {
         lab.cluster.restart(*node).await?;
     }
-    for line in lab.wait_for_catch_up(stopped).await? {
+    let recovery_lines = lab.wait_for_catch_up(stopped).await?;
+    for line in recovery_lines {
         transcript.observe(line);
     }
     for node in stopped {
-        let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, &data.revisions).await?;
+        let client = lab.cluster.for_node(*node).await?;
+        let lost = find_missing(&client, PREFIX, &data.revisions).await?;
         transcript.observe(format!(
             "node {node} has {} of {} keys",
             data.revisions.len() - lost.len(),
@@ -231,6 +236,7 @@ async fn restart_old_coordinators(
         ));
         ensure!(lost.is_empty(), "node {node} is missing {}", lost.join(", "));
     }
-    transcript.pass(lab.verify_replicas().await?);
+    let replica_summary = lab.verify_replicas().await?;
+    transcript.pass(replica_summary);
     Ok(())
 }

@@ -24,7 +24,7 @@ const SHOWN_HASH_DIGITS: usize = 16;
 pub struct LessonCluster {
     nodes: ScriptedCluster,
     /// The coordinator at the start of the lesson.
-    pub initial_leader: ElectedCoordinator,
+    pub initial_coordinator: ElectedCoordinator,
 }
 
 impl Deref for LessonCluster {
@@ -45,8 +45,8 @@ impl LessonCluster {
     /// Starts the nodes and waits until they are ready. `loads` holds the simulated loads of the first nodes.
     pub async fn start(run_id: &str, logs: &Path, loads: &[f64]) -> Result<LessonCluster> {
         let mut nodes = ScriptedCluster::start(NODE_COUNT, loads, SEED, run_id, logs)?;
-        let initial_leader = nodes.wait_until_ready().await?;
-        Ok(LessonCluster { nodes, initial_leader })
+        let initial_coordinator = nodes.wait_until_ready().await?;
+        Ok(LessonCluster { nodes, initial_coordinator })
     }
 
     /// Waits until all nodes have applied the same entries, compares their state hashes and returns a summary sentence.
@@ -66,9 +66,9 @@ impl LessonCluster {
 
     /// Returns the last log entries and the nodes that have each one.
     pub async fn log_rows(&self) -> Vec<RaftLogComparisonRow> {
-        // Leave out the entries that only advance the cluster's time.
-        let include_all = false;
-        let responses = self.status_client.log_tails(MAX_LOG_ENTRIES, include_all).await;
+        // Some entries only advance the cluster's time.
+        let include_time_entries = false;
+        let responses = self.status_client.log_tails(MAX_LOG_ENTRIES, include_time_entries).await;
         let tails: Vec<_> = responses.into_iter().filter_map(|(_address, tail)| tail.ok()).collect();
         RaftLogComparison::from_tails(&tails, MAX_LOG_ENTRIES).entries
     }
@@ -78,7 +78,8 @@ impl LessonCluster {
     /// # Errors
     /// Fails on timeout.
     pub async fn wait_for_catch_up(&self, nodes: &[NodeId]) -> Result<Vec<String>> {
-        // This also waits until every node is Active, which a restarted node is only after it has caught up.
+        // A restarted node becomes Active only after it has caught up, and `wait_for_coordinator` waits until every
+        // node is Active.
         let previous_coordinator = None;
         self.wait_for_coordinator(&all_nodes(), previous_coordinator).await?;
         let events = self.events().await;
@@ -89,7 +90,8 @@ impl LessonCluster {
 
     /// Kills two followers, so that one more failure breaks quorum.
     pub fn kill_two_followers(&mut self) -> Result<()> {
-        for node in nodes_except(&[self.initial_leader.node]).into_iter().rev().take(2) {
+        let followers = nodes_except(&[self.initial_coordinator.node]);
+        for node in followers.into_iter().rev().take(2) {
             self.local.kill(node)?;
         }
         Ok(())

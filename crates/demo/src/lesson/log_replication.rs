@@ -1,7 +1,6 @@
 //! The `log` lesson: every node replicates the same log.
 //!
-//! Each step first announces a [`LessonStep`], in which `done` describes the experiment, `watch_for` is the expected
-//! result and `by_hand` lists the equivalent commands. It then runs the experiment on `lab`, the lesson's five nodes,
+//! Each step first announces a [`LessonStep`]. It then runs the experiment on `lab`, the lesson's five nodes,
 //! whose client is `lab.cluster`. Any error fails the step.
 
 use std::collections::BTreeSet;
@@ -28,7 +27,7 @@ const SHOWN_ENTRIES: usize = 3;
 const INCREMENTS_PER_NODE: usize = 10;
 
 pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
-    let follower = nodes_except(&[lab.initial_leader.node])[0];
+    let follower = nodes_except(&[lab.initial_coordinator.node])[0];
     write_through_follower(lab, transcript, follower).await?;
     compare_logs(lab, transcript).await?;
     increment_concurrently(lab, transcript).await?;
@@ -43,14 +42,14 @@ async fn write_through_follower(
     let other_nodes = nodes_except(&[follower]);
     let step = LessonStep {
         title: "Write to one node, read from the others",
-        done: format!(
+        description: format!(
             "The client asks node {follower}, a follower, to set a key. It forwards the write to node {}, the \
              coordinator, which appends an entry to its log and sends it to the followers in AppendEntries requests. \
              Once a majority has stored the entry on disk, it is committed and node {follower} responds.",
-            lab.initial_leader.node
+            lab.initial_coordinator.node
         ),
-        watch_for: "every other node returns the new value",
-        by_hand: vec![
+        expected_result: "every other node returns the new value",
+        manual_commands: vec![
             format!("client set {COLOR_KEY} blue --node {follower}"),
             format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
         ],
@@ -84,13 +83,13 @@ async fn verify_color(
 async fn compare_logs(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "Compare the logs",
-        done: "A node's state comes only from applying the committed entries of its log in order, so \
+        description: "A node's state comes only from applying the committed entries of its log in order, so \
              nodes with the same log have the \
              same state. To compare them, each node computes a hash of its state: a short fingerprint that changes if \
              even one character differs."
             .to_owned(),
-        watch_for: "all nodes have the same number of entries and the same state hash",
-        by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
+        expected_result: "all nodes have the same number of entries and the same state hash",
+        manual_commands: vec!["client log".to_owned(), "client hash".to_owned()],
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
@@ -98,22 +97,24 @@ async fn compare_logs(lab: &LessonCluster, transcript: &mut LessonTranscript) ->
     let rows = lab.log_rows().await;
     let first_shown = rows.len().saturating_sub(SHOWN_ENTRIES);
     for row in &rows[first_shown..] {
-        transcript.observe(format!("entry {}, term {}: {}", row.entry, row.term, row.does));
+        let description = &row.does;
+        transcript.observe(format!("entry {}, term {}: {description}", row.entry, row.term));
     }
-    transcript.pass(lab.verify_replicas().await?);
+    let replica_summary = lab.verify_replicas().await?;
+    transcript.pass(replica_summary);
     Ok(())
 }
 
 async fn increment_concurrently(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "Write to all nodes concurrently",
-        done: format!(
+        description: format!(
             "Each node receives {INCREMENTS_PER_NODE} concurrent requests to increment the same counter. \
              Without a common order, two nodes could read the same value and both add 1, losing an update. The log \
              serializes the increments."
         ),
-        watch_for: "no counter value is repeated or skipped",
-        by_hand: vec![
+        expected_result: "no counter value is repeated or skipped",
+        manual_commands: vec![
             if HAS_POSIX_SHELL {
                 "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned()
             } else {
@@ -126,7 +127,10 @@ async fn increment_concurrently(lab: &LessonCluster, transcript: &mut LessonTran
     transcript.start_step(step).await;
 
     let start = now();
-    let tasks = all_nodes().into_iter().map(async |node| increment_counter(&lab.cluster.for_node(node).await?).await);
+    let tasks = all_nodes().into_iter().map(async |node| {
+        let client = lab.cluster.for_node(node).await?;
+        increment_counter(&client).await
+    });
     let counter_values: Vec<i64> = try_join_all(tasks).await?.concat();
     let elapsed_ms = now().since(start).as_millis();
 
@@ -175,11 +179,12 @@ async fn race_compare_and_swap(
     let second_node = nodes_except(&[first_node])[0];
     let step = LessonStep {
         title: "Race two compare-and-swap writes",
-        done: "Two nodes are asked at the same time to change the color, but only if it is still blue. The write that \
+        description:
+            "Two nodes are asked at the same time to change the color, but only if it is still blue. The write that \
              comes first in the log wins. By the time the second is applied, the color is no longer blue on any node."
-            .to_owned(),
-        watch_for: "one write succeeds, the other is rejected, and all nodes have the winning color",
-        by_hand: vec![
+                .to_owned(),
+        expected_result: "one write succeeds, the other is rejected, and all nodes have the winning color",
+        manual_commands: vec![
             client_in_background(&format!("cas {COLOR_KEY} blue red --node {first_node}")),
             format!("client cas {COLOR_KEY} blue green --node {second_node}"),
             format!("client get {COLOR_KEY}"),
@@ -194,8 +199,9 @@ async fn race_compare_and_swap(
         let outcome = write(&client, swap_blue_for(color)).await;
         anyhow::Ok((node, color, outcome))
     });
+    let outcomes = try_join_all(swaps).await?;
     let mut winners = Vec::new();
-    for (node, color, outcome) in try_join_all(swaps).await? {
+    for (node, color, outcome) in outcomes {
         match outcome {
             Ok(written) => {
                 transcript.observe(format!("node {node}: {color} committed as log entry {}", written.commit));

@@ -29,8 +29,7 @@ pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
         let parsed: Result<Vec<LessonSelection>, String> = line.split_whitespace().map(str::parse).collect();
         match parsed {
             Ok(selection) if selection.is_empty() => {}
-            // `inside` names the election walkthrough, which is a static page and needs no cluster.
-            Ok(selection) if catalog::wants_inside(&selection) => save_walkthrough(arguments)?,
+            Ok(selection) if catalog::wants_walkthrough(&selection) => save_walkthrough(arguments)?,
             Ok(selection) => {
                 let passed = run_sequence(&catalog::selected_lessons(&selection), arguments).await?;
                 if !passed {

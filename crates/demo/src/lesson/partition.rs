@@ -1,7 +1,6 @@
 //! The `partition` lesson: splits the cluster into a majority and a minority.
 //!
-//! Each step first announces a [`LessonStep`], in which `done` describes the experiment, `watch_for` is the expected
-//! result and `by_hand` lists the equivalent commands. It then runs the experiment on `lab`, the lesson's five nodes,
+//! Each step first announces a [`LessonStep`]. It then runs the experiment on `lab`, the lesson's five nodes,
 //! whose client is `lab.cluster`. Any error fails the step.
 
 use std::time::Duration;
@@ -25,13 +24,14 @@ use crate::console::terminal::error_reason;
 const PREFIX: &str = "side/";
 const MINORITY_KEY: &str = "side/smaller";
 const MAJORITY_KEY: &str = "side/larger";
-/// The value of the *stale write*, which the old coordinator appends to its log but cannot commit.
+/// The value of the *stale write*, which the old coordinator appends to its log but cannot commit. No other write
+/// has this value.
 const STALE_VALUE: &str = "early";
 /// How long to wait for the write that the partitioned coordinator cannot commit.
 const STALE_WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub async fn run(lab: &mut LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
-    let coordinator = lab.initial_leader.node;
+    let coordinator = lab.initial_coordinator.node;
     let follower = nodes_except(&[coordinator])[0];
     let mut minority = [coordinator, follower];
     minority.sort_unstable();
@@ -48,21 +48,21 @@ async fn partition_coordinator(
     minority: &[NodeId],
     majority: &[NodeId],
 ) -> Result<()> {
-    let old_leader = lab.initial_leader;
+    let old_coordinator = lab.initial_coordinator;
     let step = LessonStep {
         title: "Partition the coordinator",
-        done: format!(
+        description: format!(
             "The network is split into a minority (nodes {}) and a majority (nodes {}), as if the cable between two \
              rooms were unplugged. Node {}, the coordinator, is in the minority. At that moment it receives a write \
              and appends it to its log. Clients can still reach every node.",
             format_list(minority),
             format_list(majority),
-            old_leader.node
+            old_coordinator.node
         ),
-        watch_for: "the majority elects a new coordinator in a later term",
-        by_hand: vec![
+        expected_result: "the majority elects a new coordinator in a later term",
+        manual_commands: vec![
             format!("client partition {}/{}", format_node_list(minority), format_node_list(majority)),
-            format!("client set {MINORITY_KEY} early --node {} --timeout 1s", old_leader.node),
+            format!("client set {MINORITY_KEY} early --node {} --timeout 1s", old_coordinator.node),
             "client status".to_owned(),
         ],
         ..LessonStep::default()
@@ -78,16 +78,16 @@ async fn partition_coordinator(
     try_join_all(cuts).await?;
 
     // The old coordinator has not detected the partition yet. It appends this write to its log but can never commit it.
-    let client = lab.cluster.for_node(old_leader.node).await?;
+    let client = lab.cluster.for_node(old_coordinator.node).await?;
     let _ = timeout(STALE_WRITE_TIMEOUT, write(&client, vec![put(MINORITY_KEY, STALE_VALUE)])).await;
-    let new_leader = lab.wait_for_coordinator(majority, Some(old_leader)).await?;
+    let new_coordinator = lab.wait_for_coordinator(majority, Some(old_coordinator)).await?;
     transcript.pass(format!(
         "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
-        old_leader.node,
-        old_leader.term,
+        old_coordinator.node,
+        old_coordinator.term,
         format_list(majority),
-        new_leader.node,
-        new_leader.term
+        new_coordinator.node,
+        new_coordinator.term
     ));
     Ok(())
 }
@@ -102,17 +102,17 @@ async fn verify_minority_rejects_writes(
     transcript: &mut LessonTranscript,
     minority: &[NodeId],
 ) -> Result<()> {
-    let target = lab.initial_leader.node;
+    let target = lab.initial_coordinator.node;
     let step = LessonStep {
         title: "The minority cannot commit",
-        done: format!(
+        description: format!(
             "The client asks node {target}, the old coordinator, to set a key. If that succeeded, the two sides would \
              diverge, which is called split brain. Two of five nodes are not a majority, so the write cannot \
              be committed: the request is rejected or times out. Uncommitted entries stay in that node's log until the \
              new coordinator overwrites them."
         ),
-        watch_for: "the write is not acknowledged, and the minority commits nothing",
-        by_hand: vec![format!("client set {MINORITY_KEY} here --node {target}")],
+        expected_result: "the write is not acknowledged, and the minority commits nothing",
+        manual_commands: vec![format!("client set {MINORITY_KEY} here --node {target}")],
         ..LessonStep::default()
     };
     transcript.start_step(step).await;
@@ -159,12 +159,12 @@ async fn verify_majority_accepts_writes(
     let target = majority[0];
     let step = LessonStep {
         title: "The majority keeps working",
-        done: format!(
+        description: format!(
             "The client sends a similar write to node {target}. Three of five nodes are a majority, so they can \
              commit without the other two."
         ),
-        watch_for: "the write is committed, and every node in the majority has the value",
-        by_hand: vec![
+        expected_result: "the write is committed, and every node in the majority has the value",
+        manual_commands: vec![
             format!("client set {MAJORITY_KEY} here --node {target}"),
             format!("client get {MAJORITY_KEY} --node {}", majority[1]),
         ],
@@ -185,12 +185,13 @@ async fn verify_majority_accepts_writes(
 async fn heal_partition(lab: &LessonCluster, transcript: &mut LessonTranscript) -> Result<()> {
     let step = LessonStep {
         title: "Heal the partition",
-        done: "The two sides can communicate again. The old coordinator sees the later term and becomes a follower. \
+        description:
+            "The two sides can communicate again. The old coordinator sees the later term and becomes a follower. \
              When an entry in AppendEntries conflicts with a follower's log (same index, different term), the \
              follower deletes its own entry and all later ones, and appends the coordinator's entries."
-            .to_owned(),
-        watch_for: "there is one coordinator, and every node has only the key written by the majority",
-        by_hand: vec![
+                .to_owned(),
+        expected_result: "there is one coordinator, and every node has only the key written by the majority",
+        manual_commands: vec![
             "client log".to_owned(),
             "client heal".to_owned(),
             "client log".to_owned(),
@@ -204,7 +205,7 @@ async fn heal_partition(lab: &LessonCluster, transcript: &mut LessonTranscript) 
 
     // An empty list of faults restores all links of a node.
     try_join_all(all_nodes().into_iter().map(|node| lab.cluster.set_faults(node, &[]))).await?;
-    let leader = lab.wait_for_coordinator(&all_nodes(), Some(lab.initial_leader)).await?;
+    let coordinator = lab.wait_for_coordinator(&all_nodes(), Some(lab.initial_coordinator)).await?;
     let replica_summary = lab.verify_replicas().await?;
     verify_entry_replaced(transcript, &lab.log_rows().await, &stale_entry)?;
 
@@ -215,15 +216,15 @@ async fn heal_partition(lab: &LessonCluster, transcript: &mut LessonTranscript) 
     }
     transcript.pass(format!(
         "All nodes report node {} as coordinator in term {}. {replica_summary}",
-        leader.node, leader.term
+        coordinator.node, coordinator.term
     ));
     Ok(())
 }
 
 /// Returns whether a log entry holds the write that the old coordinator appended but could not commit.
 fn is_stale_write(row: &RaftLogComparisonRow) -> bool {
-    // `does` describes the entry's command, and only the stale write has this value.
-    row.does.contains(STALE_VALUE)
+    let description = &row.does;
+    description.contains(STALE_VALUE)
 }
 
 /// Shows which nodes have the stale write in their logs, and returns its entry.

@@ -65,8 +65,8 @@ pub fn print_update(transcript: &LessonTranscript, update: LessonStepUpdate) {
         }
         LessonStepUpdate::Observed => {
             // Only the first observation of a step is labeled.
-            let label = if step.seen.len() == 1 { "observed" } else { "" };
-            if let Some(text) = step.seen.last() {
+            let label = if step.observations.len() == 1 { "observed" } else { "" };
+            if let Some(text) = step.observations.last() {
                 print_labeled(label, text);
             }
         }
@@ -74,12 +74,11 @@ pub fn print_update(transcript: &LessonTranscript, update: LessonStepUpdate) {
     }
 }
 
-/// Prints a step's title, description (`done`), expected result (`watch_for`) and equivalent commands (`by_hand`).
 fn print_step_intro(number: usize, step: &LessonStep) {
     print_result(&format!("\n{number}. {}\n", step.title));
-    print_paragraph("   ", &step.done);
-    print_labeled("expected", step.watch_for);
-    for (index, command) in step.by_hand.iter().enumerate() {
+    print_paragraph("   ", &step.description);
+    print_labeled("expected", step.expected_result);
+    for (index, command) in step.manual_commands.iter().enumerate() {
         let label = if index == 0 { "try it" } else { "" };
         // Leave commands unwrapped so that they can be copied.
         print_result(&format!("   {label:<11}{command}\n"));
@@ -97,8 +96,8 @@ fn print_labeled(label: &str, text: &str) {
 
 fn print_verdict(step: &LessonStep) {
     let (label, style, text) = match &step.verdict {
-        Some(LessonStepVerdict::Kept(text)) => ("PASS", TerminalTextStyle::Good, text),
-        Some(LessonStepVerdict::Broken(text)) => ("FAIL", TerminalTextStyle::Bad, text),
+        Some(LessonStepVerdict::Passed(text)) => ("PASS", TerminalTextStyle::Good, text),
+        Some(LessonStepVerdict::Failed(text)) => ("FAIL", TerminalTextStyle::Bad, text),
         None => return,
     };
     // Wrap before adding color, because escape sequences have no display width.

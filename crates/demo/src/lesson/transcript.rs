@@ -11,25 +11,28 @@ pub struct LessonStep {
     /// Short title.
     pub title: &'static str,
     /// Description of the experiment and why it should succeed.
-    pub done: String,
-    /// The expected result. Any other result fails the lesson.
-    pub watch_for: &'static str,
+    #[serde(rename = "done")]
+    pub description: String,
+    /// Any other result fails the lesson.
+    #[serde(rename = "watch_for")]
+    pub expected_result: &'static str,
     /// Commands for reproducing the step manually on another cluster.
-    pub by_hand: Vec<String>,
+    #[serde(rename = "by_hand")]
+    pub manual_commands: Vec<String>,
     /// Observed responses from the nodes.
-    pub seen: Vec<String>,
+    #[serde(rename = "seen")]
+    pub observations: Vec<String>,
     /// `None` while the step is running.
     pub verdict: Option<LessonStepVerdict>,
 }
 
-/// The result of a step.
+/// The result of a step. The text describes what was observed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
 pub enum LessonStepVerdict {
-    /// Passed. The text describes the observed result.
-    Kept(String),
-    /// Failed. The text describes the observed result.
-    Broken(String),
+    #[serde(rename = "kept")]
+    Passed(String),
+    #[serde(rename = "broken")]
+    Failed(String),
 }
 
 /// A change to the current step.
@@ -94,19 +97,19 @@ impl LessonTranscript {
     /// Adds an observation to the current step.
     pub fn observe(&mut self, text: impl Into<String>) {
         if let Some(step) = self.steps.last_mut() {
-            step.seen.push(text.into());
+            step.observations.push(text.into());
             self.publish(LessonStepUpdate::Observed);
         }
     }
 
     /// Marks the current step as passed.
     pub fn pass(&mut self, text: impl Into<String>) {
-        self.set_verdict(LessonStepVerdict::Kept(text.into()));
+        self.set_verdict(LessonStepVerdict::Passed(text.into()));
     }
 
     /// Marks the current step as failed.
     pub fn fail(&mut self, text: impl Into<String>) {
-        self.set_verdict(LessonStepVerdict::Broken(text.into()));
+        self.set_verdict(LessonStepVerdict::Failed(text.into()));
     }
 
     fn set_verdict(&mut self, verdict: LessonStepVerdict) {
@@ -118,6 +121,7 @@ impl LessonTranscript {
 
     /// Returns whether there is at least one step and all steps passed.
     pub fn has_passed(&self) -> bool {
-        !self.steps.is_empty() && self.steps.iter().all(|step| matches!(step.verdict, Some(LessonStepVerdict::Kept(_))))
+        !self.steps.is_empty()
+            && self.steps.iter().all(|step| matches!(step.verdict, Some(LessonStepVerdict::Passed(_))))
     }
 }

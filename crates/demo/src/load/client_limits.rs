@@ -58,12 +58,11 @@ impl SharedClientLimits {
 
     /// Returns the limits of the warm-up that precedes this load. Both use the same slots.
     pub(crate) fn for_warm_up(&self) -> Arc<SharedClientLimits> {
-        let warm_up_length = self.shape.head_start;
         // Inverting the seed's bits gives the warm-up different random arrivals than the measured load.
         let poisson_seed = self.shape.poisson_seed.map(|seed| !seed);
         Arc::new(SharedClientLimits {
-            duration: Some(warm_up_length),
-            shape: LoadShape { head_start: Duration::ZERO, poisson_seed, ..self.shape },
+            duration: Some(self.shape.warm_up_length),
+            shape: LoadShape { warm_up_length: Duration::ZERO, poisson_seed, ..self.shape },
             is_warm_up: true,
             slots: self.slots.clone(),
             delayed: AtomicU64::new(0),
@@ -72,7 +71,7 @@ impl SharedClientLimits {
     }
 
     /// Caps `elapsed`, a time since the start of the load, at the duration of a timed run.
-    pub(super) fn clamp(&self, elapsed: Duration) -> Duration {
+    pub(super) fn cap_at_duration(&self, elapsed: Duration) -> Duration {
         elapsed.min(self.duration.unwrap_or(Duration::MAX))
     }
 
@@ -85,44 +84,42 @@ impl SharedClientLimits {
         self.duration.is_some_and(|duration| elapsed >= duration)
     }
 
-    /// Waits until `intended`, the scheduled send time, and then for a slot. Returns `None` if the request is too late
-    /// or a timed run is over. `start` is when the load started.
+    /// Waits until the request is `due`, and then for a slot. Returns `None` if the request is too late
+    /// or a timed run is over.
     pub(super) async fn take_slot(
         &self,
-        start: MonotonicTime,
-        intended: MonotonicTime,
+        load_start: MonotonicTime,
+        due: MonotonicTime,
     ) -> Option<OwnedSemaphorePermit> {
-        if intended.since(now()).is_zero() {
-            // The request is already due. A timer would limit the client to one request per millisecond.
+        if due.since(now()).is_zero() {
+            // The request is already due, so sleeping would return without letting other tasks run.
             tokio::task::yield_now().await;
         } else {
-            sleep_precisely_until(intended).await;
+            sleep_precisely_until(due).await;
         }
 
-        let slot = self.wait_for_slot(start, intended).await?;
-        if now().since(intended) > MAX_SEND_DELAY {
+        let slot = self.wait_for_slot(load_start, due).await?;
+        if now().since(due) > MAX_SEND_DELAY {
             return None;
         }
-        let elapsed = now().since(start);
-        if let Some(duration) = self.duration
-            && elapsed.saturating_sub(LATE_SEND_WINDOW) >= duration
-        {
-            // The run ended at least `LATE_SEND_WINDOW` ago.
+        let elapsed = now().since(load_start);
+        let is_past_late_send_window = self.is_over(elapsed.saturating_sub(LATE_SEND_WINDOW));
+        if is_past_late_send_window {
             return None;
         }
         Some(slot)
     }
 
     /// Takes a free slot, or else waits for one until the request is too late or a timed run ends.
-    async fn wait_for_slot(&self, start: MonotonicTime, intended: MonotonicTime) -> Option<OwnedSemaphorePermit> {
+    async fn wait_for_slot(&self, load_start: MonotonicTime, due: MonotonicTime) -> Option<OwnedSemaphorePermit> {
         if let Ok(slot) = self.slots.clone().try_acquire_owned() {
             return Some(slot);
         }
         self.delayed.fetch_add(1, Ordering::Relaxed);
 
-        let mut deadline = intended + MAX_SEND_DELAY;
+        let mut deadline = due + MAX_SEND_DELAY;
         if let Some(duration) = self.duration {
-            deadline = deadline.min(start + duration);
+            deadline = deadline.min(load_start + duration);
         }
         let time_left = deadline.since(now());
         if time_left.is_zero() {
@@ -135,7 +132,12 @@ impl SharedClientLimits {
     /// Decides whether to verify a response. A timed run does not know its `total` number of requests, so it spreads a
     /// sample over its duration instead. A selected response uses up a place in that sample, so call this method only
     /// once per response.
-    pub(super) fn selects(&self, verify: ResponseVerifyMode, record: &LoadRequestRecord, total: u64) -> bool {
+    pub(super) fn try_select_for_verification(
+        &self,
+        verify: ResponseVerifyMode,
+        record: &LoadRequestRecord,
+        total: u64,
+    ) -> bool {
         if let ResponseVerifyMode::Sample(size) = verify
             && let Some(duration) = self.duration
         {

@@ -32,7 +32,7 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A client actor. `S` is the target of the load: the cluster, or a fake in tests.
 pub struct LoadTestClient<S> {
-    index: u32,
+    client_index: u32,
     load: Arc<LoadTestContext<S>>,
     limits: Arc<SharedClientLimits>,
     schedule: ClientSchedule,
@@ -50,8 +50,14 @@ pub struct LoadTestClient<S> {
 }
 
 struct InFlightRequest {
-    /// Dropping this sender interrupts the request's task.
+    /// The request's task runs only while this sender exists. `None` once the request has been interrupted.
     keep_alive: Option<oneshot::Sender<()>>,
+}
+
+impl InFlightRequest {
+    fn interrupt(&mut self) {
+        self.keep_alive = None;
+    }
 }
 
 /// What a client has to send next.
@@ -96,8 +102,8 @@ impl<S: LoadTestTarget> Handler<SendAllRequests> for LoadTestClient<S> {
 impl<S: LoadTestTarget> Handler<RequestFinished> for LoadTestClient<S> {
     type Result = ();
 
-    fn handle(&mut self, RequestFinished(index): RequestFinished, context: &mut Context<Self>) {
-        self.in_flight.remove(&index);
+    fn handle(&mut self, RequestFinished(request_index): RequestFinished, context: &mut Context<Self>) {
+        self.in_flight.remove(&request_index);
         self.advance(context);
     }
 }
@@ -113,7 +119,7 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
     pub fn with_limits(client_index: u32, load: Arc<LoadTestContext<S>>, limits: Arc<SharedClientLimits>) -> Self {
         let schedule = limits.shape.schedule(client_index, load.plan.clients);
         LoadTestClient {
-            index: client_index,
+            client_index,
             load,
             limits,
             schedule,
@@ -127,8 +133,8 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
 
     /// Holds a closed-loop client back until its start time. With `--ramp`, the clients start one after another.
     fn delay_until_start(&mut self, context: &mut Context<Self>) {
-        // `clamp` keeps the client from waiting beyond the end of a timed run.
-        let start_offset = self.limits.clamp(self.schedule.start());
+        // The client must not wait beyond the end of a timed run.
+        let start_offset = self.limits.cap_at_duration(self.schedule.start_offset());
         let starts_at = self.load.start + start_offset;
         let delay = starts_at.since(now());
         if self.load.model == RequestArrivalModel::Closed && !delay.is_zero() {
@@ -198,7 +204,7 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
             return None;
         }
 
-        let planned = load.plan.request(self.index, sequence);
+        let planned = load.plan.request(self.client_index, sequence);
         match load.model {
             RequestArrivalModel::Closed => {
                 if self.limits.is_over(now().since(load.start)) {
@@ -207,7 +213,7 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
                 Some(NextRequest::ClosedLoop(planned))
             }
             RequestArrivalModel::Open { rate } => {
-                let due = load.start + self.schedule.next_arrival(rate);
+                let due = load.start + self.schedule.take_next_arrival(rate);
                 if self.limits.is_over(due.since(load.start)) {
                     return None;
                 }
@@ -235,8 +241,9 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
         slot: Option<OwnedSemaphorePermit>,
         context: &mut Context<Self>,
     ) {
-        // A stop signal may have canceled the wait just as it ended.
-        if self.pending_send.is_none() {
+        // If a stop signal arrived just as the wait ended, `stop_sending` has already cleared `pending_send`.
+        let was_canceled = self.pending_send.is_none();
+        if was_canceled {
             return;
         }
         self.pending_send = None;
@@ -258,9 +265,9 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
         context: &mut Context<Self>,
     ) {
         self.increment_sequence();
-        let index = planned.index;
+        let request_index = planned.index;
         let (keep_alive, interrupted) = oneshot::channel();
-        self.in_flight.insert(index, InFlightRequest { keep_alive: Some(keep_alive) });
+        self.in_flight.insert(request_index, InFlightRequest { keep_alive: Some(keep_alive) });
 
         let load = self.load.clone();
         let limits = self.limits.clone();
@@ -270,11 +277,12 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
             // The actor must get `RequestFinished` even after a panic, or the run would never end.
             let _ = AssertUnwindSafe(request).catch_unwind().await;
 
-            // Release these first: other requests wait for the slot, and the run ends only once `load` is dropped.
+            // Release these before waiting for the actor. Other requests need the slot, and `load` holds open the
+            // channels for records and verification, which must close before the run can end.
             drop(slot);
             drop(load);
             // The actor outlives its requests, so this fails only if the whole actor system has stopped.
-            let _ = actor.send(RequestFinished(index)).await;
+            let _ = actor.send(RequestFinished(request_index)).await;
         });
     }
 
@@ -318,7 +326,7 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
     /// Interrupts all requests in flight. Each stays in `in_flight` until its task has recorded the interruption.
     fn interrupt_requests(&mut self) {
         for request in self.in_flight.values_mut() {
-            drop(request.keep_alive.take());
+            request.interrupt();
         }
     }
 }

@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 
 use crate::static_text;
 
+/// The name of the [`GeneratorLimitHit`] for a machine whose records did not arrive.
 const MACHINE_LOST: &str = "machine_lost";
 /// Maximum number of requests in flight in the open-loop model, unless there are more clients. It bounds the memory
 /// used against an overloaded cluster.
@@ -116,9 +117,9 @@ pub fn files_needed(in_flight: u32, nodes: usize) -> u64 {
 pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
     let files_without_requests = files_needed(0, nodes);
     let files_for_requests = open_files.saturating_sub(files_without_requests);
-    let affordable = files_for_requests / u64::from(CONNECTIONS_PER_REQUEST);
+    let limit_from_files = files_for_requests / u64::from(CONNECTIONS_PER_REQUEST);
     let maximum = MAX_OPEN_LOOP_IN_FLIGHT.max(clients);
-    affordable.clamp(1, maximum.into()) as u32
+    limit_from_files.clamp(1, maximum.into()) as u32
 }
 
 /// What the probes of a [`GeneratorMonitor`] have found.
@@ -129,7 +130,7 @@ struct ProbeResults {
     last_uptime_s: u64,
     /// The start and end of each pause.
     pauses: Vec<(MonotonicTime, MonotonicTime)>,
-    paused_for: Duration,
+    total_pause_time: Duration,
     is_out_of_files: bool,
 }
 
@@ -142,8 +143,9 @@ impl ProbeResults {
         self.last_uptime_s = uptime_s;
 
         if elapsed >= PROBE_INTERVAL + MIN_PAUSE {
-            // On average, a pause starts halfway between two probes.
-            self.paused_for += elapsed - PROBE_INTERVAL / 2;
+            // The process kept running for some time after the previous probe, on average for half an interval.
+            // That time is not part of the pause.
+            self.total_pause_time += elapsed - PROBE_INTERVAL / 2;
             if self.pauses.len() < MAX_PAUSES {
                 self.pauses.push((previous_at, at));
             }
@@ -169,7 +171,7 @@ impl ProbeResults {
 /// Detects whether the process is paused or runs out of file descriptors. It holds a few descriptors back, so that the
 /// report can be written even then.
 pub(crate) struct GeneratorMonitor {
-    _reserve: Vec<(PipeReader, PipeWriter)>,
+    _reserved_files: Vec<(PipeReader, PipeWriter)>,
     results: Arc<Mutex<ProbeResults>>,
     probe: JoinHandle<()>,
 }
@@ -177,17 +179,17 @@ pub(crate) struct GeneratorMonitor {
 impl GeneratorMonitor {
     pub fn start() -> GeneratorMonitor {
         // Each pipe holds two file descriptors.
-        let reserve = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
+        let reserved_files = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
         let results = Arc::new(Mutex::new(ProbeResults {
             last_probe_at: now(),
             last_uptime_s: System::uptime(),
             ..ProbeResults::default()
         }));
-        let shared = results.clone();
+        let task_results = results.clone();
         let probe = spawn(async move {
             loop {
                 tokio::time::sleep(PROBE_INTERVAL).await;
-                let mut results = shared.lock();
+                let mut results = task_results.lock();
                 results.record(now(), System::uptime());
                 // Opening a pipe tests whether any file descriptors are left.
                 if let Err(error) = io::pipe()
@@ -197,10 +199,10 @@ impl GeneratorMonitor {
                 }
             }
         });
-        GeneratorMonitor { _reserve: reserve, results, probe }
+        GeneratorMonitor { _reserved_files: reserved_files, results, probe }
     }
 
-    /// Releases the reserve. Returns the limits that were reached, and the start and end of each pause.
+    /// Releases the reserved files. Returns the limits that were reached, and the start and end of each pause.
     pub fn finish(self) -> (Vec<GeneratorLimitHit>, Vec<(MonotonicTime, MonotonicTime)>) {
         self.probe.abort();
         let mut results = self.results.lock();
@@ -211,7 +213,7 @@ impl GeneratorMonitor {
             limits_hit.push(GeneratorLimitHit::open_files(open_file_limit()));
         }
         if !results.pauses.is_empty() {
-            limits_hit.push(GeneratorLimitHit::paused(results.paused_for));
+            limits_hit.push(GeneratorLimitHit::paused(results.total_pause_time));
         }
         let pauses = std::mem::take(&mut results.pauses);
         (limits_hit, pauses)
@@ -228,7 +230,7 @@ mod tests {
         for (monotonic_ms, uptime_s) in [(200, 7), (900, 8), (6000, 13), (6200, 0), (6400, 13), (6600, 74)] {
             results.record(MonotonicTime::from_millis(monotonic_ms), uptime_s);
         }
-        assert_eq!((results.pauses.len(), results.paused_for), (2, Duration::from_millis(64_900)));
+        assert_eq!((results.pauses.len(), results.total_pause_time), (2, Duration::from_millis(64_900)));
     }
 
     #[test]

@@ -36,8 +36,9 @@ impl ProcessUsageMeter {
         let process_stats::ResourceUsage { cpu, memory_bytes } = process_stats::usage();
         let memory_max_bytes = peak_memory_bytes().unwrap_or(memory_bytes);
         let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;
-        let seconds = now().since(self.started_at).as_secs_f64();
-        let cpu_cores = if seconds > 0.0 { cpu_ms as f64 / 1000.0 / seconds } else { 0.0 };
+        let elapsed_seconds = now().since(self.started_at).as_secs_f64();
+        let cpu_seconds = cpu_ms as f64 / 1000.0;
+        let cpu_cores = if elapsed_seconds > 0.0 { cpu_seconds / elapsed_seconds } else { 0.0 };
         ResourceUsage { cpu_ms, cpu_cores, memory_max_bytes }
     }
 }

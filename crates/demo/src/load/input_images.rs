@@ -98,26 +98,26 @@ pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages
     Ok(LoadedImages { pictures, skipped })
 }
 
-/// Loads the images that a run can use, and passes each other file's name and the reason to `skip`.
+/// Loads the images that a run can use, and passes each other file's name and the reason to `on_skipped`.
 pub(crate) fn load_usable(
     directory: &Path,
     mix: OperationMix,
     limits: &ImageSizeLimits,
-    skip: &mut dyn FnMut(String, &'static str),
+    on_skipped: &mut dyn FnMut(String, &'static str),
 ) -> Result<Vec<InputImage>, InputImageError> {
     let paths =
         sorted_files(directory).map_err(|source| InputImageError::Directory { path: directory.to_owned(), source })?;
     let mut images = Vec::new();
-    let mut bytes_left = MAX_TOTAL_BYTES;
+    let mut memory_budget = MAX_TOTAL_BYTES;
     for path in &paths {
         // Nodes reject names with control characters, and terminals would interpret them.
         let name = path.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
-        match read_image(path, sanitize_name(&name), mix, limits, bytes_left) {
+        match read_image(path, sanitize_name(&name), mix, limits, memory_budget) {
             Ok(image) => {
-                bytes_left -= image.bytes.len() as u64;
+                memory_budget -= image.bytes.len() as u64;
                 images.push(image);
             }
-            Err(reason) => skip(name, reason),
+            Err(reason) => on_skipped(name, reason),
         }
     }
     if !images.is_empty() {
@@ -142,15 +142,15 @@ fn sorted_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Reads an image of at most `bytes_left` bytes, or returns the reason to skip the file.
+/// Reads an image of at most `memory_budget` bytes, or returns the reason to skip the file.
 fn read_image(
     path: &Path,
     name: String,
     mix: OperationMix,
     limits: &ImageSizeLimits,
-    bytes_left: u64,
+    memory_budget: u64,
 ) -> Result<InputImage, &'static str> {
-    /// Covers every signature, including the list of brands in a HEIF file.
+    /// Enough bytes to detect any format, including HEIF, whose header has a variable length.
     const PREFIX_BYTES: u64 = 4096;
     let unreadable = |_| "unreadable";
     let file = File::open(path).map_err(unreadable)?;
@@ -167,7 +167,7 @@ fn read_image(
     if file_size > limits.original_bytes {
         return Err("over the size limit");
     }
-    if file_size > bytes_left {
+    if file_size > memory_budget {
         return Err("beyond the first 1 GiB of images");
     }
 
@@ -176,7 +176,8 @@ fn read_image(
     file.take(unread).read_to_end(&mut bytes).map_err(unreadable)?;
 
     // Finding the capacity decodes the image, so it is skipped unless the run labels images.
-    let takes_label = matches!(mix, OperationMix::Label | OperationMix::Mix)
+    let run_labels_images = matches!(mix, OperationMix::Label | OperationMix::Mix);
+    let takes_label = run_labels_images
         && capacity(&bytes, limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);
     if mix == OperationMix::Label && !takes_label {
         return Err("cannot be labeled");

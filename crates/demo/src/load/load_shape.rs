@@ -49,8 +49,8 @@ impl MachineShare {
 pub(crate) struct LoadShape {
     /// The time in which the load rises from zero.
     pub ramp: Duration,
-    /// The length of the warm-up. The ramp starts with the warm-up, so the measured load starts this far into it.
-    pub head_start: Duration,
+    /// The ramp starts with the warm-up, so the measured load starts this far into it.
+    pub warm_up_length: Duration,
     /// Makes the arrivals of an open loop a Poisson process.
     pub poisson_seed: Option<u64>,
     /// The clients that this machine runs. `None` if it runs all of them.
@@ -79,7 +79,7 @@ impl LoadShape {
     fn apply_ramp(self, unramped_s: f64) -> Duration {
         let ramp_s = self.ramp.as_secs_f64();
         // Only the part of the warm-up that lies within the ramp matters, because the rate is constant afterwards.
-        let warm_up_s = self.head_start.min(self.ramp).as_secs_f64();
+        let warm_up_s = self.warm_up_length.min(self.ramp).as_secs_f64();
 
         // Progress is measured in seconds of sending at the full rate. Because the rate rises linearly, the progress
         // after t seconds of the ramp is t² / (2 × ramp_s).
@@ -111,16 +111,17 @@ pub(crate) struct ClientSchedule {
 
 impl ClientSchedule {
     /// Returns when the client sends its first request in a closed loop.
-    pub fn start(&self) -> Duration {
+    pub fn start_offset(&self) -> Duration {
         let since_ramp_start = self.shape.ramp * self.rank / self.share.all_clients;
-        since_ramp_start.saturating_sub(self.shape.head_start)
+        since_ramp_start.saturating_sub(self.shape.warm_up_length)
     }
 
     /// Returns when the next request of an open loop is due, and moves on to the one after it. `rate` is this machine's
     /// part of the total rate, in requests per second.
-    pub fn next_arrival(&mut self, rate: f64) -> Duration {
-        let sent_by_this_machine = self.requests_before_next * self.share.fraction();
-        let due = self.shape.apply_ramp(sent_by_this_machine / rate);
+    pub fn take_next_arrival(&mut self, rate: f64) -> Duration {
+        let earlier_requests_on_machine = self.requests_before_next * self.share.fraction();
+        let unramped_s = earlier_requests_on_machine / rate;
+        let due = self.shape.apply_ramp(unramped_s);
 
         // With uniform arrivals, every client sends one request per round.
         let uniform_gap = f64::from(self.share.all_clients);
@@ -134,6 +135,7 @@ impl ClientSchedule {
     fn draw_poisson_gap(&mut self) -> Option<f64> {
         let generator = self.random.as_mut()?;
         let uniform: f64 = generator.random();
+        // Inverse transform sampling turns the uniform number into an exponentially distributed one with a mean of 1.
         let exponential = -(1.0 - uniform).ln();
         let mean_gap = f64::from(self.share.all_clients);
         Some(exponential * mean_gap)
@@ -150,7 +152,8 @@ mod tests {
         for share in (0..machines).map(|index| MachineShare { index, machines, all_clients: 10 }) {
             for client in 0..share.clients() {
                 let mut schedule = LoadShape { share: Some(share), ..shape }.schedule(client, share.clients());
-                let times = std::iter::repeat_with(|| schedule.next_arrival(100.0 * share.fraction()).as_secs_f64());
+                let times =
+                    std::iter::repeat_with(|| schedule.take_next_arrival(100.0 * share.fraction()).as_secs_f64());
                 all.extend(times.take_while(|time| *time < seconds - 1e-6));
             }
         }
@@ -158,10 +161,10 @@ mod tests {
         all
     }
 
-    fn ramp(seconds: u64, head_start: u64) -> LoadShape {
+    fn ramp(seconds: u64, warm_up_length: u64) -> LoadShape {
         LoadShape {
             ramp: Duration::from_secs(seconds),
-            head_start: Duration::from_secs(head_start),
+            warm_up_length: Duration::from_secs(warm_up_length),
             ..LoadShape::default()
         }
     }
@@ -186,7 +189,7 @@ mod tests {
 
     #[test]
     fn ramp_starts_the_clients_one_by_one() {
-        let starts = |shape: LoadShape| [0, 1, 2, 3].map(|client| shape.schedule(client, 4).start().as_secs());
+        let starts = |shape: LoadShape| [0, 1, 2, 3].map(|client| shape.schedule(client, 4).start_offset().as_secs());
         assert_eq!([starts(ramp(8, 0)), starts(ramp(8, 3)), starts(ramp(0, 0))], [[0, 2, 4, 6], [0, 0, 1, 3], [0; 4]]);
     }
 

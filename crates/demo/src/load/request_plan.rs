@@ -73,14 +73,16 @@ impl LoadTestPlan {
         let mut id = RequestId([0; 16]);
         id.0.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
 
-        if self.is_label_request(index) && !self.labelled.is_empty() {
-            let picture = self.labelled[pick_index(random, self.labelled.len())];
+        let labelable_images = &self.labelled;
+        if self.is_label_request(index) && !labelable_images.is_empty() {
+            let picture = labelable_images[pick_index(random, labelable_images.len())];
             // The label's contents are arbitrary, except that the quota makes it unique to this request.
             let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
             let work = JobSpec::Label(ImageLabel { usernames, quota: index + 1 });
             PlannedRequest { index, client, id, picture, work }
         } else {
-            let picture = pick_index(random, self.pictures);
+            let image_count = self.pictures;
+            let picture = pick_index(random, image_count);
             let work = JobSpec::Seal(SealedImageEncoding::Compact);
             PlannedRequest { index, client, id, picture, work }
         }

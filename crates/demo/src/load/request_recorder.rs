@@ -16,7 +16,7 @@ use crate::load::verification_workers::{Verdict, VerdictBoard};
 
 /// Number of records that may wait while the disk stalls before clients have to wait too.
 const CHANNEL_CAPACITY: usize = 16_384;
-/// How long a record is held back for earlier records from other threads.
+/// Records come from several threads, so they can arrive out of order. Each is held back this long for earlier ones.
 const REORDER_WINDOW: Duration = Duration::from_secs(1);
 
 /// The destination of a run's records.
@@ -37,18 +37,18 @@ pub(crate) struct RequestRecorder<S> {
 
 impl<S: RecordSink> RequestRecorder<S> {
     /// Starts the thread, and returns the channel for the clients' records. The thread also updates `live_stats` for
-    /// the live page. `warm_up` is the length of the warm-up.
+    /// the live page.
     pub fn start(
         sink: S,
         verdicts: VerdictBoard,
         live_stats: SharedRequestStats,
-        warm_up: Duration,
+        warm_up_length: Duration,
     ) -> std::io::Result<(mpsc::Sender<LoadRequestRecord>, RequestRecorder<S>)> {
         let (sender, mut receiver) = mpsc::channel::<LoadRequestRecord>(CHANNEL_CAPACITY);
         let thread = std::thread::Builder::new().name("recorder".to_owned()).spawn(move || {
             let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
             while let Some(record) = receiver.blocking_recv() {
-                update_live_stats(&live_stats, &record, warm_up);
+                update_live_stats(&live_stats, &record, warm_up_length);
                 if record.is_warm_up {
                     // Warm-up records are neither verified nor measured, so they bypass the buffer.
                     buffer.sink.accept(record);
@@ -69,11 +69,11 @@ impl<S: RecordSink> RequestRecorder<S> {
     }
 }
 
-fn update_live_stats(live_stats: &SharedRequestStats, record: &LoadRequestRecord, warm_up: Duration) {
+fn update_live_stats(live_stats: &SharedRequestStats, record: &LoadRequestRecord, warm_up_length: Duration) {
     if record.is_warm_up {
         let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
         // The time is `None` if the request finished before the warm-up ended.
-        let time_after_warm_up = record.finished.checked_sub(warm_up);
+        let time_after_warm_up = record.finished.checked_sub(warm_up_length);
         record_warm_up(live_stats, latency, time_after_warm_up);
     } else {
         let success = record.successful_node().map(|node| (node, record.latency()));
@@ -92,10 +92,10 @@ struct ReorderBuffer<S> {
 impl<S: RecordSink> ReorderBuffer<S> {
     /// Adds a record, and releases those older than the reorder window, up to the first that awaits its verdict.
     fn push(&mut self, record: LoadRequestRecord) {
-        let newest = record.finished;
+        let newest_finish_time = record.finished;
         self.held.insert((record.finished, record.index), record);
         while let Some(oldest) = self.held.first_entry()
-            && oldest.get().finished + REORDER_WINDOW <= newest
+            && oldest.get().finished + REORDER_WINDOW <= newest_finish_time
         {
             let verdict = self.verdicts.take(oldest.get().index);
             // `take` leaves a pending verdict on the board, so the next `push` checks it again.
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn record_waits_for_its_verdict() {
         let mut buffer = new_buffer();
-        [0, 2].into_iter().for_each(|index| buffer.verdicts.announce(index));
+        [0, 2].into_iter().for_each(|index| buffer.verdicts.mark_pending(index));
         (0..3).for_each(|index| buffer.push(success_record(index, 1, 0, index * 5000)));
         assert!(buffer.sink.is_empty());
         buffer.verdicts.post(0, Err("differs".to_owned()));

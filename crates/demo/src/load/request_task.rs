@@ -115,20 +115,22 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         let mut record = self.new_record(&planned, limits);
         let result = tokio::select! {
             biased;
-            result = AssertUnwindSafe(self.send(planned, &mut record)).catch_unwind() => {
-                result.unwrap_or_else(|_| Err(abandoned("panicked", "the load generator panicked on this request")))
+            result_or_panic = AssertUnwindSafe(self.send(planned, &mut record)).catch_unwind() => {
+                result_or_panic
+                    .unwrap_or_else(|_| Err(abandoned_error("panicked", "the load generator panicked on this request")))
             }
-            () = interrupted => Err(abandoned("interrupted", "no response when the run was interrupted")),
+            () = interrupted => Err(abandoned_error("interrupted", "no response when the run was interrupted")),
         };
         record.finished = now().since(self.start);
         // A closed-loop request has no schedule, so its intended send time is the actual one.
         record.intended = due.map_or(record.sent, |due| due.since(self.start));
 
         let verifiable_output = store_outcome(&mut record, result);
-        match self.select_for_verification(verifiable_output, &record, limits) {
+        match self.create_verification_if_selected(verifiable_output, &record, limits) {
             Some(job) => {
-                // Announce the verification before recording, so that the recorder waits for its verdict.
-                self.queue.verdicts.announce(index);
+                // Mark the verdict as pending first. Otherwise the recorder thread could take the record for an
+                // unverified one, and write it without waiting for the verdict.
+                self.queue.verdicts.mark_pending(index);
                 self.submit_record(record).await;
                 let waited = self.queue.submit(job).await;
                 self.counters.waited_for_checks_micros.fetch_add(waited.as_micros() as u64, Ordering::Relaxed);
@@ -139,14 +141,14 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
 
     /// Returns the job that verifies a response, if the response has an output and `--verify` selects it. A sample's
     /// size is a limit on all clients together, so `limits` makes the selection.
-    fn select_for_verification(
+    fn create_verification_if_selected(
         &self,
         output: Option<VerifiableOutput>,
         record: &LoadRequestRecord,
         limits: &SharedClientLimits,
     ) -> Option<VerificationJob> {
         let VerifiableOutput { sealed: output_image, picture, work, key } = output?;
-        if !limits.selects(self.verify, record, self.plan.total()) {
+        if !limits.try_select_for_verification(self.verify, record, self.plan.total()) {
             return None;
         }
         Some(VerificationJob { index: record.index, work, picture, answer: output_image, key })
@@ -158,8 +160,8 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         due: MonotonicTime,
         limits: &SharedClientLimits,
     ) {
-        self.submit_record(LoadRequestRecord { intended: due.since(self.start), ..self.new_record(planned, limits) })
-            .await;
+        let record = LoadRequestRecord { intended: due.since(self.start), ..self.new_record(planned, limits) };
+        self.submit_record(record).await;
     }
 
     /// Counts a finished request, and passes its record to the recorder thread.
@@ -178,7 +180,8 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         record: &mut LoadRequestRecord,
     ) -> Result<WorkloadResponse, FailedRequestError> {
         if let Some(share) = &self.share {
-            // Convert the request's index in the run to its position among this client's requests.
+            // The run numbers its requests round-robin across the clients, so dividing gives the request's position
+            // among those of its own client.
             let sequence = (planned.index / u64::from(self.plan.clients)) as u32;
             let operation = share.next(planned.client, sequence).await?;
             // `next` may have waited for another client to share an image, which does not count as latency.
@@ -253,7 +256,7 @@ fn attempt_record(attempt: JobAttempt) -> RequestAttemptRecord {
 }
 
 /// Describes a request that the load generator gave up. Its attempts are unknown, and count as one.
-fn abandoned(reason: &str, detail: &str) -> FailedRequestError {
+fn abandoned_error(reason: &str, detail: &str) -> FailedRequestError {
     let attempts = vec![JobAttempt {
         node: None,
         placed_by: JobPlacementSource::Client,

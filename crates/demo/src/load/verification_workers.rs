@@ -165,16 +165,16 @@ struct PostedVerdicts {
 
 impl VerdictBoard {
     /// Marks a response as pending. Call this before the recorder receives its record.
-    pub fn announce(&self, index: u64) {
+    pub fn mark_pending(&self, index: u64) {
         self.0.lock().by_request.insert(index, Verdict::Pending);
     }
 
-    /// Posts the result for an announced response.
+    /// Posts the result for a pending response.
     pub fn post(&self, index: u64, result: Result<(), String>) {
         let mut verdicts = self.0.lock();
         // Removing the pending entry accepts the response, so only a wrong one needs a new entry.
-        let was_announced = verdicts.by_request.remove(&index).is_some();
-        if was_announced && let Err(reason) = result {
+        let was_pending = verdicts.by_request.remove(&index).is_some();
+        if was_pending && let Err(reason) = result {
             verdicts.by_request.insert(index, Verdict::Wrong(reason));
             verdicts.wrong_count += 1;
         }
@@ -256,7 +256,7 @@ fn run_worker(
     loop {
         // Blocking while holding the lock is harmless: the other workers need it only to wait for a job themselves.
         let next = receiver.lock().blocking_recv();
-        let Some((job, _permit)) = next else { return results };
+        let Some((job, _memory_permit)) = next else { return results };
         let started_at = now();
         // Treat a panic as an incorrect response. Left uncaught, it would discard this worker's earlier results.
         let verdict = catch_unwind(AssertUnwindSafe(|| verify(checker, &job)))
@@ -273,9 +273,10 @@ fn run_worker(
 }
 
 fn verify(checker: &dyn ResponseChecker, job: &VerificationJob) -> Result<(), String> {
+    let VerificationJob { picture: original, answer: response, .. } = job;
     match &job.key {
-        Some(key) => checker.opens(key, &job.picture, &job.answer),
-        None => checker.check(&job.work, &job.picture, &job.answer),
+        Some(key) => checker.opens(key, original, response),
+        None => checker.check(&job.work, original, response),
     }
 }
 
@@ -285,6 +286,7 @@ impl VerificationQueue {
         let started_at = now();
         // The budget counts the response's whole buffer, which may be larger than the response.
         let buffer_bytes = max_capacity(job.answer.len() as u64);
+        // A response larger than the whole budget takes all of it. Asking for more would wait forever.
         let size_kib = buffer_bytes.div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
         // Only a wait for a full queue counts as backpressure, not the ordinary cost of queueing.
         let is_full = self.sender.capacity() == 0 || self.memory_budget.available_permits() < size_kib as usize;

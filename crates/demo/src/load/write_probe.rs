@@ -75,14 +75,14 @@ impl Merge for Option<WriteProbeGroup> {
 struct WriteHistory {
     /// One group per time interval, or `None` if no write started in that interval.
     groups: BoundedSeries<Option<WriteProbeGroup>>,
-    /// When the next write starts, or when the pending write started.
-    next_write: Duration,
+    /// The start of the first write that is not in `groups` yet. That write is either pending or still to be sent.
+    unrecorded_write_start: Duration,
 }
 
 impl WriteHistory {
     fn record(&mut self, sample: WriteProbeSample) {
         self.groups.record(sample.sent, Some(sample.into()));
-        self.next_write = sample.finished + WRITE_INTERVAL;
+        self.unrecorded_write_start = sample.finished + WRITE_INTERVAL;
     }
 }
 
@@ -99,7 +99,7 @@ const PENDING_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 impl WriteProbe {
     pub fn start(cluster: Cluster, load_start: MonotonicTime) -> WriteProbe {
         let groups = BoundedSeries::new(WRITE_INTERVAL, MAX_GROUPS);
-        let history = Arc::new(Mutex::new(WriteHistory { groups, next_write: Duration::ZERO }));
+        let history = Arc::new(Mutex::new(WriteHistory { groups, unrecorded_write_start: Duration::ZERO }));
         let task = tokio::spawn(write_loop(cluster, load_start, history.clone()));
         WriteProbe { history, load_start, task }
     }
@@ -113,9 +113,12 @@ impl WriteProbe {
     pub fn finish_grouped(self) -> Vec<WriteProbeGroup> {
         self.task.abort();
         let mut history = self.history.lock();
-        // If no write is pending, `next_write` lies in the future and the latency is zero.
-        let pending =
-            WriteProbeSample { sent: history.next_write, finished: now().since(self.load_start), is_done: false };
+        // If no write is pending, `unrecorded_write_start` lies in the future and the latency is zero.
+        let pending = WriteProbeSample {
+            sent: history.unrecorded_write_start,
+            finished: now().since(self.load_start),
+            is_done: false,
+        };
         if pending.latency() > PENDING_WRITE_TIMEOUT {
             history.record(pending);
         }
@@ -146,9 +149,9 @@ mod tests {
     #[test]
     fn long_history_is_bounded_and_keeps_counts_and_the_slowest_write() {
         let groups = BoundedSeries::new(WRITE_INTERVAL, MAX_GROUPS);
-        let mut history = WriteHistory { groups, next_write: Duration::ZERO };
+        let mut history = WriteHistory { groups, unrecorded_write_start: Duration::ZERO };
         for number in 0..50_000 {
-            let (sent, is_done) = (history.next_write, number != 777);
+            let (sent, is_done) = (history.unrecorded_write_start, number != 777);
             let finished = sent + Duration::from_millis(if is_done { 5 } else { 900 });
             history.record(WriteProbeSample { sent, finished, is_done });
         }

@@ -100,8 +100,8 @@ impl<'a> MergedRun<'a> {
         MergedRun { parts, warnings, manifest, events }
     }
 
-    /// Writes the merged record to `directory`, like [`RunRecord::write`]. The inner result says whether the record
-    /// was written completely.
+    /// Writes the merged record to `directory`, like [`RunRecord::write`]. Fails if the requests cannot be copied.
+    /// Otherwise returns the record, which is usable even if a write failed, and the result of writing it.
     pub fn write(self, directory: &Path) -> anyhow::Result<(RunRecord, anyhow::Result<()>)> {
         let mut csv = run_directory::start_recording(directory, &self.manifest.images)?;
         // The rows of the warm-up come before those of the measured load.
@@ -119,18 +119,19 @@ impl<'a> MergedRun<'a> {
     /// Returns the requests of either the warm-up or the measured load, in order of completion. Each run's requests and
     /// clients are numbered after those of the runs before it.
     pub fn requests(&self, is_warm_up: bool) -> impl Iterator<Item = LoadRequestRecord> {
-        let mut first_index = 0_u64;
-        let mut first_client = 0_u32;
+        let mut request_offset = 0_u64;
+        let mut client_offset = 0_u32;
         let mut streams = Vec::new();
         for part in &self.parts {
             let RunRecord { manifest, requests, .. } = part.record;
             let delay = self.start_delay(part, is_warm_up);
             let image_indices: Vec<usize> = manifest.images.iter().map(|image| self.image_index(image)).collect();
+            // The rows are read twice: once to count the requests, and once to renumber them.
             let rows = || requests.rows().filter(move |record| record.is_warm_up == is_warm_up);
-            let index_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
+            let request_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
             let renumbered = rows().map(move |record| LoadRequestRecord {
-                index: record.index.saturating_add(first_index).min(MAX_REQUEST_INDEX),
-                client: record.client.saturating_add(first_client).min(MAX_CLIENT_INDEX),
+                index: record.index.saturating_add(request_offset).min(MAX_REQUEST_INDEX),
+                client: record.client.saturating_add(client_offset).min(MAX_CLIENT_INDEX),
                 picture: image_indices.get(record.picture).copied().unwrap_or(UNKNOWN_IMAGE),
                 intended: record.intended + delay,
                 sent: record.sent + delay,
@@ -138,8 +139,8 @@ impl<'a> MergedRun<'a> {
                 ..record
             });
             streams.push(renumbered.peekable());
-            first_index = first_index.saturating_add(index_count);
-            first_client = first_client.saturating_add(manifest.run.clients);
+            request_offset = request_offset.saturating_add(request_count);
+            client_offset = client_offset.saturating_add(manifest.run.clients);
         }
 
         // Each stream is in order of completion, so the next request is the earliest of their first requests.
@@ -233,7 +234,8 @@ impl<'a> Part<'a> {
         // The period from 0 to `f64::MAX` covers the whole run. The idle time is summed over all cores.
         let (idle_time, measured_time) = manifest.processors.idle.during(0.0, f64::MAX);
         let machine_busy = if measured_time > 0.0 { 1.0 - idle_time / measured_time / cores } else { 0.0 };
-        let quota_used = manifest.demo_process.cpu_cores / manifest.processors.quota_cores.unwrap_or(cores);
+        let quota_cores = manifest.processors.quota_cores.unwrap_or(cores);
+        let quota_used = manifest.demo_process.cpu_cores / quota_cores;
         machine_busy.max(quota_used)
     }
 
@@ -327,9 +329,10 @@ fn classify_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Overlap {
     };
     let Some(last_to_start) = runs.iter().max_by_key(|run| run.started_unix_ms) else { return Overlap::Sufficient };
     let overlap_s = end(first_to_end) - start(last_to_start);
-    let duration_s = runs.iter().map(end).fold(0.0, f64::max);
+    let span_s = runs.iter().map(end).fold(0.0, f64::max);
     if overlap_s <= 0.0 {
-        let ended = format_utc(first_to_end.started_unix_ms.saturating_add((first_to_end.duration_s * 1000.0) as u64));
+        let duration_ms = (first_to_end.duration_s * 1000.0) as u64;
+        let ended = format_utc(first_to_end.started_unix_ms.saturating_add(duration_ms));
         return Overlap::Disjoint(MergeError::NoOverlap {
             early: first_to_end.path.clone(),
             ended,
@@ -337,9 +340,9 @@ fn classify_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Overlap {
             gap_s: overlap_s.abs(),
         });
     }
-    if overlap_s < MIN_OVERLAP * duration_s {
+    if overlap_s < MIN_OVERLAP * span_s {
         let warning = format!(
-            "the runs overlap for only {overlap_s:.1} s of {duration_s:.1} s, so the results understate their combined \
+            "the runs overlap for only {overlap_s:.1} s of {span_s:.1} s, so the results understate their combined \
              load; hint: start them together with the same --duration"
         );
         return Overlap::Short { warning };
@@ -510,11 +513,14 @@ fn add_verification(sum: VerificationStats, part: &VerificationStats) -> Verific
 /// Merges what the parts observed of their cluster. The nodes' counters and load come from the part that saw the most
 /// jobs. The silences, which are periods in which a node did not respond, come from all parts.
 fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations {
-    let Some(base) = parts.iter().max_by_key(|part| part.jobs_done()) else { return ClusterObservations::default() };
-    let mut merged = ClusterObservations { silences: Vec::new(), until_ms: 0, ..base.record.manifest.cluster.clone() };
+    let Some(most_complete) = parts.iter().max_by_key(|part| part.jobs_done()) else {
+        return ClusterObservations::default();
+    };
+    let mut merged =
+        ClusterObservations { silences: Vec::new(), until_ms: 0, ..most_complete.record.manifest.cluster.clone() };
 
-    // The load history must start with the merged run, so it is padded for the time before `base` started.
-    let delay_ms = base.start_ms() - start_ms;
+    // The load history must start with the merged run, so it is padded for the time before that part started.
+    let delay_ms = most_complete.start_ms() - start_ms;
     let rounded_delay_s = (delay_ms + 500) / 1000;
     let missing_points = rounded_delay_s / merged.node_load.interval_s.max(1);
     for loads in merged.node_load.by_node.values_mut() {
@@ -523,16 +529,16 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
     }
 
     // Convert to the merged run's clock. An offset is the node's clock minus the run's, so the shift is subtracted.
-    merged.usage.shift(base.shift_ms);
+    merged.usage.shift(most_complete.shift_ms);
     for clock in &mut merged.clocks {
-        clock.offset_ms = clock.offset_ms.saturating_sub(base.shift_ms);
+        clock.offset_ms = clock.offset_ms.saturating_sub(most_complete.shift_ms);
     }
 
     for part in parts {
         let cluster = &part.record.manifest.cluster;
-        merged
-            .silences
-            .extend(cluster.silences.iter().map(|silence| silence.map_times(|at_ms| part.to_merged_clock(at_ms))));
+        for silence in &cluster.silences {
+            merged.silences.push(silence.map_times(|at_ms| part.to_merged_clock(at_ms)));
+        }
         merged.until_ms = merged.until_ms.max(part.to_merged_clock(cluster.until_ms));
         if cluster.has_gaps {
             merged.has_gaps = true;

@@ -91,8 +91,9 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     }
 
     // The nodes of an interrupted run are not expected to have recovered.
-    let has_recovered = report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
-    print_result(&render_summary(&report, has_recovered, terminal::detect_color_mode()));
+    let skips_recovery_warning =
+        report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
+    print_result(&render_summary(&report, skips_recovery_warning, terminal::detect_color_mode()));
     Ok(())
 }
 

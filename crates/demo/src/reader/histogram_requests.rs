@@ -33,11 +33,10 @@ const UNKNOWN_IMAGE: usize = usize::MAX;
 pub(super) struct HistogramRequests {
     /// The key is the number of seconds since the start of the run.
     seconds: BTreeMap<u64, Second>,
-    /// The number of failed requests for each reason.
-    errors: BTreeMap<String, u64>,
-    duration: Duration,
-    mean_bytes_in: u64,
-    mean_bytes_out: u64,
+    failures_by_reason: BTreeMap<String, u64>,
+    run_duration: Duration,
+    mean_request_bytes: u64,
+    mean_response_bytes: u64,
 }
 
 /// The requests that finished in one second. Each successful request is counted in both lists.
@@ -79,11 +78,11 @@ impl HistogramRequests {
             }
         }
 
-        let successful = saturating_sum(seconds.values().map(|second| count(&second.by_node)));
+        let successful = saturating_sum(seconds.values().map(|second| request_count(&second.by_node)));
         let failed = saturating_sum(seconds.values().map(|second| second.failed));
         let requests = successful.saturating_add(failed);
         let totals = &report.totals;
-        // Capping the expected count makes a run with more than `MAX_REQUESTS` fail the comparison.
+        // The expected count is capped, so a log with more than `MAX_REQUESTS` never matches and is rejected.
         let expected_requests = totals.requests.min(MAX_REQUESTS);
         let matches_report = successful == totals.successful && requests == expected_requests;
         if !matches_report || !seconds.values().all(Second::is_plausible) {
@@ -98,10 +97,10 @@ impl HistogramRequests {
         let mean_bytes = |total: u64| (total / successful.max(1)).min(u32::MAX.into());
         Ok(HistogramRequests {
             seconds,
-            errors: report.errors.clone(),
-            mean_bytes_in: mean_bytes(totals.bytes_in),
-            mean_bytes_out: mean_bytes(totals.bytes_out),
-            duration: Duration::from_secs_f64(totals.duration_s),
+            failures_by_reason: report.errors.clone(),
+            mean_request_bytes: mean_bytes(totals.bytes_in),
+            mean_response_bytes: mean_bytes(totals.bytes_out),
+            run_duration: Duration::from_secs_f64(totals.duration_s),
         })
     }
 
@@ -125,7 +124,7 @@ impl HistogramRequests {
             intended: sent,
             sent,
             finished,
-            bytes_in: self.mean_bytes_in,
+            bytes_in: self.mean_request_bytes,
             attempts: Vec::new(),
             outcome,
         }
@@ -134,13 +133,15 @@ impl HistogramRequests {
     /// Makes an estimated finish time consistent with the run's start, which is when the first request was sent.
     fn adjust_finish(&self, index: u64, latency: Duration, estimated_finish: Duration) -> Duration {
         let finish_if_sent_at_start = latency;
-        // If the log lists the first request in a later second, the request has to stay in that second.
+        // The first request is moved to the start only if it finished in second 0. Otherwise, the move could take it
+        // out of the second in which the log lists it.
         let starts_run = index == 0 && estimated_finish.as_secs() == 0;
         if starts_run {
             return finish_if_sent_at_start;
         }
-        // No request was sent before the run's start, but the adjustment must not go beyond the run's end.
-        let earliest_finish = finish_if_sent_at_start.min(self.duration);
+        // A request that finished sooner than its latency would have been sent before the start. Its finish is
+        // therefore postponed, at most until the end of the run.
+        let earliest_finish = finish_if_sent_at_start.min(self.run_duration);
         estimated_finish.max(earliest_finish)
     }
 }
@@ -149,12 +150,14 @@ impl RequestSource for HistogramRequests {
     fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
         // The report counts the reasons only for the whole run, so each failed request takes the next unused one.
         let mut reasons =
-            self.errors.iter().flat_map(|(reason, count)| iter::repeat_n(reason.as_str(), *count as usize));
-        let requests = self.seconds.iter().flat_map(|(start_s, second)| second.timed_requests(*start_s, self.duration));
-        Box::new(requests.zip(0..).map(move |((request, finished), index)| {
+            self.failures_by_reason.iter().flat_map(|(reason, count)| iter::repeat_n(reason.as_str(), *count as usize));
+        let requests =
+            self.seconds.iter().flat_map(|(start_s, second)| second.timed_requests(*start_s, self.run_duration));
+        Box::new(requests.zip(0..).map(move |(timed_request, index)| {
+            let (request, finished) = timed_request;
             let outcome = match request.node {
                 Some(node) => {
-                    LoadRequestOutcome::Answered { node, job_time: Duration::ZERO, bytes_out: self.mean_bytes_out }
+                    LoadRequestOutcome::Answered { node, job_time: Duration::ZERO, bytes_out: self.mean_response_bytes }
                 }
                 None => failed_outcome(reasons.next().unwrap_or("unknown")),
             };
@@ -165,8 +168,8 @@ impl RequestSource for HistogramRequests {
 
 impl Second {
     fn is_plausible(&self) -> bool {
-        let successful = count(&self.by_node);
-        successful == count(&self.by_kind) && successful.saturating_add(self.failed) <= MAX_REQUESTS_PER_SECOND
+        let successful = request_count(&self.by_node);
+        successful == request_count(&self.by_kind) && successful.saturating_add(self.failed) <= MAX_REQUESTS_PER_SECOND
     }
 
     /// Returns each request with its finish time. The times are evenly spaced over this second, or until the run ends.
@@ -177,7 +180,7 @@ impl Second {
     ) -> impl Iterator<Item = (EstimatedRequest, Duration)> {
         let start = Duration::from_secs(start_s);
         let length = run_duration.saturating_sub(start).min(END_OF_SECOND);
-        let total = (count(&self.by_node) + self.failed) as u32;
+        let total = (request_count(&self.by_node) + self.failed) as u32;
         let finish_times = (1..=total).map(move |number| start + length * number / total);
         self.requests().zip(finish_times)
     }
@@ -240,7 +243,7 @@ fn expand<T: Copy>(buckets: &[Bucket<T>]) -> Vec<(u64, T)> {
     requests
 }
 
-fn count<T>(buckets: &[Bucket<T>]) -> u64 {
+fn request_count<T>(buckets: &[Bucket<T>]) -> u64 {
     saturating_sum(buckets.iter().map(|bucket| bucket.count))
 }
 

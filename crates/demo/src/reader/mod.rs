@@ -20,7 +20,7 @@ pub(crate) use self::report_file::parse_report;
 pub(crate) fn read_run(path: &Path) -> Result<RunRecord, RecordedRunError> {
     let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
     let is_complete = [MANIFEST_FILE, request_csv::FILE_NAME].iter().all(|name| directory.join(name).exists());
-    // A report under any other name is read by itself, because it may not belong to the files next to it.
+    // A report that is not named `report.json` may not belong to the manifest next to it.
     let names_whole_run = path == directory || path.ends_with(REPORT_FILE);
     if is_complete && names_whole_run {
         return RunRecord::read(directory);
@@ -36,13 +36,13 @@ pub(crate) fn read_report(path: &Path) -> Result<(RunReport, Vec<String>), Recor
         let warnings = Vec::from_iter(report_file::missing_manifest_warning(path, &report));
         return Ok((report, warnings));
     }
-    match RunRecord::read(path) {
-        Ok(record) => Ok((report_of(&record), record.warnings)),
-        Err(error) => match report_file::read(path) {
-            Ok(report) => Ok((report, vec![format!("{}; using {REPORT_FILE} instead", without_hint(&error))])),
-            Err(_) => Err(error),
-        },
-    }
+    let record_error = match RunRecord::read(path) {
+        Ok(record) => return Ok((report_of(&record), record.warnings)),
+        Err(error) => error,
+    };
+    let Ok(report) = report_file::read(path) else { return Err(record_error) };
+    let warning = format!("{}; using {REPORT_FILE} instead", without_hint(&record_error));
+    Ok((report, vec![warning]))
 }
 
 #[cfg(test)]

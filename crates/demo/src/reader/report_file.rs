@@ -63,12 +63,12 @@ pub(crate) fn parse_report(mut json: Value) -> Result<RunReport, serde_json::Err
     }
 
     // One JSON object holds both the original fields of a report and those that later releases added.
-    let added = ReportAdditions::deserialize(&json)?;
+    let additions = ReportAdditions::deserialize(&json)?;
     let base = LoadTestReport::deserialize(json)?;
     if !has_plausible_times(&base) {
         return Err(Error::custom("a time is out of range"));
     }
-    Ok(RunReport { base, added })
+    Ok(RunReport { base, additions })
 }
 
 fn has_plausible_times(report: &LoadTestReport) -> bool {
@@ -83,7 +83,7 @@ fn is_plausible_span(start_unix_ms: u64, duration_s: f64) -> bool {
 
 /// Reconstructs the record of a run from its report and its other files.
 pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord, RecordedRunError> {
-    // Only the manifest has checksums.
+    // The checksum of the events is in the manifest, which is not available here.
     let expected_checksum = None;
     let (mut events, mut events_error) = read_events(directory, expected_checksum);
     // The analysis finds failures in the events and in the silences, which are periods in which a node did not respond.
@@ -112,8 +112,8 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
 }
 
 /// Reconstructs a run's manifest. `has_gaps` says whether some of the nodes' events are missing.
-fn to_manifest(report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> RunManifest {
-    let RunReport { base: report, added } = report;
+fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> RunManifest {
+    let RunReport { base: report, additions } = full_report;
     let LoadTestReport { tool, host, run, conditions, nodes, node_load, clocks, generator_limits, mut notes, .. } =
         report;
     // A report repeats the load generator's limits in its notes, but a manifest does not.
@@ -125,7 +125,7 @@ fn to_manifest(report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> Run
         planned: has_fixed_count.then_some(report.totals.planned),
         target_in_flight: has_one_request_per_client.then_some(run.clients),
         images: report.pictures,
-        node_settings: added.node_settings,
+        node_settings: additions.node_settings,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
         rights: report.rights,
         merged_from: report.merged_from,
@@ -200,9 +200,9 @@ fn collect_silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) ->
         silences.push(silence(report, failure.node, failure.from_s, failure.until_s));
     }
     for loss in &report.connection_losses {
-        let period = silence(report, loss.node, loss.from_s, loss.until_s);
+        let lost_contact = silence(report, loss.node, loss.from_s, loss.until_s);
         // Unlike a failure, a lost connection does not show that the node was down.
-        silences.push(Silence { is_down: false, had_heartbeats: loss.was_running, ..period });
+        silences.push(Silence { is_down: false, had_heartbeats: loss.was_running, ..lost_contact });
     }
     silences
 }
@@ -229,8 +229,8 @@ fn read_requests(
             path.display()
         ));
         // Before 0.5.0, the histograms by node and by operation were in run.hlog.
-        let log = if lists_file(report, TAGGED_LOG_FILE) { TAGGED_LOG_FILE } else { "run.hlog" };
-        return Ok(Box::new(HistogramRequests::read(&directory.join(log), report)?));
+        let log_name = if lists_file(report, TAGGED_LOG_FILE) { TAGGED_LOG_FILE } else { "run.hlog" };
+        return Ok(Box::new(HistogramRequests::read(&directory.join(log_name), report)?));
     }
 
     // The timeline has one entry per second of the measured load. The times of warm-up rows count from the start of the

@@ -13,12 +13,12 @@ use super::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
 use super::run_record::{EVENTS_FILE, MANIFEST_FILE, read_json};
 
 /// The subdirectory of a run that holds each machine's own record.
-pub(crate) const PARTS: &str = "machines";
+pub(crate) const PARTS_DIRECTORY: &str = "machines";
 /// The first bytes of every `requests.csv`.
 const REQUESTS_HEADER_START: &[u8] = b"request,client,operation,";
 
 /// Returns whether `directory` holds an earlier run. Fails if a new run would overwrite any other file.
-pub(crate) fn check(directory: &Path) -> Result<bool, String> {
+pub(crate) fn check_replaceable(directory: &Path) -> Result<bool, String> {
     let has_requests = has_requests(directory);
     // A `requests.csv` or `report.json` alone may be a copy among the user's own files. A finished run also has an
     // events file, because it writes that file before any report.
@@ -50,22 +50,24 @@ pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a
     Ok(())
 }
 
-/// Prepares for a new run that writes the logs of `nodes` nodes. The new run may overwrite the logs of the nodes in an
-/// earlier run's report. Any other log may be the user's, so it is renamed, e.g. to `node-1.log.1`.
-pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
+/// Renames the node logs that a new run must not overwrite, e.g. to `node-1.log.1`.
+///
+/// If an earlier run's report lists a node, its log belongs to that run and may be overwritten. The log of an
+/// *unreported* node may be the user's, so it is renamed.
+pub(crate) fn rotate_logs(directory: &Path, new_node_count: u16) -> std::io::Result<()> {
     let was_killed = directory.join(request_csv::FILE_NAME).is_file() && !has_report(directory);
     let first_unreported_node = reported_node_count(directory).saturating_add(1);
     let log_of = |node: u64| directory.join(format!("node-{node}.log"));
 
-    let last_new_node = u64::from(nodes);
+    let last_new_node = u64::from(new_node_count);
     for node in first_unreported_node..=last_new_node {
         if log_of(node).is_file() {
             rename_with_unused_number(&log_of(node))?;
         }
     }
 
-    // A killed run may have had more nodes than the new one. Without its report, the first missing log shows where its
-    // nodes end.
+    // A killed run may have had more nodes than the new one. It left no report that says how many, so the surplus
+    // logs are renamed in order until one is missing.
     if was_killed {
         let first_surplus_node = first_unreported_node.max(last_new_node + 1);
         let surplus_logs = (first_surplus_node..u64::MAX).map(log_of).take_while(|log| log.is_file());
@@ -82,16 +84,16 @@ fn rename_with_unused_number(log: &Path) -> std::io::Result<()> {
     fs::rename(log, unused)
 }
 
-/// Removes an earlier run, except for what the new run is already writing: the logs of the first `nodes` nodes, and
-/// `own_part`. Errors are ignored, because writing a file's replacement reports them.
-pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
-    remove_parts(&directory.join(PARTS), own_part);
-    let has_earlier_run = check(directory) == Ok(true);
+/// Removes an earlier run, except for what the new run is already writing: the first `logs_to_keep` node logs, and
+/// `part_to_keep`. Errors are ignored, because writing a file's replacement reports them.
+pub(crate) fn remove(directory: &Path, logs_to_keep: usize, part_to_keep: Option<&Path>) {
+    remove_parts(&directory.join(PARTS_DIRECTORY), part_to_keep);
+    let has_earlier_run = check_replaceable(directory) == Ok(true);
     if !has_earlier_run {
         return;
     }
 
-    let surplus_nodes = (nodes as u64 + 1)..=reported_node_count(directory);
+    let surplus_nodes = (logs_to_keep as u64 + 1)..=reported_node_count(directory);
     for path in list_directory(directory) {
         if let Some(node) = node_of_log(&path)
             && surplus_nodes.contains(&node)
@@ -104,15 +106,15 @@ pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
     }
 }
 
-fn remove_parts(parts_directory: &Path, own_part: Option<&Path>) {
+fn remove_parts(parts_directory: &Path, part_to_keep: Option<&Path>) {
     for path in list_directory(parts_directory) {
-        if Some(path.as_path()) == own_part || !is_part(&path) {
+        if Some(path.as_path()) == part_to_keep || !is_part(&path) {
             continue;
         }
         // A part is laid out like a run, and nothing in it is in use.
         let logs_to_keep = 0;
-        let part_to_keep = None;
-        remove(&path, logs_to_keep, part_to_keep);
+        let nested_part_to_keep = None;
+        remove(&path, logs_to_keep, nested_part_to_keep);
         // Each directory is removed only if it is empty.
         if fs::remove_dir(path).is_ok() {
             let _ = fs::remove_dir(parts_directory);
@@ -179,7 +181,7 @@ mod tests {
             let out = tempfile::tempdir().unwrap();
             fs::copy(run.path().join(name), out.path().join(name)).unwrap();
             fs::write(out.path().join("report.txt"), "mine").unwrap();
-            assert!(check(out.path()).is_err(), "{name}");
+            assert!(check_replaceable(out.path()).is_err(), "{name}");
         }
     }
 
@@ -189,22 +191,22 @@ mod tests {
         let out = temporary.path();
         let names = ["report.txt", "node-1.log", "node-3.log", "node-4.log", "notes.txt"];
         names.iter().for_each(|name| fs::write(out.join(name), "mine").unwrap());
-        assert!(check(out).unwrap_err().contains("report.txt already exists"));
+        assert!(check_replaceable(out).unwrap_err().contains("report.txt already exists"));
         rotate_logs(out, 1).unwrap();
         fs::rename(out.join("node-1.log.1"), out.join("node-1.log")).unwrap();
 
         let parts = ["1-own", "2-earlier", "laptop", "20261227-120719-00aa", "3-with-report"]
-            .map(|name| out.join(PARTS).join(name));
+            .map(|name| out.join(PARTS_DIRECTORY).join(name));
         parts
             .iter()
             .chain([&out.to_owned()])
             .for_each(|directory| _ = write_run(directory, manifest(), Vec::new(), &[]));
         parts[..4].iter().for_each(|part| fs::remove_file(part.join("report.json")).unwrap());
-        assert_eq!(check(out), Ok(true));
+        assert_eq!(check_replaceable(out), Ok(true));
         rotate_logs(out, 4).unwrap();
         fs::rename(out.join("node-4.log.1"), out.join("node-4.log")).unwrap();
         remove(out, 1, Some(&parts[0]));
-        assert_eq!(check(out), Ok(false));
+        assert_eq!(check_replaceable(out), Ok(false));
         assert_eq!(names.map(|name| out.join(name).exists()), [false, true, false, true, true]);
         assert_eq!(parts.map(|part| part.exists()), [true, false, true, true, true]);
     }

@@ -15,14 +15,14 @@ pub(crate) struct OutputLock {
     file: Option<File>,
     directory: PathBuf,
     /// Whether the directory was created for the lock. It is removed again if the command writes nothing.
-    is_created: bool,
+    created_directory: bool,
 }
 
 impl OutputLock {
     /// Fails only if another command holds the lock. A file system without locks stays usable, and an inaccessible
     /// directory is reported by the first write.
     pub(crate) fn acquire(directory: &Path) -> Result<OutputLock, String> {
-        let is_created = if directory.exists() { false } else { fs::create_dir_all(directory).is_ok() };
+        let created_directory = if directory.exists() { false } else { fs::create_dir_all(directory).is_ok() };
         let file = open_directory_lock(directory).ok();
         if let Some(file) = &file
             && !try_claim(file, directory)
@@ -32,7 +32,7 @@ impl OutputLock {
                 directory.display()
             ));
         }
-        Ok(OutputLock { file, directory: directory.to_owned(), is_created })
+        Ok(OutputLock { file, directory: directory.to_owned(), created_directory })
     }
 
     /// Whether the path is a file, or a directory that holds more than this lock.
@@ -53,15 +53,17 @@ impl Drop for OutputLock {
             // Closing the handle releases the lock.
             self.file = None;
         }
-        if self.is_created {
+        if self.created_directory {
             // This fails unless the directory is empty.
             let _ = fs::remove_dir(&self.directory);
         }
     }
 }
 
-/// Locks `file`. Returns `false` if another command holds it, or has removed it since it was opened.
+/// Locks `file`. Returns `false` if another command holds the lock. Also returns `false` if the lock file was removed
+/// or replaced (*displaced*) after it was opened, because locking the old file keeps no other command out.
 fn try_claim(file: &File, directory: &Path) -> bool {
+    // Any other error is ignored, so that a file system without locks stays usable.
     if let Err(TryLockError::WouldBlock) = file.try_lock() {
         return false;
     }

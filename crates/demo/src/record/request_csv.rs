@@ -21,7 +21,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The requests of a run, which can be read several times.
 pub(crate) trait RequestSource: Send {
-    /// Returns all records as they are stored. Only one iterator may be in use at a time.
+    /// Returns all records, including the warm-up. Only one iterator may be in use at a time.
     fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_>;
 
     /// Returns the records without the warm-up, in order of completion.
@@ -47,14 +47,13 @@ pub(crate) struct RequestCsv {
     path: PathBuf,
     file: File,
     format: RowFormat,
-    /// Number of bytes in the file.
-    written: u64,
+    file_length: u64,
     /// The rows that follow those in the file.
-    unwritten: String,
-    /// Covers the header and all rows, including the unwritten ones.
+    buffered_rows: String,
+    /// Covers the header and all rows, including the buffered ones.
     checksum: LineChecksum,
     /// When the request that caused the last flush finished. `None` before the first row.
-    last_flush: Option<Duration>,
+    last_flush_at: Option<Duration>,
     write_error: Option<io::Error>,
     /// Whether the rows that were read back differ from those that were written.
     is_damaged: Cell<bool>,
@@ -65,7 +64,7 @@ impl RequestCsv {
     pub fn create(directory: &Path, images: &[InputImageStats]) -> io::Result<RequestCsv> {
         let path = directory.join(FILE_NAME);
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-        let mut csv = RequestCsv { unwritten: HEADER.to_owned(), ..RequestCsv::new(path, file, images) };
+        let mut csv = RequestCsv { buffered_rows: HEADER.to_owned(), ..RequestCsv::new(path, file, images) };
         csv.checksum.add(HEADER.as_bytes());
         Ok(csv)
     }
@@ -74,7 +73,7 @@ impl RequestCsv {
     pub fn open(directory: &Path, images: &[InputImageStats], max_end: Duration) -> io::Result<RequestCsv> {
         let path = directory.join(FILE_NAME);
         let mut csv = RequestCsv::new(path.clone(), File::open(path)?, images);
-        csv.written = csv.file.metadata()?.len();
+        csv.file_length = csv.file.metadata()?.len();
         for (line, number) in checksum::lines(BufReader::new(&csv.file)).zip(1_u64..) {
             let line = line?;
             csv.checksum.add(line.as_bytes());
@@ -96,10 +95,10 @@ impl RequestCsv {
             path,
             file,
             format: RowFormat::new(images.iter().map(|image| image.name.as_str())),
-            written: 0,
-            unwritten: String::new(),
+            file_length: 0,
+            buffered_rows: String::new(),
             checksum: LineChecksum::default(),
-            last_flush: None,
+            last_flush_at: None,
             write_error: None,
             is_damaged: Cell::new(false),
         }
@@ -110,15 +109,15 @@ impl RequestCsv {
         if self.write_error.is_some() {
             return;
         }
-        match self.file.write_all(self.unwritten.as_bytes()) {
+        match self.file.write_all(self.buffered_rows.as_bytes()) {
             Ok(()) => {
-                self.written += self.unwritten.len() as u64;
-                self.unwritten.clear();
+                self.file_length += self.buffered_rows.len() as u64;
+                self.buffered_rows.clear();
             }
             Err(error) => {
                 log::warn!("cannot write {}: {error}; the run continues", self.path.display());
                 // Remove any partial row. The write error is reported either way.
-                let _ = self.file.set_len(self.written);
+                let _ = self.file.set_len(self.file_length);
                 self.write_error = Some(error);
             }
         }
@@ -132,30 +131,30 @@ impl RequestCsv {
     fn read_from_start(&self) -> impl BufRead {
         let mut file = &self.file;
         // A failed rewind counts as damage, which `problem` reports. An empty or damaged file is not rewound.
-        if self.written > 0 && !self.is_damaged.get() {
+        if self.file_length > 0 && !self.is_damaged.get() {
             let rewound = file.rewind();
             if rewound.is_err() {
                 self.is_damaged.set(true);
             }
         }
-        BufReader::new(file.take(self.written).chain(self.unwritten.as_bytes()))
+        BufReader::new(file.take(self.file_length).chain(self.buffered_rows.as_bytes()))
     }
 }
 
 impl RecordSink for RequestCsv {
     fn accept(&mut self, record: LoadRequestRecord) {
-        let start = self.unwritten.len();
+        let row_start = self.buffered_rows.len();
         // Writing to a string cannot fail.
-        let _ = self.format.write(&mut self.unwritten, &record);
-        self.checksum.add(&self.unwritten.as_bytes()[start..]);
+        let _ = self.format.write(&mut self.buffered_rows, &record);
+        self.checksum.add(&self.buffered_rows.as_bytes()[row_start..]);
 
-        let is_flush_due = match self.last_flush {
+        let is_flush_due = match self.last_flush_at {
             // Finish times can go backward, because they restart at zero after the warm-up.
-            Some(last_flush) => record.finished.abs_diff(last_flush) >= FLUSH_INTERVAL,
+            Some(last_flush_at) => record.finished.abs_diff(last_flush_at) >= FLUSH_INTERVAL,
             None => true,
         };
-        if self.unwritten.len() >= FLUSH_BYTES || is_flush_due {
-            self.last_flush = Some(record.finished);
+        if self.buffered_rows.len() >= FLUSH_BYTES || is_flush_due {
+            self.last_flush_at = Some(record.finished);
             self.flush();
         }
     }
@@ -175,13 +174,13 @@ impl RequestSource for RequestCsv {
     }
 
     fn problem(&self) -> Option<String> {
-        let mut stored = LineChecksum::default();
+        let mut read_back = LineChecksum::default();
         for line in checksum::lines(self.read_from_start()).map_while(Result::ok) {
-            stored.add(line.as_bytes());
+            read_back.add(line.as_bytes());
         }
 
         let path = self.path.display();
-        if self.is_damaged.get() || stored.finish() != self.checksum() {
+        if self.is_damaged.get() || read_back.finish() != self.checksum() {
             return Some(format!("{path} is unreadable or was modified while in use, so the report is incomplete"));
         }
         self.write_error.as_ref().map(|error| format!("{path} is incomplete: {error}"))

@@ -46,9 +46,9 @@ impl RowFormat {
     /// Appends a record's row, with the columns in the order of [`HEADER`].
     pub fn write(&self, out: &mut String, record: &LoadRequestRecord) -> fmt::Result {
         let OutcomeCells { outcome, node, job_time, bytes_out, detail } = OutcomeCells::new(&record.outcome);
-        write!(out, "{},{},{},{outcome},{},", record.index + 1, record.client + 1, record.kind.name(), Optional(node))?;
+        write!(out, "{},{},{},{outcome},{},", record.index + 1, record.client + 1, record.kind.name(), OrEmpty(node))?;
         write!(out, "{},{},", seconds(record.intended), seconds(record.finished))?;
-        write!(out, "{},{},{},", millis(record.latency()), millis(record.service_time()), Optional(job_time))?;
+        write!(out, "{},{},{},", millis(record.latency()), millis(record.service_time()), OrEmpty(job_time))?;
 
         // `placed_by` says who chose the node of a job's last attempt: the coordinator or the client.
         let placed_by = match record.attempts.last() {
@@ -64,9 +64,9 @@ impl RowFormat {
         // Only a job uses the image that was planned for the request. A view of a shared image does not.
         let image = if record.kind.is_job() { self.image_cells.get(record.picture) } else { None };
         let error = record.failure().map(text_cell);
-        write!(out, ",{},{},{},{},", record.bytes_in, Optional(bytes_out), Optional(error), Optional(image))?;
+        write!(out, ",{},{},{},{},", record.bytes_in, OrEmpty(bytes_out), OrEmpty(error), OrEmpty(image))?;
         write_attempt_log(out, &record.attempts)?;
-        write!(out, ",{}", Optional(detail))?;
+        write!(out, ",{}", OrEmpty(detail))?;
 
         match record.times {
             Some(JobTimes { placement, transfer, queue, work, .. }) => {
@@ -171,7 +171,7 @@ fn write_attempt_log(out: &mut String, attempts: &[RequestAttemptRecord]) -> fmt
         let error_code = failure.as_ref().map(|code| code.replace(is_unsafe, "_"));
         let result = error_code.as_deref().unwrap_or("ok");
         let separator = if position == 0 { "" } else { " " };
-        write!(out, "{separator}{}/{}/{}/{result}", Optional(*node), placed_by.as_str(), millis(*took))?;
+        write!(out, "{separator}{}/{}/{}/{result}", OrEmpty(*node), placed_by.as_str(), millis(*took))?;
     }
     Ok(())
 }
@@ -189,7 +189,7 @@ fn parse_node(text: &str) -> Option<NodeId> {
     parse_number(text).map(NodeId)
 }
 
-fn parse_source(text: &str) -> JobPlacementSource {
+fn parse_placement_source(text: &str) -> JobPlacementSource {
     if text == JobPlacementSource::Coordinator.as_str() {
         JobPlacementSource::Coordinator
     } else {
@@ -201,7 +201,7 @@ fn parse_source(text: &str) -> JobPlacementSource {
 fn parse_attempt(entry: &str) -> Option<RequestAttemptRecord> {
     let mut parts = entry.split('/');
     let node = parse_node(parts.next()?);
-    let placed_by = parse_source(parts.next()?);
+    let placed_by = parse_placement_source(parts.next()?);
     let took = parse_decimal(parts.next()?, MILLISECOND_DECIMALS)?;
     let failure = match parts.next()? {
         "ok" => None,
@@ -221,7 +221,7 @@ fn infer_attempts(
     if count > MAX_ATTEMPTS {
         return None;
     }
-    let placed_by = parse_source(placed_by);
+    let placed_by = parse_placement_source(placed_by);
     let took = Duration::ZERO;
     let mut failed_nodes = failed_nodes.split_ascii_whitespace();
     let mut attempts = Vec::with_capacity(count);
@@ -344,9 +344,9 @@ fn find_cell_end(row: &[u8], start: usize) -> usize {
 }
 
 /// Formats a value, or an empty cell.
-struct Optional<T>(Option<T>);
+struct OrEmpty<T>(Option<T>);
 
-impl<T: Display> Display for Optional<T> {
+impl<T: Display> Display for OrEmpty<T> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Some(value) => value.fmt(formatter),

@@ -51,30 +51,30 @@ impl RunRecord {
         mut csv: RequestCsv,
     ) -> (RunRecord, anyhow::Result<()>) {
         csv.flush();
-        let mut result = write_events_and_manifest(directory, &manifest, &events, &csv);
+        let mut write_result = write_events_and_manifest(directory, &manifest, &events, &csv);
         let mut warnings = Vec::new();
         if let Some(problem) = csv.problem() {
             // Missing requests take precedence over an error from writing the other files.
-            result = Err(anyhow!(
+            write_result = Err(anyhow!(
                 "{problem}; hint: free disk space or choose another directory with --out DIR, then repeat the run"
             ));
             warnings.push(problem);
         }
         let record = RunRecord { directory: directory.to_owned(), manifest, events, requests: Box::new(csv), warnings };
-        (record, result)
+        (record, write_result)
     }
 
     /// Reads and checks a run's directory.
     pub fn read(directory: &Path) -> Result<RunRecord, RecordedRunError> {
         let manifest_path = directory.join(MANIFEST_FILE);
-        let corrupt = |error| RecordedRunError::damaged(&manifest_path, error);
-        let file = ManifestFile::deserialize(read_json(&manifest_path)?).map_err(corrupt)?;
+        let damaged_manifest = |error| RecordedRunError::damaged(&manifest_path, error);
+        let file = ManifestFile::deserialize(read_json(&manifest_path)?).map_err(damaged_manifest)?;
         let actual_checksum =
             compute_manifest_checksum(&file.manifest, [&file.requests_checksum, &file.events_checksum]);
         if actual_checksum != file.manifest_checksum {
             return Err(RecordedRunError::damaged(&manifest_path, CHECKSUM_MISMATCH));
         }
-        let mut manifest = RunManifest::deserialize(file.manifest).map_err(corrupt)?;
+        let mut manifest = RunManifest::deserialize(file.manifest).map_err(damaged_manifest)?;
 
         let csv_path = directory.join(request_csv::FILE_NAME);
         let csv = RequestCsv::open(directory, &manifest.images, MAX_DURATION)
@@ -83,9 +83,9 @@ impl RunRecord {
             return Err(RecordedRunError::damaged(&csv_path, CHECKSUM_MISMATCH));
         }
 
-        let (events, damage) = read_events(directory, Some(&file.events_checksum));
+        let (events, events_error) = read_events(directory, Some(&file.events_checksum));
         let mut warnings = Vec::new();
-        if let Some(error) = &damage {
+        if let Some(error) = &events_error {
             manifest.cluster.has_gaps = true;
             warnings.push(describe_damaged_events(error));
         }

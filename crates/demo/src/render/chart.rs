@@ -129,11 +129,11 @@ impl Canvas {
         const TITLE_BASELINE: f64 = 35.0;
 
         let ticks: Vec<_> = ticks.into_iter().collect();
-        let narrow_step = ticks.len().div_ceil(MAX_NARROW_TICKS);
+        let ticks_per_narrow_label = ticks.len().div_ceil(MAX_NARROW_TICKS);
         for (index, (x, label)) in ticks.iter().enumerate() {
             self.line((*x, y), (*x, y + TICK_LENGTH), Stroke::Class("axis"));
             // The class `wide` hides a label on a narrow screen.
-            let class = if index % narrow_step == 0 { "tick middle" } else { "tick middle wide" };
+            let class = if index % ticks_per_narrow_label == 0 { "tick middle" } else { "tick middle wide" };
             self.text((*x, y + LABEL_BASELINE), class, label);
         }
         self.line((0.0, y), (1.0, y), Stroke::Class("axis"));
@@ -252,10 +252,10 @@ impl Scale {
                 (0..=step_count).map(|index| f64::from(index) * step).collect()
             }
             Scale::Log { min, max } => {
-                let has_room = max / min <= MAX_DETAILED_LOG_RANGE;
+                let shows_all_ticks = max / min <= MAX_DETAILED_LOG_RANGE;
                 let is_power_of_ten = |value: f64| (value.log10() - value.log10().round()).abs() < 1e-9;
                 let values = round_values().filter(|value| (min..=max).contains(value));
-                values.filter(|value| has_room || is_power_of_ten(*value)).collect()
+                values.filter(|value| shows_all_ticks || is_power_of_ten(*value)).collect()
             }
         }
     }
@@ -278,7 +278,11 @@ pub(crate) fn round_up(value: f64) -> f64 {
 
 /// Formats a large value as a whole number, and a small one with up to three decimals.
 pub(crate) fn format_tick(value: f64) -> String {
-    if value >= 1000.0 { format_thousands(value.round() as u64) } else { ((value * 1e3).round() / 1e3).to_string() }
+    if value >= 1000.0 {
+        return format_thousands(value.round() as u64);
+    }
+    let thousandths = (value * 1e3).round();
+    (thousandths / 1e3).to_string()
 }
 
 /// A horizontal band of a chart, with its own y axis.

@@ -56,6 +56,7 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
     for (bar, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
         let left = bar as f64 / BARS as f64;
         let right = (bar + 1) as f64 / BARS as f64;
+        // y grows downward, so the smaller value gives the taller bar.
         let top = panel.y(count as f64).min(BOTTOM - MIN_BAR_HEIGHT);
         canvas.rect([left, top, right, BOTTOM], &fill, &format_count(count, "request"));
     }
@@ -71,8 +72,8 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
 }
 
 fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
-    // The x axis is logarithmic: p90 is one decade from the left, p99 is two, and so on. With n samples, it takes
-    // log10(n) decades to reach the slowest one.
+    // The x axis is logarithmic: each step, or *decade*, leaves a tenth as many slower samples. So p90 is one decade
+    // from the left and p99 is two. With n samples, it takes log10(n) decades to reach the slowest one.
     let decades_to_slowest = (latencies.count() as f64).log10().ceil() as usize;
     let decades_to_p99 = 2;
     let decades_to_last_tick = PERCENTILE_TICKS.len() - 1;

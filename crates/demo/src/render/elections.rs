@@ -26,22 +26,24 @@ pub(super) fn elections(report: &RunReport) -> Section {
     if report.elections.is_empty() {
         return Section { title, blocks: vec![Block::Note("No elections were recorded.".to_owned())] };
     }
-    let headers = ["Time", "Term", "Cause", "Winner", "Reason", "Loads, in rank order"];
+    let ranking_headers = ["Time", "Term", "Cause", "Winner", "Reason", "Loads, in rank order"];
     // Text columns are left-aligned. The others hold right-aligned numbers.
-    let mut rankings = Table::new(headers).text_columns([0, 2, 3, 4, 5]);
-    let headers = ["Time", "Started by", "Votes", "Duration", "Messages"];
+    let mut rankings = Table::new(ranking_headers).left_aligned_columns([0, 2, 3, 4, 5]);
+    let cost_headers = ["Time", "Started by", "Votes", "Duration", "Messages"];
     let steps = ELECTION_STEPS.map(|(name, _)| name);
-    let mut costs = Table::new(headers.into_iter().chain(steps)).text_columns(0..3);
+    let mut costs = Table::new(cost_headers.into_iter().chain(steps)).left_aligned_columns(0..3);
 
-    let mut caveat = "";
+    let mut has_uncounted_election = false;
     for election in &report.elections {
-        let messages = report.added.election_messages.get(&election.result.coordinator.term.0);
+        let term = election.result.coordinator.term;
+        let messages = report.additions.election_messages.get(&term.0);
         if messages.is_none() {
-            caveat = UNCOUNTED_NOTE;
+            has_uncounted_election = true;
         }
-        rankings.row(ranking_row(election));
-        costs.row(cost_row(election, messages));
+        rankings.add_row(ranking_row(election));
+        costs.add_row(cost_row(election, messages));
     }
+    let caveat = if has_uncounted_election { UNCOUNTED_NOTE } else { "" };
     let blocks = vec![
         Block::Table(rankings),
         Block::Note(RANKING_NOTE.to_owned()),

@@ -38,8 +38,8 @@ pub(crate) fn write_report_files(
     records: impl Iterator<Item = LoadRequestRecord>,
 ) -> Result<()> {
     let [html_file, text_file, json_file, svg_file, hgrm_file, hlog_file, _events_file] = REPORT_FILES;
-    write_text(&directory.join(html_file), &html::html_report(report))?;
-    write_text(&directory.join(text_file), &text::text_report(report))?;
+    write_text(&directory.join(html_file), &html::render_run_report(report))?;
+    write_text(&directory.join(text_file), &text::render_run_report(report))?;
     write_text(&directory.join(svg_file), &svg::render_svg_file(report))?;
     write_text(&directory.join(hgrm_file), &hdr_histogram::format_hgrm(&report.latencies))?;
 
@@ -47,7 +47,7 @@ pub(crate) fn write_report_files(
     write_file(&tagged_log, |out| hdr_histogram::write_hlog(out, records, report.run.started_unix_ms))?;
     copy_untagged_lines(&tagged_log, &directory.join(hlog_file))?;
 
-    write_text(&directory.join(json_file), &json::json_report(report))
+    write_text(&directory.join(json_file), &json::render_run_report(report))
 }
 
 fn write_text(path: &Path, text: &str) -> Result<()> {

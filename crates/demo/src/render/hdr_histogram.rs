@@ -17,6 +17,8 @@ use crate::load::request_record::{LoadRequestRecord, in_completion_order};
 const TICKS_PER_HALF_DISTANCE: u32 = 5;
 /// The number of sub-buckets of an HdrHistogram with three significant digits.
 const SUB_BUCKETS: u32 = 2048;
+/// Stands in for the tag of the histogram of all requests, which is written without one.
+const UNTAGGED: &str = "";
 
 /// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
 pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
@@ -78,13 +80,12 @@ pub fn write_hlog(
         let mut by_tag: BTreeMap<String, LatencyDistribution> = BTreeMap::new();
         while let Some(sample) = samples.next_if(|sample| sample.finished.as_secs() <= second) {
             let Some(node) = sample.successful_node() else { continue };
-            // The empty tag stands for the untagged histogram of all requests.
-            for tag in [String::new(), sample.kind.name().to_owned(), format!("node{node}")] {
+            for tag in [UNTAGGED.to_owned(), sample.kind.name().to_owned(), format!("node{node}")] {
                 by_tag.entry(tag).or_insert_with(LatencyDistribution::compact).record(sample.latency());
             }
         }
         for (tag, latencies) in &by_tag {
-            let tag = if tag.is_empty() { None } else { Tag::new(tag) };
+            let tag = if tag == UNTAGGED { None } else { Tag::new(tag) };
             log.write_histogram(latencies.histogram(), Duration::from_secs(second), Duration::from_secs(1), tag)
                 .map_err(|error| match error {
                     IntervalLogWriterError::IoError(error) => error,

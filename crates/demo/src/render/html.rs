@@ -22,14 +22,14 @@ use crate::render::utilization::utilization;
 /// The page embeds a copy of `report.json` unless the copy would be larger than this.
 const MAX_EMBEDDED_BYTES: usize = 700_000;
 
-/// Like `html_report`, for callers outside this crate, which have only the public part of a report.
+/// Renders the page for callers outside this crate, which have only the public part of a report.
 pub fn render_html(report: &LoadTestReport) -> String {
-    html_report(&report.into())
+    render_run_report(&RunReport::from(report))
 }
 
 /// Renders the full page. A [`RunReport`] consists of the public [`LoadTestReport`] (`base`), to which it dereferences,
-/// and the fields that later releases introduced (`added`).
-pub(super) fn html_report(report: &RunReport) -> String {
+/// and the fields that later releases introduced (`additions`).
+pub(super) fn render_run_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
     let nodes = sections::nodes(report);
     let load_chart = timeline.load_figure().unwrap_or_default();
@@ -53,14 +53,14 @@ pub(super) fn html_report(report: &RunReport) -> String {
         page::section("Details", &details_html),
         page::columns(&[sections::results(report).to_html(), sections::job_time(report).to_html()]),
         sections::errors(report).to_html(),
-        page::section("Conditions", &conditions(report)),
+        page::section("Conditions", &conditions_html(report)),
         page::section("Notes and files", &notes_html),
         embedded_json(report),
     ];
     let header = page::Header {
         title: "Image Cloud stress test",
         started_unix_ms: report.run.started_unix_ms,
-        command: report.added.command.as_deref(),
+        command: report.additions.command.as_deref(),
         subtitle: &subtitle(report),
     };
     page::render_page(&header, &html.concat())
@@ -79,7 +79,7 @@ fn subtitle(report: &RunReport) -> String {
         describe_delays(conditions).map(|delays| format!("delay: {delays}")),
         describe_links(conditions).map(|links| format!("links: {links}")),
         Some(format!("failures: {}", describe_failures(run, conditions))),
-        describe_settings(&report.added.node_settings),
+        describe_settings(&report.additions.node_settings),
         Some(report.tool.profile.to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
@@ -90,7 +90,7 @@ fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
     // `story` is the report in sentences. Its headline is two sentences: the outcome, and then the throughput.
     let mut headline = report.story.iter().take(HEADLINE_SENTENCES);
-    let outcome = headline.next().map_or("Requests", String::as_str);
+    let outcome_title = headline.next().map_or("Requests", String::as_str);
     let throughput = headline.next();
     let details = report.story.iter().skip(HEADLINE_SENTENCES);
 
@@ -105,16 +105,17 @@ fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let sentences = summary_sentences.iter().map(|text| text.replace(" ms", "\u{a0}ms"));
     let summary = sections::thresholds(report).content_html() + &page::list(sentences);
 
-    let sections = [
-        page::section(outcome, &totals(report)),
+    let cards = [
+        page::section(outcome_title, &totals_html(report)),
         page::section("Timeline", &(timeline.draw().into_figure() + &caveats)),
         page::section("Summary", &summary),
     ];
-    page::group("overview", &sections)
+    page::group("overview", &cards)
 }
 
 /// Renders the counts that the text report states in its summary.
-fn totals(LoadTestReport { totals, load_balancing, .. }: &LoadTestReport) -> String {
+fn totals_html(report: &LoadTestReport) -> String {
+    let LoadTestReport { totals, load_balancing, .. } = report;
     let decisions = &load_balancing.decisions;
     let facts = page::facts(&[
         ("Duration", format!("{:.2} s", totals.duration_s)),
@@ -132,7 +133,7 @@ fn totals(LoadTestReport { totals, load_balancing, .. }: &LoadTestReport) -> Str
     facts + &page::note(&note)
 }
 
-fn conditions(report: &LoadTestReport) -> String {
+fn conditions_html(report: &LoadTestReport) -> String {
     let LoadTestReport { run, conditions, host, tool, .. } = report;
     let nodes = format_count(run.nodes as u64, "node");
     let is_local = run.attached.is_empty();

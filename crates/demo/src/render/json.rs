@@ -4,12 +4,12 @@ use crate::analyze::report::{LoadTestReport, RunReport};
 
 /// Serializes the report as indented JSON.
 pub fn render_json(report: &LoadTestReport) -> String {
-    json_report(&report.into())
+    render_run_report(&RunReport::from(report))
 }
 
-pub(super) fn json_report(report: &RunReport) -> String {
-    // Cannot fail: all map keys are string-like and every field is serializable. A failure would show up as an empty
-    // file.
+/// Serializes a [`RunReport`]: the public [`LoadTestReport`] plus the fields that later releases added.
+pub(super) fn render_run_report(report: &RunReport) -> String {
+    // Serialization cannot fail, because all map keys are string-like and every field is serializable.
     serde_json::to_string_pretty(report).unwrap_or_default() + "\n"
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct Header<'a> {
 
 /// Renders a complete document.
 pub(crate) fn render_page(header: &Header<'_>, html: &str) -> String {
-    let command = header.command.map(command).unwrap_or_default();
+    let command = header.command.map(command_html).unwrap_or_default();
     format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
          content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
@@ -35,7 +35,7 @@ pub(crate) fn render_page(header: &Header<'_>, html: &str) -> String {
 }
 
 /// Renders a command line that wraps between its words, and not at the hyphens of an option.
-fn command(text: &str) -> String {
+fn command_html(text: &str) -> String {
     let words: Vec<String> = text.split(' ').map(|word| format!("<span>{}</span>", escape(word))).collect();
     format!("<p><code>{}</code></p>\n", words.join(" "))
 }

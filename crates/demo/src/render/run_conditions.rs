@@ -69,7 +69,10 @@ pub(super) fn describe_workers(run: &LoadTestSettings, conditions: &RunCondition
 /// Describes the simulated delay per job, e.g. `50, 50, 500 ms`. Returns `None` if there is none or it is unknown.
 pub(super) fn describe_delays(conditions: &RunConditions) -> Option<String> {
     let delays: Vec<u64> = conditions.nodes.iter().map(|node| node.delay_ms).collect::<Option<_>>()?;
-    format_per_node(delays).filter(|delays| delays != "0").map(|delays| delays + " ms")
+    if delays.iter().all(|delay| *delay == 0) {
+        return None;
+    }
+    format_per_node(delays).map(|values| values + " ms")
 }
 
 /// Describes the emulated links, e.g. `5 ms; 200, 200, 20 Mbit/s`. Returns `None` if there are none.

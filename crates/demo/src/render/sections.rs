@@ -1,8 +1,8 @@
 //! The details of a report, as sections that the text and the HTML report both show.
 //!
-//! A `Section` is a title and a list of blocks. `Table::with_rows` returns no block if there are no rows, and
-//! `Table::text_columns` takes the indices of the left-aligned columns. Times in seconds count from the start of the
-//! load, so a negative time is before the load. An *attached* cluster is one that the demo did not start itself.
+//! A `Section` is a title and a list of blocks. `Table::into_block_with_rows` returns `None` if there are no rows.
+//! Times in seconds count from the start of the load, so a negative time is before the load.
+//! An *attached* cluster is one that the demo did not start itself.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
         ("Uploaded", format_size(totals.bytes_in)),
         ("Downloaded", format_size(totals.bytes_out)),
     ];
-    let verified = match verification.checked {
+    let verification_note = match verification.checked {
         0 => "No responses were verified.".to_owned(),
         _ => format!(
             "Verification took {:.2} s on {}, and the clients waited for it for {:.2} s in total.",
@@ -65,7 +65,8 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
     };
     let note = format!(
         "A client retries when an attempt fails or is overdue. If two attempts are open, the first response wins; a \
-         cancelled attempt lost that race, and is not an error. Throughput counts only successful requests. {verified}"
+         cancelled attempt lost that race, and is not an error. Throughput counts only successful requests. \
+         {verification_note}"
     );
     section_with_note("Results", Some(Block::Facts(facts)), note)
 }
@@ -76,7 +77,7 @@ pub(super) fn merged_runs(report: &LoadTestReport) -> Section {
     let table = Table::new(["Run", "Start", "Duration", "Clients", "Requests"].into_iter().chain(labels));
     let note = "The merged percentiles come from all requests together. The merged throughput covers the time from the \
                 first start to the last end.";
-    section_with_note("Runs", table.with_rows(rows), note)
+    section_with_note("Runs", table.into_block_with_rows(rows), note)
 }
 
 fn merged_run_row(run: &MergedRunSummary, first_start_ms: u64) -> Vec<String> {
@@ -105,7 +106,7 @@ pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
 
 pub(super) fn thresholds(report: &LoadTestReport) -> Section {
     let rows = report.thresholds.iter().map(threshold_row);
-    let table = Table::new(["Result", "Threshold", "Value"]).text_columns([0, 1]).with_rows(rows);
+    let table = Table::new(["Result", "Threshold", "Value"]).left_aligned_columns([0, 1]).into_block_with_rows(rows);
     Section { title: "Thresholds", blocks: table.into_iter().collect() }
 }
 
@@ -114,12 +115,12 @@ fn threshold_row(threshold: &ThresholdResult) -> [Cell; 3] {
     [verdict, threshold.expression.as_str().into(), format_threshold_value(threshold).into()]
 }
 
-/// Formats the view reconciliation totals as one line.
+/// Formats the result of checking the view counts of shared images (`--op share`) as one line.
 pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
     let ViewReconciliationTotals { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
     let granted = format_count(*granted, "view");
     let spent = format_thousands(*spent);
-    let verdict = if *refused_wrongly == 0 {
+    let denials = if *refused_wrongly == 0 {
         format!("{} correctly denied", format_thousands(*refused))
     } else {
         format!(
@@ -129,7 +130,7 @@ pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
         )
     };
     format!(
-        "{}, {granted} granted, {spent} spent, {} overspent, {} lost; {verdict}",
+        "{}, {granted} granted, {spent} spent, {} overspent, {} lost; {denials}",
         format_count(*images, "image"),
         format_thousands(*overspent),
         format_thousands(*lost)
@@ -138,22 +139,22 @@ pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
 
 pub(super) fn permissions(report: &LoadTestReport) -> Section {
     let title = "Permissions";
-    let Some(rights) = &report.rights else { return Section { title, blocks: Vec::new() } };
+    let Some(totals) = &report.rights else { return Section { title, blocks: Vec::new() } };
     let counts = [
-        ("Views granted", rights.granted),
-        ("Left", rights.left),
-        ("Spent", rights.spent),
-        ("Revoked", rights.revoked),
-        ("Burned", rights.burnt),
-        ("Leased", rights.leased),
-        ("Keys released", rights.keys_released),
-        ("Intact audit chains", rights.images.saturating_sub(rights.broken_chains)),
-        ("Unknown outcomes", rights.unanswered),
+        ("Views granted", totals.granted),
+        ("Left", totals.left),
+        ("Spent", totals.spent),
+        ("Revoked", totals.revoked),
+        ("Burned", totals.burnt),
+        ("Leased", totals.leased),
+        ("Keys released", totals.keys_released),
+        ("Intact audit chains", totals.images.saturating_sub(totals.broken_chains)),
+        ("Unknown outcomes", totals.unanswered),
     ];
     let blocks = vec![
-        Block::List(vec![format!("Permissions: {}", format_rights_summary(rights))]),
+        Block::List(vec![format!("Permissions: {}", format_rights_summary(totals))]),
         Block::Facts(counts.map(|(label, count)| (label, format_thousands(count))).into()),
-        Block::List(rights.faults.clone()),
+        Block::List(totals.faults.clone()),
         Block::Note("As reported to the owners after the last recovery.".to_owned()),
     ];
     Section { title, blocks }
@@ -189,7 +190,7 @@ pub(super) fn latencies(report: &LoadTestReport) -> Section {
     };
     let caveat = unreliable_percentiles_note(report.totals.successful);
     let table = Table::new(["Requests", "Count", "Min", "Mean", "P50", "P90", "P95", "P99", "P99.9", "Max"]);
-    section_with_note("Latency (ms)", table.with_rows(rows), format!("{LATENCY_METHOD} {model}{caveat}"))
+    section_with_note("Latency (ms)", table.into_block_with_rows(rows), format!("{LATENCY_METHOD} {model}{caveat}"))
 }
 
 fn latency_row(name: &str, latencies: &LatencySummary) -> Vec<String> {
@@ -234,7 +235,7 @@ fn job_time_table(report: &LoadTestReport) -> Option<Block> {
     // The lower bound avoids a division by zero.
     let total_ms = stages.iter().map(|(_, ms)| ms).sum::<f64>().max(f64::MIN_POSITIVE);
     let rows = stages.map(|(name, ms)| [name.to_owned(), format_significant(ms), format_share(ms / total_ms)]);
-    Table::new(["Stage", "Mean (ms)", "Share"]).with_rows(rows)
+    Table::new(["Stage", "Mean (ms)", "Share"]).into_block_with_rows(rows)
 }
 
 pub(super) fn errors(report: &LoadTestReport) -> Section {
@@ -250,15 +251,16 @@ pub(super) fn errors(report: &LoadTestReport) -> Section {
     for reason in reasons {
         let attempts = failed_attempts.get(reason).copied().unwrap_or(0);
         let requests = report.errors.get(reason).copied().unwrap_or(0);
-        table.row([reason.clone(), format_thousands(attempts), format_thousands(requests)]);
+        table.add_row([reason.clone(), format_thousands(attempts), format_thousands(requests)]);
     }
     Section { title, blocks: vec![Block::Table(table), Block::List(report.error_examples.clone())] }
 }
 
 pub(super) fn images(report: &LoadTestReport) -> Section {
     let rows = report.pictures.iter().map(image_row);
-    let table =
-        Table::new(["Image", "Format", "Pixels", "Size", "Responses", "Mean output"]).max_rows(20).with_rows(rows);
+    let table = Table::new(["Image", "Format", "Pixels", "Size", "Responses", "Mean output"])
+        .max_rows(20)
+        .into_block_with_rows(rows);
     Section { title: "Images", blocks: table.into_iter().collect() }
 }
 
@@ -293,7 +295,10 @@ fn failure_table(report: &LoadTestReport) -> Option<Block> {
         "Active again",
         "State sync",
     ];
-    Table::new(headers).text_columns([0, 1, 2, 10]).with_rows(report.failures.iter().map(failure_row))
+    let state_sync_column = 10;
+    Table::new(headers)
+        .left_aligned_columns([0, 1, 2, state_sync_column])
+        .into_block_with_rows(report.failures.iter().map(failure_row))
 }
 
 fn failure_row(failure: &NodeFailureReport) -> [String; 11] {
@@ -308,23 +313,27 @@ fn failure_row(failure: &NodeFailureReport) -> [String; 11] {
     let down_for = if failure.has_unknown_start {
         UNKNOWN.to_owned()
     } else {
-        format_period_length(failure.from_s, failure.until_s)
+        format_outage_length(failure.from_s, failure.until_s)
     };
     let failover_time = match failure.failover {
         None => None,
         Some(_) if failure.has_unknown_start => Some(UNKNOWN.to_owned()),
         Some(failover) => Some(format_failover(failover).unwrap_or_else(|| UNKNOWN.to_owned())),
     };
+    let affected_requests = failure.touched;
+    let failed_requests = failure.touched_and_failed;
+    let longest_retry_ms = failure.longest_wait_ms;
+    let longest_response_gap_ms = failure.cluster_window_ms;
     [
         format!("{time_prefix}{}", format_time(failure.from_s)),
         format!("node\u{a0}{} {}", failure.node, failure.verb()),
         role.to_owned(),
         down_for,
         or_dash(failover_time),
-        format_thousands(failure.touched),
-        format_thousands(failure.touched_and_failed),
-        or_dash(failure.longest_wait_ms.map(format_ms)),
-        or_dash(failure.cluster_window_ms.map(format_ms)),
+        format_thousands(affected_requests),
+        format_thousands(failed_requests),
+        or_dash(longest_retry_ms.map(format_ms)),
+        or_dash(longest_response_gap_ms.map(format_ms)),
         or_dash(failure.active_again_s.map(format_time)),
         or_dash(describe_state_sync(failure)),
     ]
@@ -342,7 +351,9 @@ fn describe_state_sync(failure: &NodeFailureReport) -> Option<String> {
 
 fn connection_loss_table(report: &LoadTestReport) -> Option<Block> {
     let rows = report.connection_losses.iter().map(connection_loss_row);
-    Table::new(["Time", "No contact with", "For", "Node's state"]).text_columns([0, 1, 3]).with_rows(rows)
+    Table::new(["Time", "No contact with", "For", "Node's state"])
+        .left_aligned_columns([0, 1, 3])
+        .into_block_with_rows(rows)
 }
 
 fn connection_loss_row(loss: &ConnectionLoss) -> [String; 4] {
@@ -350,7 +361,7 @@ fn connection_loss_row(loss: &ConnectionLoss) -> [String; 4] {
     [
         format_time(loss.from_s),
         format!("node {}", loss.node),
-        format_period_length(loss.from_s, loss.until_s),
+        format_outage_length(loss.from_s, loss.until_s),
         state.to_owned(),
     ]
 }
@@ -367,7 +378,7 @@ fn period_table(report: &LoadTestReport) -> Option<Block> {
         cells.extend(period_metrics(period));
         rows.push(cells);
     }
-    Table::new(headers).with_rows(rows)
+    Table::new(headers).into_block_with_rows(rows)
 }
 
 pub(super) fn nodes(report: &LoadTestReport) -> Section {
@@ -393,7 +404,7 @@ pub(super) fn nodes(report: &LoadTestReport) -> Section {
         headers.push("Address");
     }
     let rows = report.nodes.iter().zip(node_shares(report)).map(|(row, share)| node_row(report, row, &share));
-    let table = Table::new(headers).text_columns([0, 1]).with_rows(rows);
+    let table = Table::new(headers).left_aligned_columns([0, 1]).into_block_with_rows(rows);
 
     let mut note = format!(
         "Load: jobs per worker, plus CPU starvation and added load. Capacity: the node's share of what the cluster \
@@ -430,8 +441,8 @@ fn node_row(report: &LoadTestReport, row: &NodeReportRow, share: &NodeShare) -> 
         state.into(),
         or_dash(conditions.map(|conditions| conditions.workers.to_string())).into(),
         or_dash(delay_ms.map(|ms| format!("{ms} ms"))).into(),
-        or_dash(share.capacity.map(format_share)).into(),
-        format_share(share.responses).into(),
+        or_dash(share.capacity_share.map(format_share)).into(),
+        format_share(share.response_share).into(),
         format_thousands(row.answers).into(),
     ];
 
@@ -464,7 +475,9 @@ fn address_table(report: &LoadTestReport) -> Option<Block> {
         let clock = report.clocks.iter().find(|clock| clock.node == row.node).map(format_clock);
         rows.push([format!("node {}", row.node), row.address.clone(), or_dash(clock)]);
     }
-    Table::new(["Node", "Address", "Clock, compared with the load generator's"]).text_columns(0..3).with_rows(rows)
+    Table::new(["Node", "Address", "Clock, compared with the load generator's"])
+        .left_aligned_columns(0..3)
+        .into_block_with_rows(rows)
 }
 
 fn format_clock(&NodeClock { offset_ms, error_ms, .. }: &NodeClock) -> String {
@@ -499,9 +512,9 @@ pub(super) fn format_time(at_s: f64) -> String {
     if at_s < 0.0 { "before load".to_owned() } else { format!("{at_s:.2} s") }
 }
 
-/// Formats the length of a period. If it began before the load, its start may be unknown, so the time since the start
+/// Formats the length of an outage. If it began before the load, its start may be unknown, so the time since the start
 /// of the load is given as a lower bound.
-fn format_period_length(from_s: f64, until_s: Option<f64>) -> String {
+fn format_outage_length(from_s: f64, until_s: Option<f64>) -> String {
     match until_s {
         None => "rest of run".to_owned(),
         Some(until_s) if from_s < 0.0 => format!("over {:.2} s", until_s.max(0.0)),

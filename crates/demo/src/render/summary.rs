@@ -41,10 +41,10 @@ fn render_with_failure_limit(
     text += &row("Failures", Bold, &narrative::history_sentences(report, max_failures), color);
     text += &row("Limit", Bold, &limit_paragraphs(report), color);
 
-    // A run with `--op share` checks the view counts at its end, and `rights` is the result of that check.
-    if let Some(rights) = &report.rights {
-        let style = if rights.is_valid() { Good } else { Bad };
-        text += &row("Views", style, &[format_rights_summary(rights)], color);
+    // A run with `--op share` checks the view counts at its end.
+    if let Some(view_check) = &report.rights {
+        let style = if view_check.is_valid() { Good } else { Bad };
+        text += &row("Views", style, &[format_rights_summary(view_check)], color);
     } else if report.run.operation == "share" && report.merged_from.is_empty() {
         text += &row("Views", Bad, &["not checked".to_owned()], color);
     }

@@ -78,7 +78,8 @@ pub(super) struct RunTimeline<'a> {
 struct Column<'a> {
     left: f64,
     right: f64,
-    seconds: &'a [TimelineBucket],
+    /// One bucket per second.
+    buckets: &'a [TimelineBucket],
 }
 
 /// The position of one node's lane.
@@ -123,9 +124,9 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn columns(&self) -> impl Iterator<Item = Column<'a>> {
-        self.report.timeline.chunks(self.seconds_per_column).map(|seconds| {
-            let from = seconds[0].t as f64;
-            Column { left: self.x(from), right: self.x(from + seconds.len() as f64), seconds }
+        self.report.timeline.chunks(self.seconds_per_column).map(|buckets| {
+            let from = buckets[0].t as f64;
+            Column { left: self.x(from), right: self.x(from + buckets.len() as f64), buckets }
         })
     }
 
@@ -169,7 +170,7 @@ impl<'a> RunTimeline<'a> {
         let mut legend = Vec::new();
         for (position, row) in self.report.nodes.iter().enumerate() {
             let stroke = Stroke::Color(node_color(position));
-            draw_broken_curve(&mut canvas, &self.load_points(row.node, &panel), stroke);
+            draw_curve_with_gaps(&mut canvas, &self.load_points(row.node, &panel), stroke);
             legend.push((stroke, format!("node {}", row.node)));
         }
         self.draw_elections(&mut canvas, panel.top, panel.bottom);
@@ -198,8 +199,8 @@ impl<'a> RunTimeline<'a> {
             let from = failure.from_s;
             let until = failure.until_s.unwrap_or(self.end_s);
             let role = if failure.was_coordinator { ", the coordinator," } else { "" };
-            let title = format!("node {}{role} {} from {from:.2} s to {until:.2} s", failure.node, failure.verb());
-            canvas.rect([self.x(from), panel.top, self.x(until), panel.bottom], "class=\"band\"", &title);
+            let tooltip = format!("node {}{role} {} from {from:.2} s to {until:.2} s", failure.node, failure.verb());
+            canvas.rect([self.x(from), panel.top, self.x(until), panel.bottom], "class=\"band\"", &tooltip);
         }
     }
 
@@ -212,7 +213,7 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_throughput(&self, canvas: &mut Canvas, top: f64) {
-        let rates = self.columns().map(|column| mean_rate(column.seconds, |second| second.completed + second.failed));
+        let rates = self.columns().map(|column| mean_rate(column.buckets, |bucket| bucket.completed + bucket.failed));
         let highest = rates.fold(1.0, f64::max);
         let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::linear(highest * HEADROOM) };
         self.draw_failure_bands(canvas, &panel);
@@ -236,25 +237,26 @@ impl<'a> RunTimeline<'a> {
         /// Keeps a single failed request visible.
         const MIN_FAILED_HEIGHT: f64 = 3.0;
 
-        let Column { left, right, seconds } = column;
-        let at = seconds[0].t;
+        let Column { left, right, buckets } = column;
+        let start_s = buckets[0].t;
         let mut stacked = 0.0;
         for (position, row) in self.report.nodes.iter().enumerate() {
-            let rate = mean_rate(seconds, |second| second.by_node.get(&row.node).copied().unwrap_or(0));
+            let rate = mean_rate(buckets, |bucket| bucket.by_node.get(&row.node).copied().unwrap_or(0));
             if rate > 0.0 {
                 let attributes = format!("fill=\"{}\" class=\"{class}\"", node_color(position));
-                let title = format!("{at} s: node {}, {} req/s", row.node, format_tick(rate));
-                canvas.rect([left, panel.y(stacked + rate), right, panel.y(stacked)], &attributes, &title);
+                let tooltip = format!("{start_s} s: node {}, {} req/s", row.node, format_tick(rate));
+                canvas.rect([left, panel.y(stacked + rate), right, panel.y(stacked)], &attributes, &tooltip);
                 stacked += rate;
             }
         }
 
-        let failed_rate = mean_rate(seconds, |second| second.failed);
+        let failed_rate = mean_rate(buckets, |bucket| bucket.failed);
         if failed_rate > 0.0 {
             let bottom = panel.y(stacked);
+            // y grows downward, so the smaller value gives the taller bar.
             let top = panel.y(stacked + failed_rate).min(bottom - MIN_FAILED_HEIGHT);
-            let title = format!("{at} s: {} req/s failed", format_tick(failed_rate));
-            canvas.rect([left, top, right, bottom], "class=\"failed-requests\"", &title);
+            let tooltip = format!("{start_s} s: {} req/s failed", format_tick(failed_rate));
+            canvas.rect([left, top, right, bottom], "class=\"failed-requests\"", &tooltip);
         }
     }
 
@@ -284,28 +286,28 @@ impl<'a> RunTimeline<'a> {
 
     fn draw_latency(&self, canvas: &mut Canvas, top: f64) {
         let timeline = &self.report.timeline;
-        let highest = timeline.iter().filter_map(|second| second.max).fold(MIN_LATENCY_AXIS_MS, f64::max);
-        let lowest = timeline.iter().filter_map(|second| second.p50).fold(highest, f64::min);
+        let highest = timeline.iter().filter_map(|bucket| bucket.max).fold(MIN_LATENCY_AXIS_MS, f64::max);
+        let lowest = timeline.iter().filter_map(|bucket| bucket.p50).fold(highest, f64::min);
         let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::log(lowest, highest) };
         self.draw_failure_bands(canvas, &panel);
         canvas.grid(&panel, "Latency (ms, log)");
 
         type LatencyGetter = fn(&TimelineBucket) -> Option<f64>;
         let curves: [(&str, LatencyGetter); 4] = [
-            ("p50", |second| second.p50),
-            ("p95", |second| second.p95),
-            ("p99", |second| second.p99),
-            ("max", |second| second.max),
+            ("p50", |bucket| bucket.p50),
+            ("p95", |bucket| bucket.p95),
+            ("p99", |bucket| bucket.p99),
+            ("max", |bucket| bucket.max),
         ];
-        for (name, pick) in curves {
+        for (name, latency_of) in curves {
             let mut points = Vec::new();
-            for Column { left, right, seconds } in self.columns() {
+            for Column { left, right, buckets } in self.columns() {
                 // Percentiles cannot be averaged, and the worst second keeps a short stall visible.
-                let worst_ms = seconds.iter().filter_map(pick).reduce(f64::max);
+                let worst_ms = buckets.iter().filter_map(latency_of).reduce(f64::max);
                 let center = (left + right) / 2.0;
                 points.push(worst_ms.map(|ms| (center, panel.y(ms))));
             }
-            draw_broken_curve(canvas, &points, Stroke::Class(name));
+            draw_curve_with_gaps(canvas, &points, Stroke::Class(name));
         }
         canvas.legend(top - LEGEND_OFFSET, &curves.map(|(name, _)| (Stroke::Class(name), name)));
         self.draw_elections(canvas, panel.top, panel.bottom);
@@ -332,8 +334,8 @@ impl<'a> RunTimeline<'a> {
             let baseline = (top + bottom) / 2.0 + BASELINE_OFFSET;
             canvas.shifted_text((0.0, baseline), -LANE_NAME_GAP, "end", &format!("node {node}"));
             let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_color(position));
-            let title = format!("node {node}: {}", format_count(row.answers, "response"));
-            canvas.rect([0.0, top, 1.0, bottom], &attributes, &title);
+            let tooltip = format!("node {node}: {}", format_count(row.answers, "response"));
+            canvas.rect([0.0, top, 1.0, bottom], &attributes, &tooltip);
 
             let lane = Lane { node, top, bottom, baseline };
             self.draw_lane_failures(canvas, &lane);
@@ -364,10 +366,10 @@ impl<'a> RunTimeline<'a> {
 
             // After its failure has ended, the node catches up before it is active again.
             if failure.until_s.is_some() {
-                let active = failure.active_again_s.unwrap_or(self.end_s);
-                let title = format!("node {node} recovered in {:.0} ms", (active - until) * 1000.0);
-                let recovery_right = self.x(active).max(right + MIN_RECOVERY_WIDTH);
-                canvas.rect([right, top, recovery_right, bottom], "class=\"recovering\"", &title);
+                let active_again_s = failure.active_again_s.unwrap_or(self.end_s);
+                let tooltip = format!("node {node} recovered in {:.0} ms", (active_again_s - until) * 1000.0);
+                let recovery_right = self.x(active_again_s).max(right + MIN_RECOVERY_WIDTH);
+                canvas.rect([right, top, recovery_right, bottom], "class=\"recovering\"", &tooltip);
             }
         }
     }
@@ -380,8 +382,8 @@ impl<'a> RunTimeline<'a> {
         for (from, until) in self.coordinator_spans(node) {
             let left = self.x(from);
             let right = self.x(until);
-            let title = format!("node {node} is the coordinator");
-            canvas.rect([left, bottom - BAR_HEIGHT, right, bottom], "class=\"reign\"", &title);
+            let tooltip = format!("node {node} is the coordinator");
+            canvas.rect([left, bottom - BAR_HEIGHT, right, bottom], "class=\"reign\"", &tooltip);
             if !self.has_compact_lanes()
                 && let Some(fit) = label_fit(right - left, LABEL_WIDTH)
             {
@@ -399,8 +401,8 @@ impl<'a> RunTimeline<'a> {
         for loss in self.report.connection_losses.iter().take(MAX_MARKERS).filter(|loss| loss.node == node) {
             let left = self.x(loss.from_s);
             let right = self.x(loss.until_s.unwrap_or(self.end_s));
-            let title = format!("no contact with node {node}");
-            canvas.rect([left, top, right, bottom], "class=\"ground\" opacity=\"0.8\"", &title);
+            let tooltip = format!("no contact with node {node}");
+            canvas.rect([left, top, right, bottom], "class=\"ground\" opacity=\"0.8\"", &tooltip);
             if let Some(fit) = label_fit(right - left, LABEL_WIDTH) {
                 canvas.text(((left + right) / 2.0, baseline), &fit.css_classes("middle"), "no contact");
             }
@@ -449,8 +451,8 @@ impl<'a> RunTimeline<'a> {
     }
 }
 
-fn mean_rate(seconds: &[TimelineBucket], count: impl Fn(&TimelineBucket) -> u64) -> f64 {
-    seconds.iter().map(count).sum::<u64>() as f64 / seconds.len() as f64
+fn mean_rate(buckets: &[TimelineBucket], count: impl Fn(&TimelineBucket) -> u64) -> f64 {
+    buckets.iter().map(count).sum::<u64>() as f64 / buckets.len() as f64
 }
 
 /// The screens on which a label has enough space.
@@ -482,7 +484,7 @@ fn label_fit(available_width: f64, label_width: f64) -> Option<LabelFit> {
 }
 
 /// Draws a curve with a gap at each missing point.
-fn draw_broken_curve(canvas: &mut Canvas, points: &[Option<Point>], stroke: Stroke<'_>) {
+fn draw_curve_with_gaps(canvas: &mut Canvas, points: &[Option<Point>], stroke: Stroke<'_>) {
     for segment in points.split(Option::is_none) {
         canvas.curve(&segment.iter().flatten().copied().collect::<Vec<_>>(), stroke);
     }

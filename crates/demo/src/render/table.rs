@@ -1,10 +1,13 @@
 //! The blocks that make up a report's details. Each renders as both HTML and text.
+//!
+//! A table that is too wide is split into *parts*: narrower tables, shown one below the other. Each part has the first
+//! column, which holds the *row headers*, and some of the other columns, the *value columns*. Plain text is split to
+//! fit a terminal, and HTML to fit a printed page. All widths are in characters.
 
 use super::chart::escape;
 use super::page;
 use crate::format::{format_thousands, printable, wrap_text};
 
-/// Width of the text report.
 const TEXT_REPORT_WIDTH: usize = 80;
 /// Default limit on the rows of a table or list in HTML, which bounds the page's size.
 const MAX_HTML_ROWS: usize = 100;
@@ -15,6 +18,7 @@ const PRINTED_PAGE_WIDTH: usize = 109;
 /// as the minimum width of such a cell.
 const MAX_UNBROKEN_WIDTH: usize = 20;
 const ROW_HEADER_COLUMN: usize = 0;
+const NO_BREAK_SPACE: char = '\u{a0}';
 
 pub(crate) struct Section {
     pub title: &'static str,
@@ -92,50 +96,67 @@ fn omission_note(shown: usize, total: usize) -> Option<String> {
 #[derive(Default)]
 pub(crate) struct Cell {
     text: String,
-    link: Option<String>,
-    /// Whether the cell is highlighted as a failure.
-    is_bad: bool,
-    /// The filled fraction of a bar before the text.
-    bar: Option<f64>,
+    style: CellStyle,
+}
+
+/// How a cell appears in HTML. Plain text ignores the style.
+#[derive(Default)]
+enum CellStyle {
+    #[default]
+    Plain,
+    Link {
+        href: String,
+    },
+    /// Highlighted as a failure.
+    Bad,
+    /// A bar precedes the text.
+    Bar {
+        filled_fraction: f64,
+    },
 }
 
 impl Cell {
     pub fn link(href: &str, text: &str) -> Cell {
-        Cell { link: Some(href.to_owned()), ..text.into() }
+        Cell::new(text, CellStyle::Link { href: href.to_owned() })
     }
 
-    pub fn bar(fraction: Option<f64>, text: &str) -> Cell {
-        Cell { bar: fraction, ..text.into() }
+    pub fn bar(filled_fraction: Option<f64>, text: &str) -> Cell {
+        match filled_fraction {
+            Some(filled_fraction) => Cell::new(text, CellStyle::Bar { filled_fraction }),
+            None => Cell::new(text, CellStyle::Plain),
+        }
     }
 
     pub fn bad(text: &str) -> Cell {
-        Cell { is_bad: true, ..text.into() }
+        Cell::new(text, CellStyle::Bad)
+    }
+
+    fn new(text: &str, style: CellStyle) -> Cell {
+        Cell { text: printable(text), style }
     }
 
     fn to_html(&self) -> String {
-        if let Some(href) = &self.link {
-            return page::link(href, &self.text);
+        match &self.style {
+            CellStyle::Plain => escape(&self.text),
+            CellStyle::Link { href } => page::link(href, &self.text),
+            CellStyle::Bad => format!("<strong class=\"bad\">{}</strong>", escape(&self.text)),
+            CellStyle::Bar { filled_fraction } => {
+                let percent = filled_fraction * 100.0;
+                format!("<span class=\"meter\"><i style=\"width: {percent:.0}%\"></i></span>") + &escape(&self.text)
+            }
         }
-        let text = escape(&self.text);
-        if self.is_bad {
-            return format!("<strong class=\"bad\">{text}</strong>");
-        }
-        let Some(fraction) = self.bar else { return text };
-        format!("<span class=\"meter\"><i style=\"width: {:.0}%\"></i></span>", fraction * 100.0) + &text
     }
 }
 
 impl<T: AsRef<str>> From<T> for Cell {
     fn from(text: T) -> Cell {
-        Cell { text: printable(text.as_ref()), ..Cell::default() }
+        Cell::new(text.as_ref(), CellStyle::Plain)
     }
 }
 
-/// A table. The first cell of a row is its header.
 pub(crate) struct Table {
-    headers: Vec<Cell>,
-    /// The indices of the left-aligned columns, which hold words instead of numbers.
-    text_columns: Vec<usize>,
+    column_headers: Vec<Cell>,
+    left_aligned_columns: Vec<usize>,
     rows: Vec<Vec<Cell>>,
     /// Without a limit, plain text shows all rows and HTML shows [`MAX_HTML_ROWS`].
     max_rows: Option<usize>,
@@ -143,42 +164,45 @@ pub(crate) struct Table {
 
 impl Table {
     pub fn new(headers: impl IntoIterator<Item = impl Into<Cell>>) -> Table {
-        let headers = headers.into_iter().map(Into::into).collect();
-        Table { headers, text_columns: vec![ROW_HEADER_COLUMN], rows: Vec::new(), max_rows: None }
+        let column_headers = headers.into_iter().map(Into::into).collect();
+        Table { column_headers, left_aligned_columns: vec![ROW_HEADER_COLUMN], rows: Vec::new(), max_rows: None }
     }
 
-    /// Sets the left-aligned columns, by default only the first. The others hold right-aligned numbers.
-    pub fn text_columns(self, columns: impl IntoIterator<Item = usize>) -> Table {
-        Table { text_columns: columns.into_iter().collect(), ..self }
+    /// Sets the columns that hold words and are left-aligned, by default only the first. The others hold numbers and
+    /// are right-aligned.
+    pub fn left_aligned_columns(self, columns: impl IntoIterator<Item = usize>) -> Table {
+        Table { left_aligned_columns: columns.into_iter().collect(), ..self }
     }
 
     pub fn max_rows(self, max_rows: usize) -> Table {
         Table { max_rows: Some(max_rows), ..self }
     }
 
-    pub fn row(&mut self, cells: impl IntoIterator<Item = impl Into<Cell>>) {
+    pub fn add_row(&mut self, cells: impl IntoIterator<Item = impl Into<Cell>>) {
         self.rows.push(cells.into_iter().map(Into::into).collect());
     }
 
     /// Adds the rows, and returns the table as a block unless it is empty.
-    pub fn with_rows<R: IntoIterator<Item = impl Into<Cell>>>(
+    pub fn into_block_with_rows<R: IntoIterator<Item = impl Into<Cell>>>(
         mut self,
         rows: impl IntoIterator<Item = R>,
     ) -> Option<Block> {
         for cells in rows {
-            self.row(cells);
+            self.add_row(cells);
         }
         if self.rows.is_empty() { None } else { Some(Block::Table(self)) }
     }
 
-    /// Renders the table in as many parts as it takes to fit a printed page. Each part repeats the first column.
+    /// Renders the table in as many parts as it takes to fit a printed page.
     pub fn to_html(&self) -> String {
-        let shown = self.rows.len().min(self.max_rows.unwrap_or(MAX_HTML_ROWS));
+        let row_limit = self.max_rows.unwrap_or(MAX_HTML_ROWS);
+        let shown = self.rows.len().min(row_limit);
         let rows = &self.rows[..shown];
-        let widths: Vec<usize> = (0..self.headers.len()).map(|column| self.printed_width(column, rows)).collect();
+        let widths: Vec<usize> =
+            (0..self.column_headers.len()).map(|column| self.printed_width(column, rows)).collect();
         let mut html = String::new();
-        for columns in split_columns(&widths) {
-            let head = self.html_row(&self.headers, &columns, "th");
+        for columns in split_for_printing(&widths) {
+            let head = self.html_row(&self.column_headers, &columns, "th");
             let body: String = rows.iter().map(|cells| self.html_row(cells, &columns, "td")).collect();
             // The tab index lets keyboard users scroll a table that is wider than the screen.
             html += &format!(
@@ -191,16 +215,16 @@ impl Table {
         html
     }
 
-    fn html_row(&self, cells: &[Cell], columns: &[usize], tag: &str) -> String {
+    fn html_row(&self, cells: &[Cell], columns: &[usize], value_tag: &str) -> String {
         let mut html = String::new();
         for &column in columns {
             let Some(cell) = cells.get(column) else { break };
-            let tag = if column == ROW_HEADER_COLUMN { "th" } else { tag };
+            let tag = if column == ROW_HEADER_COLUMN { "th" } else { value_tag };
             let is_long = self.unbroken_width(column, cell) > MAX_UNBROKEN_WIDTH;
-            let is_text = self.text_columns.contains(&column);
-            let class = if is_text && is_long {
+            let is_left_aligned = self.left_aligned_columns.contains(&column);
+            let class = if is_left_aligned && is_long {
                 " class=\"text long\""
-            } else if is_text {
+            } else if is_left_aligned {
                 " class=\"text\""
             } else if is_long {
                 " class=\"long\""
@@ -212,76 +236,124 @@ impl Table {
         format!("<tr>{html}</tr>\n")
     }
 
-    /// Returns how many characters of a cell must fit on one line. Text wraps, but numbers and row headers do not.
+    /// Returns how many characters of a cell must fit on one line. A left-aligned cell can wrap between its
+    /// words, unless it is a row header. A number cannot wrap.
     fn unbroken_width(&self, column: usize, cell: &Cell) -> usize {
-        let can_wrap = column != ROW_HEADER_COLUMN && self.text_columns.contains(&column);
-        if can_wrap { longest_word(&cell.text) } else { width(&cell.text) }
+        let can_wrap = column != ROW_HEADER_COLUMN && self.left_aligned_columns.contains(&column);
+        if can_wrap { longest_word_width(&cell.text) } else { width(&cell.text) }
     }
 
-    /// Returns the characters that a column needs on paper, including one for its padding.
+    /// Returns the width that a column needs on paper if its header and cells wrap wherever they can.
     fn printed_width(&self, column: usize, rows: &[Vec<Cell>]) -> usize {
+        const PADDING: usize = 1;
+
         let cells = rows.iter().filter_map(|row| row.get(column));
+        // A cell above the limit may break anywhere, so it needs no more than the limit.
         let widths = cells.map(|cell| self.unbroken_width(column, cell).min(MAX_UNBROKEN_WIDTH));
         let widest_cell = widths.max().unwrap_or(0);
-        let header_width = longest_word(&self.headers[column].text);
-        widest_cell.max(header_width) + 1
+        let header_width = longest_word_width(&self.column_headers[column].text);
+        widest_cell.max(header_width) + PADDING
     }
 
-    /// Renders the table in as many parts as it takes to fit the width. Each part repeats the first column.
+    /// Renders the table in as many parts as it takes to fit [`TEXT_REPORT_WIDTH`].
     pub fn to_text(&self) -> String {
-        let shown = self.max_rows.unwrap_or(usize::MAX);
-        let mut columns = (0..self.headers.len()).map(|column| self.padded_column(column, shown));
-        let first_column = columns.next().unwrap_or_default();
+        let row_limit = self.max_rows.unwrap_or(usize::MAX);
+        let mut columns = (0..self.column_headers.len()).map(|column| self.padded_column(column, row_limit));
+        let row_headers = columns.next().unwrap_or_default();
 
-        // Each part is a list of lines. Lines are padded, so the first one gives the width of a part or a column.
-        let mut parts: Vec<Vec<String>> = Vec::new();
+        let mut parts: Vec<PaddedRows> = Vec::new();
         for column in columns {
-            // Add the column to the last part if it fits. Otherwise, start a new part.
             match parts.last_mut() {
-                Some(part) if width(&part[0]) + width(&column[0]) <= TEXT_REPORT_WIDTH => append_column(part, &column),
+                Some(last_part) if last_part.has_room_for(&column) => last_part.append_column(&column),
                 _ => {
-                    let mut part = first_column.clone();
-                    append_column(&mut part, &column);
-                    parts.push(part);
+                    let mut new_part = row_headers.clone();
+                    new_part.append_column(&column);
+                    parts.push(new_part);
                 }
             }
         }
 
-        let rendered_parts: Vec<String> = parts.iter().map(|lines| join_nonblank_lines(lines)).collect();
-        // Cells use no-break spaces to keep phrases such as "node 2" on one line. `append_column` has wrapped the cells
-        // by now, so ordinary spaces can replace them.
-        let mut text = rendered_parts.join("\n").replace('\u{a0}', " ");
-        if let Some(note) = omission_note(shown, self.rows.len()) {
+        let rendered_parts: Vec<String> = parts.iter().map(PaddedRows::to_text).collect();
+        // A no-break space only keeps a phrase such as "node 2" from being wrapped. All wrapping is done by now.
+        let mut text = rendered_parts.join("\n").replace(NO_BREAK_SPACE, " ");
+        if let Some(note) = omission_note(row_limit, self.rows.len()) {
             text += &paragraph(&note);
         }
         text
     }
 
-    /// Returns a column's lines, padded to one width. A header that is wider than the values takes two lines.
-    fn padded_column(&self, column: usize, shown: usize) -> Vec<String> {
-        let cells = self.rows.iter().take(shown).map(|row| row.get(column).map_or("", |cell| &cell.text));
-        let header = self.headers[column].text.as_str();
+    /// Lays out one column as plain text: two rows for its header, and then its cells.
+    fn padded_column(&self, column: usize, row_limit: usize) -> PaddedRows {
+        let cells = self.rows.iter().take(row_limit).map(|row| row.get(column).map_or("", |cell| &cell.text));
+        let header = self.column_headers[column].text.as_str();
+        // Breaking the header makes the column narrower only if the header is wider than every cell.
         let is_header_widest = cells.clone().all(|text| width(text) < width(header));
-        let header_lines = match header.rsplit_once(' ') {
-            Some((first_words, last_word)) if is_header_widest => [first_words, last_word],
-            _ => ["", header],
+        let (upper_header, lower_header) = match header.rsplit_once(' ') {
+            Some((first_words, last_word)) if is_header_widest => (first_words, last_word),
+            _ => ("", header),
         };
-        let lines = header_lines.into_iter().chain(cells);
+        let texts = [upper_header, lower_header].into_iter().chain(cells);
 
-        let column_width = lines.clone().map(width).max().unwrap_or(0);
-        let is_left_aligned = self.text_columns.contains(&column);
-        let mut padded = Vec::new();
-        for text in lines {
+        let column_width = texts.clone().map(width).max().unwrap_or(0);
+        let is_left_aligned = self.left_aligned_columns.contains(&column);
+        let mut rows = Vec::new();
+        for text in texts {
             let padding = " ".repeat(column_width - width(text));
-            padded.push(if is_left_aligned { format!("  {text}{padding}") } else { format!("  {padding}{text}") });
+            rows.push(if is_left_aligned { format!("  {text}{padding}") } else { format!("  {padding}{text}") });
         }
-        padded
+        PaddedRows { rows }
+    }
+}
+
+/// One or more adjacent columns of a plain-text table, with their cells padded so that they line up.
+#[derive(Clone, Default)]
+struct PaddedRows {
+    /// A row contains newlines if one of its cells was wrapped.
+    rows: Vec<String>,
+}
+
+impl PaddedRows {
+    /// The rows are padded to the same width, so measuring the first is enough.
+    fn row_width(&self) -> usize {
+        width(&self.rows[0])
+    }
+
+    fn has_room_for(&self, column: &PaddedRows) -> bool {
+        self.row_width() + column.row_width() <= TEXT_REPORT_WIDTH
+    }
+
+    /// Adds a column on the right. In a wide column, a cell that would overflow the report is wrapped.
+    fn append_column(&mut self, column: &PaddedRows) {
+        let is_wide_column = column.row_width() > TEXT_REPORT_WIDTH / 2;
+        for (row, cell) in self.rows.iter_mut().zip(&column.rows) {
+            let would_overflow = width(row) + width(cell.trim_end()) > TEXT_REPORT_WIDTH;
+            if is_wide_column && would_overflow {
+                // `wrap_text` starts with the prefix, and indents each further line by the prefix's width.
+                let prefix = format!("{row}  ");
+                *row = wrap_text(&prefix, cell.trim(), TEXT_REPORT_WIDTH);
+            } else {
+                *row += cell;
+            }
+        }
+    }
+
+    /// Joins the rows, skipping blank ones such as an unused upper header row.
+    fn to_text(&self) -> String {
+        let mut text = String::new();
+        for row in &self.rows {
+            let row = row.trim_end();
+            if !row.is_empty() {
+                text += row;
+                text += "\n";
+            }
+        }
+        text
     }
 }
 
 /// Divides columns of these widths evenly into the fewest parts that fit a printed page. Returns the column indices of
 /// each part, which always start with the row headers.
-fn split_columns(widths: &[usize]) -> Vec<Vec<usize>> {
+fn split_for_printing(widths: &[usize]) -> Vec<Vec<usize>> {
     let value_columns: Vec<usize> = (1..widths.len()).collect();
     if value_columns.is_empty() {
         return vec![vec![ROW_HEADER_COLUMN]];
@@ -294,6 +366,7 @@ fn split_columns(widths: &[usize]) -> Vec<Vec<usize>> {
             return parts;
         }
     }
+    // The last resort is one value column per part, even if such a part is too wide.
     split_evenly(&value_columns, max_parts)
 }
 
@@ -308,33 +381,8 @@ fn split_evenly(value_columns: &[usize], part_count: usize) -> Vec<Vec<usize>> {
     parts
 }
 
-fn longest_word(text: &str) -> usize {
+fn longest_word_width(text: &str) -> usize {
     text.split(' ').map(width).max().unwrap_or(0)
-}
-
-/// Appends each padded cell of a column to its line. A wide cell that does not fit continues below.
-fn append_column(lines: &mut [String], column: &[String]) {
-    for (line, cell) in lines.iter_mut().zip(column) {
-        let is_wide = width(cell) > TEXT_REPORT_WIDTH / 2;
-        if is_wide && width(line) + width(cell.trim_end()) > TEXT_REPORT_WIDTH {
-            // The line so far is the prefix, and the cell wraps to the right of it. `line` may then contain newlines.
-            *line = wrap_text(&format!("{line}  "), cell.trim(), TEXT_REPORT_WIDTH);
-        } else {
-            *line += cell;
-        }
-    }
-}
-
-fn join_nonblank_lines(lines: &[String]) -> String {
-    let mut text = String::new();
-    for line in lines {
-        let line = line.trim_end();
-        if !line.is_empty() {
-            text += line;
-            text += "\n";
-        }
-    }
-    text
 }
 
 fn width(text: &str) -> usize {
@@ -348,7 +396,7 @@ mod tests {
     #[test]
     fn table_of_any_width_is_split_into_printable_parts_that_keep_every_column() {
         for columns in 1..=40 {
-            let parts = split_columns(&vec![10; columns]);
+            let parts = split_for_printing(&vec![10; columns]);
             assert!(parts.iter().all(|part| part[0] == 0 && part.len() * 10 <= PRINTED_PAGE_WIDTH), "{parts:?}");
             assert!(parts.iter().flat_map(|part| &part[1..]).copied().eq(1..columns), "{parts:?}");
             assert_eq!(parts.len() == 1, columns * 10 <= PRINTED_PAGE_WIDTH);
@@ -359,8 +407,8 @@ mod tests {
     fn cell_of_any_length_fits_the_width_and_keeps_its_words() {
         for nodes in 1..=31 {
             let loads = (1..=nodes).map(|node| format!("node\u{a0}{node}:\u{a0}0.25")).collect::<Vec<_>>().join(", ");
-            let mut table = Table::new(["Time", "Loads", "Term"]).text_columns([0, 1]);
-            table.row(["before load", &loads, "1"]);
+            let mut table = Table::new(["Time", "Loads", "Term"]).left_aligned_columns([0, 1]);
+            table.add_row(["before load", &loads, "1"]);
             let text = table.to_text();
             assert!(text.lines().all(|line| width(line) <= TEXT_REPORT_WIDTH), "{text}");
             assert!((1..=nodes).all(|node| text.contains(&format!("node {node}: 0.25"))), "{text}");

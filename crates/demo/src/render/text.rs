@@ -1,7 +1,7 @@
 //! The full report as plain text, at most 80 columns wide except for commands and paths.
 //!
 //! The public functions take a [`LoadTestReport`]. Their crate-internal counterparts take a `RunReport`, which is
-//! that report (`base`) with further fields (`added`), such as the command line.
+//! that report (`base`) with further fields (`additions`), such as the command line.
 
 use std::collections::BTreeMap;
 
@@ -76,13 +76,13 @@ fn describe_cluster(run: &LoadTestSettings, conditions: &RunConditions) -> Strin
 
 /// Renders the contents of `report.txt`.
 pub fn render_text(report: &LoadTestReport) -> String {
-    text_report(&report.into())
+    render_run_report(&RunReport::from(report))
 }
 
 /// Like [`render_text`], for a [`RunReport`].
-pub(super) fn text_report(report: &RunReport) -> String {
+pub(super) fn render_run_report(report: &RunReport) -> String {
     let LoadTestReport { tool, host, run, conditions, .. } = &report.base;
-    let header = render_header_with_conditions(tool, host, run, conditions, &report.added.node_settings);
+    let header = render_header_with_conditions(tool, host, run, conditions, &report.additions.node_settings);
     let header_section =
         Section { title: "Conditions", blocks: vec![Block::List(header.lines().map(str::to_owned).collect())] };
     format!("{}{}{}", plain_summary(report).trim_start(), header_section.to_text(), details(report))
@@ -90,11 +90,11 @@ pub(super) fn text_report(report: &RunReport) -> String {
 
 /// Renders the report without its header.
 pub fn render_body(report: &LoadTestReport) -> String {
-    text_body(&report.into())
+    render_run_report_body(&RunReport::from(report))
 }
 
 /// Like [`render_body`], for a [`RunReport`].
-pub(crate) fn text_body(report: &RunReport) -> String {
+pub(crate) fn render_run_report_body(report: &RunReport) -> String {
     plain_summary(report) + &details(report)
 }
 
@@ -109,7 +109,7 @@ fn details(report: &RunReport) -> String {
     let mut permissions = sections::permissions(report);
     // The section's first block is the verdict, which the summary already shows.
     permissions.blocks = permissions.blocks.into_iter().skip(1).collect();
-    let details = [
+    let detail_sections = [
         sections::results(report),
         sections::merged_runs(report),
         permissions,
@@ -123,7 +123,7 @@ fn details(report: &RunReport) -> String {
         sections::nodes(report),
         sections::notes(report),
     ];
-    details.map(|section| section.to_text()).concat() + &footer(report)
+    detail_sections.map(|section| section.to_text()).concat() + &footer(report)
 }
 
 /// Formats an election for the report and the live output.
@@ -148,9 +148,9 @@ fn next_steps(report: &RunReport) -> Vec<(&'static str, String)> {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
         steps.push(("Replay:", format!("client dashboard {}", ShellSyntax::NATIVE.quote(directory))));
     }
-    let repeat = report.added.command.clone().unwrap_or_else(|| format!("rerun with --seed {}", report.run.seed));
+    let repeat = report.additions.command.clone().unwrap_or_else(|| format!("rerun with --seed {}", report.run.seed));
     steps.push(("Reproduce:", repeat));
-    if let Some(options) = &report.added.options {
+    if let Some(options) = &report.additions.options {
         let speed_only = options.with("failures", "none").with("verify", "none").without("fail-for");
         steps.push(("Speed only:", speed_only.to_string()));
         if report.run.rate.is_none() {
@@ -167,8 +167,8 @@ fn next_steps(report: &RunReport) -> Vec<(&'static str, String)> {
 fn sustainable_rate(requests_per_sec: f64) -> f64 {
     let max_rate = (requests_per_sec * 2.0 / 3.0).max(0.1);
     // Round down to one significant digit.
-    let power = 10f64.powf(max_rate.log10().floor());
-    (max_rate / power).floor() * power
+    let leading_digit_unit = 10f64.powf(max_rate.log10().floor());
+    (max_rate / leading_digit_unit).floor() * leading_digit_unit
 }
 
 #[cfg(test)]

@@ -13,12 +13,12 @@ pub(super) fn utilization(report: &LoadTestReport) -> Section {
     let Some(concurrency) = &report.concurrency else { return Section { title, blocks: Vec::new() } };
     let usage = &concurrency.utilization;
 
-    let mut table = Table::new(["Resource", "Busy", "Waiting", "Traffic"]).text_columns([0, 1]);
+    let mut table = Table::new(["Resource", "Busy", "Waiting", "Traffic"]).left_aligned_columns([0, 1]);
     for node in &usage.nodes {
-        table.row(workers_row(node, concurrency));
+        table.add_row(workers_row(node, concurrency));
     }
     for node in &usage.nodes {
-        table.row(link_row(node, concurrency));
+        table.add_row(link_row(node, concurrency));
     }
     add_processor_rows(&mut table, usage);
 
@@ -54,15 +54,15 @@ fn link_row(node: &NodeUtilization, concurrency: &Concurrency) -> [Cell; 4] {
 
 fn add_processor_rows(table: &mut Table, usage: &Utilization) {
     if let Some(shares) = usage.processors {
-        table.row(processor_row("Processors", share_bar(shares.total())));
-        table.row(processor_row("– nodes", share_bar(shares.nodes)));
-        table.row(processor_row("– load generator", share_bar(shares.load_generator)));
-        table.row(processor_row("– other programs", share_bar(shares.other_programs)));
+        table.add_row(processor_row("Processors", share_bar(shares.total())));
+        table.add_row(processor_row("– nodes", share_bar(shares.nodes)));
+        table.add_row(processor_row("– load generator", share_bar(shares.load_generator)));
+        table.add_row(processor_row("– other programs", share_bar(shares.other_programs)));
     } else {
-        table.row(processor_row("Processors", "unknown".into()));
+        table.add_row(processor_row("Processors", "unknown".into()));
     }
     if let Some(quota) = usage.cpu_quota {
-        table.row(processor_row(&format!("Throttled to {:.2} cores", quota.cores), share_bar(quota.throttled)));
+        table.add_row(processor_row(&format!("Throttled to {:.2} cores", quota.cores), share_bar(quota.throttled)));
     }
 }
 

@@ -136,12 +136,12 @@ impl ConditionArguments {
     /// Every node can queue all `concurrent_requests`. With shorter queues, a run with many clients would measure their
     /// backoff after rejections instead of the cluster.
     pub fn node_jobs(&self, nodes: u16, cores: usize, concurrent_requests: u32) -> Vec<JobsConfig> {
-        self.jobs_from(&JobsConfig::default(), nodes, cores, concurrent_requests)
+        self.node_jobs_from(&JobsConfig::default(), nodes, cores, concurrent_requests)
     }
 
-    /// Like [`Self::node_jobs`], but starts from the `configured` settings. A configured queue length is left
-    /// unchanged.
-    pub(super) fn jobs_from(
+    /// Like [`Self::node_jobs`], but starts from the `configured` settings. The queues are lengthened only if
+    /// `configured` has the default queue length.
+    pub(super) fn node_jobs_from(
         &self,
         configured: &JobsConfig,
         nodes: u16,
@@ -160,7 +160,8 @@ impl ConditionArguments {
             let workers = value_for_node(&self.workers, index).unwrap_or(default_workers);
             let mut waiting_per_worker = configured.waiting_per_worker;
             if has_default_queue {
-                waiting_per_worker = waiting_per_worker.max(concurrent_requests.div_ceil(workers));
+                let requests_per_worker = concurrent_requests.div_ceil(workers);
+                waiting_per_worker = waiting_per_worker.max(requests_per_worker);
             }
             node_jobs.push(JobsConfig {
                 workers,

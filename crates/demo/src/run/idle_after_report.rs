@@ -29,7 +29,7 @@ const ERASE_TO_END_OF_SCREEN: &str = "\u{1b}[J";
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
 pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
-    let load = async {
+    let background_load = async {
         if prepared.own.is_some() {
             tokio::join!(renew_loads(prepared), send_light_traffic(prepared));
         }
@@ -37,7 +37,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = load => {}
+        () = background_load => {}
         () = inject_failures_and_print_events(prepared, start_unix_ms) => {}
     }
 }
@@ -50,7 +50,8 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
     let injects_failures = options.failures == FailureInjectionMode::Scenario;
     let idle_since = now();
     let notice = running_notice(prepared);
-    let run_totals = prepared.answers.totals().map(format_totals).unwrap_or_default();
+    let live_stats = &prepared.answers;
+    let run_totals = live_stats.totals().map(format_totals).unwrap_or_default();
     let elapsed_at_start = Duration::ZERO;
     let mut random_failures = RandomFailureScheduler::new(options.seed, elapsed_at_start);
 
@@ -65,7 +66,7 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
         }
     }
 
-    let mut next_state_line = STATE_LINE_INTERVAL;
+    let mut next_state_line_at = STATE_LINE_INTERVAL;
     let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
@@ -76,7 +77,7 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
             // Random failures do not depend on the number of requests.
             let requests_done = 0;
             let observation = build_observation(elapsed, requests_done, &snapshot);
-            if let Some(command) = random_failures.step_singly(&observation) {
+            if let Some(command) = random_failures.step_without_overlap(&observation) {
                 execute_and_record(prepared, node_stdins.as_ref(), command).await;
             }
         }
@@ -85,8 +86,8 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
         let text = if let Some(screen) = &mut screen {
             let status = format!("Simulated load: {loads}\n{run_totals}nodes {}", snapshot.compact_line());
             screen.update(&events, &notice, &status, terminal::columns())
-        } else if !events.is_empty() || elapsed >= next_state_line {
-            next_state_line = elapsed + STATE_LINE_INTERVAL;
+        } else if !events.is_empty() || elapsed >= next_state_line_at {
+            next_state_line_at = elapsed + STATE_LINE_INTERVAL;
             let lines = format_events(&events);
             let at_s = seconds_since(start_unix_ms, observer.now_ms());
             format!("{lines}{at_s:>6.1} s  nodes {}; simulated load: {loads}\n", snapshot.line())

@@ -30,7 +30,8 @@ const PAUSE_FACTOR: u32 = 30;
 /// decided by load and not by ID.
 fn planned_load(node: NodeId, nodes: usize) -> NodeLoad {
     // From the lowest load to the highest, the order is 2, 3, …, 1.
-    let rank = (i64::from(node.0) - 2).rem_euclid(nodes as i64);
+    let least_loaded_id: i64 = 2;
+    let rank = (i64::from(node.0) - least_loaded_id).rem_euclid(nodes as i64);
     let highest_rank = (nodes - 1).max(1);
     let above_minimum = (MAX_ADDED_LOAD - MIN_ADDED_LOAD) * rank as f64 / highest_rank as f64;
     NodeLoad::from(MIN_ADDED_LOAD + above_minimum)
@@ -85,8 +86,8 @@ fn has_distinct_configured_loads(prepared: &PreparedLoadTest) -> bool {
 /// Sends the smallest image now and then. The jobs are recorded as warm-up requests, so they appear in the dashboard's
 /// charts but not in the run's totals.
 pub(super) async fn send_light_traffic(prepared: &PreparedLoadTest) {
-    let PreparedLoadTest { cluster, pictures, answers: live_stats, .. } = prepared;
-    let Some(image) = pictures.iter().min_by_key(|image| image.bytes.len()) else { return };
+    let PreparedLoadTest { cluster, pictures: images, answers: live_stats, .. } = prepared;
+    let Some(image) = images.iter().min_by_key(|image| image.bytes.len()) else { return };
     loop {
         let id = RequestId(rand::random());
         let work = JobSpec::Seal(SealedImageEncoding::Compact);

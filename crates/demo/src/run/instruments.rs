@@ -37,8 +37,8 @@ pub(crate) struct Measurements {
 pub(super) struct Instruments {
     start: MonotonicTime,
     monitor: GeneratorMonitor,
-    process: ProcessUsageMeter,
-    processors: ProcessorMeter,
+    process_meter: ProcessUsageMeter,
+    processor_meter: ProcessorMeter,
     write_probe: Option<WriteProbe>,
 }
 
@@ -54,19 +54,19 @@ impl Instruments {
         // The probe writes keys, so it runs only on nodes that the demo started itself, never on a user's cluster.
         let write_probe =
             if prepared.own.is_some() { Some(WriteProbe::start(prepared.cluster.clone(), start)) } else { None };
-        let processors = ProcessorMeter::start(move || observer.now_ms())?;
-        Ok(Instruments { start, monitor, process: ProcessUsageMeter::start(), processors, write_probe })
+        let processor_meter = ProcessorMeter::start(move || observer.now_ms())?;
+        Ok(Instruments { start, monitor, process_meter: ProcessUsageMeter::start(), processor_meter, write_probe })
     }
 
     pub fn finish(
         self,
         prepared: &PreparedLoadTest,
-        limits: &SharedClientLimits,
+        client_limits: &SharedClientLimits,
         counters: &LoadTestCounters,
     ) -> Measurements {
         let PreparedLoadTest { observer, host, max_in_flight, .. } = prepared;
         let (mut generator_limits, pauses) = self.monitor.finish();
-        let delayed = limits.delayed_requests();
+        let delayed = client_limits.delayed_requests();
         if delayed > 0 {
             generator_limits.push(GeneratorLimitHit::in_flight(*max_in_flight, delayed));
         }
@@ -80,8 +80,8 @@ impl Instruments {
         }
 
         Measurements {
-            demo_process: self.process.usage(),
-            processors: ProcessorUsage { local_nodes: local_nodes(&observer.rows()), ..self.processors.finish() },
+            demo_process: self.process_meter.usage(),
+            processors: ProcessorUsage { local_nodes: local_nodes(&observer.rows()), ..self.processor_meter.finish() },
             writes: self.write_probe.map(WriteProbe::finish_grouped).unwrap_or_default(),
             pauses_ms: pauses
                 .iter()

@@ -72,10 +72,10 @@ pub struct LoadTestResult {
 
 /// The results of a load phase whose records went to a sink.
 pub(crate) struct RecordedLoad<S> {
-    /// `result.records` and `result.writes` are empty. That data is in `sink` and `measured` instead.
+    /// `result.records` and `result.writes` are empty. That data is in `sink` and `measurements` instead.
     pub result: LoadTestResult,
     pub sink: S,
-    pub measured: Measurements,
+    pub measurements: Measurements,
 }
 
 /// Sends the planned requests until all complete or the user interrupts, keeping every record in memory.
@@ -85,11 +85,12 @@ pub(crate) struct RecordedLoad<S> {
 pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
     let down = NodesDown::begin(prepared).await?;
     let in_memory_sink = Vec::new();
-    let RecordedLoad { mut result, sink, measured } = run_load_into(prepared, signals, down, in_memory_sink).await?;
+    let RecordedLoad { mut result, sink, measurements } =
+        run_load_into(prepared, signals, down, in_memory_sink).await?;
     result.records = sink;
     result.records.retain(|record| !record.is_warm_up);
     result.records.sort_by_key(|record| record.index);
-    result.writes = measured.writes.iter().map(|group| group.slowest).collect();
+    result.writes = measurements.writes.iter().map(|group| group.slowest).collect();
     Ok(result)
 }
 
@@ -105,18 +106,18 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let plan = request_plan(prepared);
     let total_requests = plan.total();
     let shape = conditions.shape.shape(options.seed, conditions.team.share);
-    let warm_up_time = shape.head_start;
-    let (threads, queue, records) = ResponseThreads::start(prepared, sink, warm_up_time)?;
+    let warm_up_length = shape.warm_up_length;
+    let (threads, verification_queue, record_sender) = ResponseThreads::start(prepared, sink, warm_up_length)?;
 
     // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
     let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
-    let (stop_sender, stop) = watch::channel(false);
+    let (stop_sender, stop_receiver) = watch::channel(false);
     // While this guard exists, a slow terminal cannot stall the load.
     let _non_blocking_output = NonBlockingOutput::begin();
     let monitor = GeneratorMonitor::start();
-    let start = now() + warm_up_time;
+    let start = now() + warm_up_length;
     let start_unix_ms = observer.run_time_ms(start);
-    let context = client_context(prepared, plan, start, queue, records, stop);
+    let context = client_context(prepared, plan, start, verification_queue, record_sender, stop_receiver);
     let counters = context.counters.clone();
     let watchers = spawn_watchers(prepared, &context.service, start_unix_ms);
     // The clients start when this future is first awaited. `maybe_done` allows awaiting it again after it completes.
@@ -127,7 +128,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     progress.start_clock();
     let mut driver = scenario_driver(prepared, counters.clone(), start, total_requests);
     run_measured_load(prepared, signals, &mut clients_done, &mut driver, &mut down, &stop_sender).await;
-    let measured = instruments.finish(prepared, &limits, &counters);
+    let measurements = instruments.finish(prepared, &limits, &counters);
 
     // Let the cluster recover. After an interrupt, `run_until_interrupted` skips the wait entirely.
     down.end(&mut driver).await;
@@ -135,9 +136,9 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     observer.complete_history().await;
     stop_watchers(prepared, watchers, start_unix_ms);
 
-    let (verification, sink) = threads.finish(measured.clients_waited).await?;
-    let result = assemble_result(prepared, &driver, recovery, verification, &measured, start_unix_ms);
-    Ok(RecordedLoad { result, sink, measured })
+    let (verification, sink) = threads.finish(measurements.clients_waited).await?;
+    let result = assemble_result(prepared, &driver, recovery, verification, &measurements, start_unix_ms);
+    Ok(RecordedLoad { result, sink, measurements })
 }
 
 /// If the run has a warm-up, lets the clients send requests until `start`, when the measured load begins.
@@ -172,7 +173,8 @@ async fn run_measured_load(
             () = down.renew(prepared) => {}
         }
     });
-    if load_phase.await.is_err() {
+    let is_interrupted = load_phase.await.is_err();
+    if is_interrupted {
         progress.println("interrupted: waiting 1 s for in-flight requests (interrupt again to exit immediately)");
         // Cannot fail: the clients still hold the receiver.
         let _ = stop_sender.send(true);
@@ -186,22 +188,22 @@ fn assemble_result(
     driver: &FailureScenarioDriver,
     recovery: Result<Recovery, ShutdownSignal>,
     verification: VerificationStats,
-    measured: &Measurements,
+    measurements: &Measurements,
     start_unix_ms: u64,
 ) -> LoadTestResult {
-    let cut_short_by = recovery.as_ref().err().copied();
-    let Recovery { all_back, rights } = recovery.unwrap_or_default();
-    let notes = take_report_notes(driver, prepared, cut_short_by.is_some());
+    let interrupted_by = recovery.as_ref().err().copied();
+    let Recovery { all_recovered, view_counts } = recovery.unwrap_or_default();
+    let notes = take_report_notes(driver, prepared, interrupted_by.is_some());
     LoadTestResult {
         records: Vec::new(),
         verification,
         start_unix_ms,
         writes: Vec::new(),
-        demo_process: measured.demo_process.clone(),
+        demo_process: measurements.demo_process.clone(),
         notes,
-        cut_short_by,
-        all_back,
-        rights,
+        cut_short_by: interrupted_by,
+        all_back: all_recovered,
+        rights: view_counts,
     }
 }
 
@@ -218,14 +220,14 @@ impl<S: RecordSink> ResponseThreads<S> {
     fn start(
         prepared: &PreparedLoadTest,
         sink: S,
-        warm_up_time: Duration,
+        warm_up_length: Duration,
     ) -> Result<(Self, VerificationQueue, mpsc::Sender<LoadRequestRecord>)> {
         let worker_count = verification_workers::worker_count(prepared.host.cores);
         let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
         let verdicts = queue.verdicts.clone();
         let live_stats = prepared.answers.clone();
-        let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats, warm_up_time)?;
-        Ok((ResponseThreads { recorder, verdicts, workers, worker_count }, queue, records))
+        let (record_sender, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats, warm_up_length)?;
+        Ok((ResponseThreads { recorder, verdicts, workers, worker_count }, queue, record_sender))
     }
 
     /// Waits until every response is verified and recorded. Returns the verification's results and the sink.
@@ -340,16 +342,16 @@ fn scenario_driver(
 ) -> FailureScenarioDriver {
     let PreparedLoadTest { options, cluster, observer, progress, own, .. } = prepared;
     let conditions = &options.arguments.conditions;
-    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    let node_stdins = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     // The demo can end a failure only through a node's stdin. For attached nodes, it estimates the length in advance.
-    let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
+    let ending = if node_stdins.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
     let scenario = (options.failures == FailureInjectionMode::Scenario).then(|| {
         FailureScenario::new(FailureScenarioSettings { total: total_requests, ending })
             .with_timing(conditions.duration, conditions.fail_for)
     });
     FailureScenarioDriver {
         cluster: cluster.clone(),
-        inputs,
+        inputs: node_stdins,
         observer: observer.clone(),
         counters,
         progress: progress.clone(),
@@ -360,11 +362,12 @@ fn scenario_driver(
     }
 }
 
-/// The state of the cluster after the load. [`LoadTestResult`] describes the fields.
+/// The state of the cluster after the load.
 #[derive(Default)]
 struct Recovery {
-    all_back: bool,
-    rights: Option<ViewReconciliationTotals>,
+    all_recovered: bool,
+    /// `None` unless the run uses `--op share`.
+    view_counts: Option<ViewReconciliationTotals>,
 }
 
 /// Waits for the failed nodes to recover, and then checks the view counts of `--op share`.
@@ -377,53 +380,58 @@ async fn recover(
     let conditions = &prepared.options.arguments.conditions;
     // The overhang is how long a failure may outlast the load. Remote failures are those that another machine or the
     // nodes themselves inject.
-    let remote_overhang = conditions.team.remote_failures;
+    let remote_overhang = conditions.team.remote_failure_overhang;
     let failures_end_within = remote_overhang.unwrap_or(conditions.failure_overhang());
     let timeout = RECOVERY_TIMEOUT + failures_end_within;
     let injects_failures = prepared.options.failures != FailureInjectionMode::None || !down.is_empty();
 
-    let mut recovery = Recovery { all_back: true, rights: None };
+    let mut recovery = Recovery { all_recovered: true, view_counts: None };
     if injects_failures || remote_overhang.is_some() {
-        recovery.all_back = wait_for_recovery(driver, total_requests, timeout).await;
+        recovery.all_recovered = wait_for_recovery(driver, total_requests, timeout).await;
     }
     if let Some(workload) = &prepared.share {
         // `prove` compares the views that the recipients got with the cluster's audit reports.
-        recovery.rights = Some(workload.prove().await);
+        recovery.view_counts = Some(workload.prove().await);
     }
     recovery
 }
 
 /// The warm-up or the measured load. Each client has one actor per stage.
 struct Stage {
-    load: Arc<LoadTestContext<Cluster>>,
+    context: Arc<LoadTestContext<Cluster>>,
     limits: Arc<SharedClientLimits>,
 }
 
 /// Runs the client actors until all their requests have an outcome.
-async fn run_clients(load: LoadTestContext<Cluster>, limits: Arc<SharedClientLimits>, warm_up_time: Option<Duration>) {
-    let warm_up = warm_up_time.map(|duration| warm_up_stage(&load, &limits, duration));
-    let measured = Stage { load: Arc::new(load), limits };
-    let clients = (0..measured.load.plan.clients).map(|index| run_client(index, warm_up.as_ref(), &measured));
+async fn run_clients(
+    context: LoadTestContext<Cluster>,
+    limits: Arc<SharedClientLimits>,
+    warm_up_length: Option<Duration>,
+) {
+    let warm_up = warm_up_length.map(|duration| warm_up_stage(&context, &limits, duration));
+    let measured = Stage { context: Arc::new(context), limits };
+    let clients = (0..measured.context.plan.clients).map(|index| run_client(index, warm_up.as_ref(), &measured));
     futures::future::join_all(clients).await;
 }
 
-/// Derives the warm-up from the measured `load`. It has its own request IDs and counters, and is not verified.
-fn warm_up_stage(load: &LoadTestContext<Cluster>, limits: &SharedClientLimits, duration: Duration) -> Stage {
-    let run_id = format!("{} warm-up", load.plan.run_id);
+/// Derives the warm-up from the measured load's `context`. The warm-up has its own request IDs and counters, and is not
+/// verified.
+fn warm_up_stage(context: &LoadTestContext<Cluster>, limits: &SharedClientLimits, duration: Duration) -> Stage {
+    let run_id = format!("{} warm-up", context.plan.run_id);
     let warm_up = LoadTestContext {
-        service: load.service.clone(),
-        plan: LoadTestPlan { run_id, requests_each: u32::MAX, ..load.plan.clone() },
-        pictures: load.pictures.clone(),
-        model: load.model,
+        service: context.service.clone(),
+        plan: LoadTestPlan { run_id, requests_each: u32::MAX, ..context.plan.clone() },
+        pictures: context.pictures.clone(),
+        model: context.model,
         verify: ResponseVerifyMode::None,
-        queue: load.queue.clone(),
+        queue: context.queue.clone(),
         counters: Arc::default(),
-        stop: load.stop.clone(),
-        records: load.records.clone(),
-        start: load.start - duration,
+        stop: context.stop.clone(),
+        records: context.records.clone(),
+        start: context.start - duration,
         share: None,
     };
-    Stage { load: Arc::new(warm_up), limits: limits.for_warm_up() }
+    Stage { context: Arc::new(warm_up), limits: limits.for_warm_up() }
 }
 
 async fn run_client(index: u32, warm_up: Option<&Stage>, measured: &Stage) {
@@ -431,7 +439,7 @@ async fn run_client(index: u32, warm_up: Option<&Stage>, measured: &Stage) {
         run_actor(index, measured).await;
         return;
     };
-    match measured.load.model {
+    match measured.context.model {
         RequestArrivalModel::Closed => {
             run_actor(index, warm_up).await;
             run_actor(index, measured).await;
@@ -444,7 +452,7 @@ async fn run_client(index: u32, warm_up: Option<&Stage>, measured: &Stage) {
 }
 
 async fn run_actor(index: u32, stage: &Stage) {
-    let actor = LoadTestClient::with_limits(index, stage.load.clone(), stage.limits.clone()).start();
+    let actor = LoadTestClient::with_limits(index, stage.context.clone(), stage.limits.clone()).start();
     // Fails only if the whole actor system has stopped.
     let _ = actor.send(SendAllRequests).await;
 }
@@ -483,16 +491,16 @@ fn take_report_notes(
     }
 
     // The scenario fails the coordinator, and then another node if there is one.
-    let expected = if run.nodes > 1 { 2 } else { 1 };
+    let planned = if run.nodes > 1 { 2 } else { 1 };
     let injected = driver.commanded;
-    if driver.scenario.is_some() && injected < expected && !is_interrupted {
+    if driver.scenario.is_some() && injected < planned && !is_interrupted {
         let next_step = if options.arguments.conditions.duration.is_some() {
             "use a longer --duration"
         } else {
             "send more requests"
         };
         notes.push(format!(
-            "only {injected} of the scenario's {expected} failures were injected: the load ended before every node was \
+            "only {injected} of the scenario's {planned} failures were injected: the load ended before every node was \
              Active again with a known coordinator; {next_step} to run the full scenario"
         ));
     }

@@ -15,6 +15,7 @@ pub mod options;
 pub mod scenario_driver;
 pub mod setup;
 mod setup_error;
+mod setup_images;
 pub mod shape_arguments;
 pub(crate) mod spec;
 pub mod team_arguments;
@@ -54,7 +55,7 @@ const EXIT_THRESHOLD_MISSED: u8 = 99;
 pub(crate) struct FinishedRun {
     pub record: RunRecord,
     /// The result of writing the record to the run directory.
-    pub written: Result<()>,
+    pub write_result: Result<()>,
     pub interrupted_by: Option<ShutdownSignal>,
     pub all_recovered: bool,
 }
@@ -67,7 +68,7 @@ impl FinishedRun {
         signals: &ShutdownSignalWatcher,
         down: NodesDown,
     ) -> Result<Self> {
-        let images: Vec<InputImageStats> = prepared.pictures.iter().map(image_row).collect();
+        let images: Vec<InputImageStats> = prepared.pictures.iter().map(initial_image_stats).collect();
         // The demo's own nodes are already writing their logs to the directory.
         let node_logs_to_keep = if prepared.own.is_some() { prepared.run.nodes } else { 0 };
         let subdirectory_to_keep = None;
@@ -76,20 +77,20 @@ impl FinishedRun {
         let load = run_load_into(prepared, signals, down, csv).await?;
         let interrupted_by = load.result.cut_short_by;
         let all_recovered = load.result.all_back;
-        let (record, written) = write_record(spec, prepared, images, load);
-        Ok(FinishedRun { record, written, interrupted_by, all_recovered })
+        let (record, write_result) = write_record(spec, prepared, images, load);
+        Ok(FinishedRun { record, write_result, interrupted_by, all_recovered })
     }
 
     /// Prints the report and writes its files. Returns its summary.
     pub fn publish(self, report: &RunReport, arguments: &DemoArguments) -> Result<String> {
         // An interrupted run does not wait for the nodes, so they do not count as having failed to recover.
-        let is_settled = self.all_recovered || self.interrupted_by.is_some();
+        let skips_recovery_warning = self.all_recovered || self.interrupted_by.is_some();
         // Show a short summary on a terminal and the full report when output is redirected.
-        let summary = summary::render_summary(report, is_settled, terminal::detect_color_mode());
+        let summary = summary::render_summary(report, skips_recovery_warning, terminal::detect_color_mode());
         if terminal::is_terminal() {
             print_result(&summary);
         } else {
-            print_result(&text::text_body(report));
+            print_result(&text::render_run_report_body(report));
         }
 
         // Write errors are returned only after printing, so that the user still gets the results if the disk is full.
@@ -97,7 +98,7 @@ impl FinishedRun {
         if arguments.out.is_none() {
             run_directory::update_latest_link(&report.run.id);
         }
-        self.written?;
+        self.write_result?;
         Ok(summary)
     }
 }
@@ -110,7 +111,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         anyhow::Ok((down, prepared))
     };
     let (down, mut prepared) = match signals.run_until_interrupted(start).await {
-        Ok(started) => started?,
+        Ok(start_result) => start_result?,
         Err(signal) => return Ok(signal.exit_code()),
     };
 
@@ -129,7 +130,8 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     let arguments = &prepared.options.arguments;
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
-        if signals.run_until_interrupted(keep_alive).await.is_err() {
+        let is_interrupted = signals.run_until_interrupted(keep_alive).await.is_err();
+        if is_interrupted {
             // A terminal still shows the results in its footer, but in a log, later events have buried the summary.
             let repeated_summary = if accepts_escape_codes(&std::io::stdout()) { "" } else { &summary };
             print_result(&format!("\nstopping\n{repeated_summary}"));
@@ -154,8 +156,8 @@ fn write_record(
     load: RecordedLoad<RequestCsv>,
 ) -> (RunRecord, Result<()>) {
     let PreparedLoadTest { options, run, conditions, host, directory, observer, own, .. } = prepared;
-    let RecordedLoad { result, sink, measured } = load;
-    let Measurements { writes, generator_limits, pauses_ms, processors, .. } = measured;
+    let RecordedLoad { result, sink, measurements } = load;
+    let Measurements { writes, generator_limits, pauses_ms, processors, .. } = measurements;
     let arguments = &options.arguments;
     let start_ms = result.start_unix_ms;
     let cluster = observer.observations();
@@ -165,7 +167,7 @@ fn write_record(
     let manifest = RunManifest {
         tool: ToolVersion::current(),
         host: host.clone(),
-        spec: spec.shared().into(),
+        spec: spec.shared_options().into(),
         command: Some(spec.command.clone()),
         node_settings: spec.changed_settings(),
         processors,
@@ -205,7 +207,7 @@ fn describes_state(event: &NodeEvent) -> bool {
 }
 
 /// Describes an input image. The statistics of its responses (`answers`) are filled in when the report is computed.
-fn image_row(image: &InputImage) -> InputImageStats {
+fn initial_image_stats(image: &InputImage) -> InputImageStats {
     let (width, height) = image.size;
     InputImageStats {
         name: image.name.clone(),
@@ -225,8 +227,8 @@ pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_
     // A success rate threshold overrides the default of zero failures. Incorrect responses are never tolerated.
     let tolerates_failures =
         arguments.threshold.iter().any(|threshold| threshold.metric == ThresholdMetric::SuccessRate);
-    let is_complete = report.totals.failed == 0 || tolerates_failures;
+    let is_success_rate_acceptable = report.totals.failed == 0 || tolerates_failures;
     let are_view_counts_valid = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
     let is_correct = are_view_counts_valid && report.totals.wrong == 0;
-    if is_correct && is_complete && all_recovered { EXIT_SUCCESS } else { EXIT_FAILURE }
+    if is_correct && is_success_rate_acceptable && all_recovered { EXIT_SUCCESS } else { EXIT_FAILURE }
 }

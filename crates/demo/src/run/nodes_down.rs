@@ -15,11 +15,11 @@ use image_cloud_client::node_runner::StdinHandles;
 
 use super::conditions::ConditionArguments;
 use super::scenario_driver::{FailureScenarioDriver, POLL_INTERVAL, execute_command};
-use super::setup::{PreparedLoadTest, SetupError, wait_for_all};
+use super::setup::{PreparedLoadTest, SetupError, wait_for_all_nodes};
 use crate::cluster::failure_scenario::FailureCommand;
 use crate::cluster::observer::PolledClusterState;
 
-const MAX_FAILURE: Duration = SimulateFailureRequest::MAX_DURATION;
+const MAX_FAILURE_DURATION: Duration = SimulateFailureRequest::MAX_DURATION;
 /// Lets the remaining nodes elect a coordinator before the load starts.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Stands in for the start time of the load, so that every event is printed as preceding it.
@@ -42,18 +42,18 @@ impl NodesDown {
         let is_attached = own.is_none();
         if is_attached && conditions.down.is_some() {
             // The setup has checked the nodes, but one may have failed while the run waited for other client machines.
-            wait_for_all(observer, &prepared.run, progress).await?;
+            wait_for_all_nodes(observer, &prepared.run, progress).await?;
         } else {
             observer.poll().await;
         }
 
         let nodes = choose_nodes(conditions, &observer.snapshot());
         let mut recover_at = None;
-        if is_attached && let Some(duration) = conditions.down_duration() {
-            // `duration` lasts until the last request is sent, and the overhang until that request times out.
-            recover_at = Some(now() + duration + conditions.failure_overhang());
+        if is_attached && let Some(until_last_request) = conditions.down_duration() {
+            let last_request_timeout = conditions.failure_overhang();
+            recover_at = Some(now() + until_last_request + last_request_timeout);
         }
-        let duration = failure_length(recover_at);
+        let duration = failure_duration(recover_at);
         let failures = nodes.iter().map(|node| fail_node(prepared, *node, duration));
         let failed_at = futures::future::try_join_all(failures).await?;
 
@@ -71,10 +71,10 @@ impl NodesDown {
     pub(super) async fn renew(&mut self, prepared: &PreparedLoadTest) {
         // The oldest failure expires first.
         while let Some((node, failed_at)) = self.failed_at.iter_mut().min_by_key(|(_, failed_at)| **failed_at) {
-            let expires_at = *failed_at + MAX_FAILURE;
+            let expires_at = *failed_at + MAX_FAILURE_DURATION;
             // If a renewal fails, `expires_at` stays in the past. The minimum sleep then paces the retries.
             tokio::time::sleep(expires_at.since(now()).max(POLL_INTERVAL)).await;
-            let command = FailureCommand::Fail { node: *node, duration: failure_length(self.recover_at) };
+            let command = FailureCommand::Fail { node: *node, duration: failure_duration(self.recover_at) };
             if execute_command(&prepared.cluster, WITHOUT_STDIN, &command).await.is_ok() {
                 prepared.observer.record_injection(*node, prepared.observer.now_ms());
                 *failed_at = now();
@@ -145,9 +145,9 @@ async fn fail_node(
 }
 
 /// Returns the length of a failure that starts now and should end at `recover_at`.
-fn failure_length(recover_at: Option<MonotonicTime>) -> Duration {
+fn failure_duration(recover_at: Option<MonotonicTime>) -> Duration {
     match recover_at {
-        Some(recover_at) => recover_at.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE),
-        None => MAX_FAILURE,
+        Some(recover_at) => recover_at.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE_DURATION),
+        None => MAX_FAILURE_DURATION,
     }
 }

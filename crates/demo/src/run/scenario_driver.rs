@@ -67,13 +67,13 @@ impl FailureScenarioDriver {
     /// Like [`drive`](Self::drive), and also shows the P95 of the last second.
     pub(crate) async fn drive_with(&mut self, stats: &SharedRequestStats) {
         let mut ticks = Ticker::new(STEP_INTERVAL);
-        let mut rate = RequestRateMeter::default();
-        let mut p95 = String::new();
+        let mut rate_meter = RequestRateMeter::default();
+        let mut p95_text = String::new();
         let mut has_warned = false;
-        for step in 0_u64.. {
+        for step_number in 0_u64.. {
             ticks.tick().await;
-            if step.is_multiple_of(STEPS_PER_P95) && self.progress.is_visible() {
-                p95 = stats.metrics().p95_ms.map(|ms| format!("  P95 {}", format_ms(ms))).unwrap_or_default();
+            if step_number.is_multiple_of(STEPS_PER_P95) && self.progress.is_visible() {
+                p95_text = stats.metrics().p95_ms.map(|ms| format!("  P95 {}", format_ms(ms))).unwrap_or_default();
             }
             let elapsed = now().since(self.start);
             let done = self.counters.done.load(Ordering::Relaxed);
@@ -90,8 +90,8 @@ impl FailureScenarioDriver {
                 self.progress.println(&format!("at this rate, the run needs {} more; {hint}", format_estimate(left)));
             }
 
-            let throughput = rate.record(elapsed, done);
-            self.progress.show(done, status_line(time_left, throughput, &p95, failed, &snapshot));
+            let throughput = rate_meter.record(elapsed, done);
+            self.progress.show(done, status_line(time_left, throughput, &p95_text, failed, &snapshot));
             self.step(done, &snapshot).await;
         }
     }
@@ -124,7 +124,7 @@ impl FailureScenarioDriver {
 fn status_line(
     time_left: Option<Duration>,
     throughput: f64,
-    p95: &str,
+    p95_text: &str,
     failed: u64,
     snapshot: &PolledClusterState,
 ) -> String {
@@ -132,8 +132,8 @@ fn status_line(
         Some(left) => format!("{} left  ", format_estimate(left).replace("about ", "")),
         None => String::new(),
     };
-    let failures = if failed > 0 { format!("  {failed} failed") } else { String::new() };
-    format!("{estimate}{throughput:.0} req/s{p95}{failures}  nodes {}", snapshot.compact_line())
+    let failed_requests = if failed > 0 { format!("  {failed} failed") } else { String::new() };
+    format!("{estimate}{throughput:.0} req/s{p95_text}{failed_requests}  nodes {}", snapshot.compact_line())
 }
 
 /// Builds the input for [`FailureScenario`] and for the random failures after the report.
@@ -152,7 +152,7 @@ pub fn build_observation(elapsed: Duration, done: u64, snapshot: &PolledClusterS
 /// Returns a user-facing message if the node did not accept the command.
 pub async fn execute_command(
     cluster: &Cluster,
-    inputs: Option<&StdinHandles>,
+    node_stdins: Option<&StdinHandles>,
     command: &FailureCommand,
 ) -> Result<String, String> {
     match command {
@@ -164,10 +164,10 @@ pub async fn execute_command(
             }
         }
         FailureCommand::Recover { node } => {
-            let Some(inputs) = inputs else {
+            let Some(node_stdins) = node_stdins else {
                 return Err(format!("cannot end the simulated failure of node {node}: not a child of this process"));
             };
-            match inputs.end_failure(*node) {
+            match node_stdins.end_failure(*node) {
                 Ok(()) => Ok(format!("ending the simulated failure of node {node}")),
                 Err(error) => Err(format!("cannot end the simulated failure of node {node}: {error}")),
             }

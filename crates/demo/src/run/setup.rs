@@ -3,7 +3,6 @@
 //! The cluster is either the demo's *own*, whose nodes it starts as child processes, or an *attached* one that is
 //! already running (`--attach`).
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +15,11 @@ use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::api::NodeAddress;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
-use image_cloud_image::ImageSizeLimits;
 
 pub use super::setup_error::SetupError;
 use crate::cluster::event_log::EventLog;
@@ -35,7 +32,7 @@ use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
 use crate::format::format_count;
 use crate::load::generator_limits::{self, CONNECTIONS_PER_REQUEST};
 use crate::load::host_info::{HostMachineSpecs, host_info};
-use crate::load::input_images::{self, InputImage};
+use crate::load::input_images::InputImage;
 use crate::load::request_plan::OperationMix;
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
@@ -47,6 +44,7 @@ use crate::run::conditions::ConditionArguments;
 use crate::run::dashboard;
 use crate::run::options::{ClusterTarget, DemoArguments, DemoRunOptions};
 use crate::run::scenario_driver::POLL_INTERVAL;
+use crate::run::setup_images::load_or_generate_images;
 use crate::run::spec::RunSpec;
 
 /// Leaves time for a TLS handshake on a slow link.
@@ -54,7 +52,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a run waits for an attached cluster's coordinator before it starts anyway, since jobs do not need one. A
 /// node stays Recovering for two seconds at most, so this is enough for a cluster that has just started.
 const COORDINATOR_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// How long [`wait_for_all`] waits before it tells the user why.
+/// How long [`wait_for_all_nodes`] waits before it tells the user why.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// The state of a run that is ready to start its load.
@@ -145,27 +143,33 @@ async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<Pr
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    let TargetNodes { local_cluster, settings, node_jobs } =
+    let TargetNodes { local_cluster, client_settings, node_jobs } =
         start_or_find_nodes(spec, &options, host.cores, &run_id, &directory, echo).await?;
-    check_down_leaves_a_node(&arguments.conditions, settings.nodes.len())?;
+    check_down_leaves_a_node(&arguments.conditions, client_settings.nodes.len())?;
 
     // Describe the run.
     let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
-    let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
-    let changed = spec.changed_settings();
-    print_result(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
+    let run = run_settings(&options, run_id, &client_settings, conditions.uniform_workers());
+    let changed_node_settings = spec.changed_settings();
+    print_result(&text::render_header_with_conditions(
+        &ToolVersion::current(),
+        &host,
+        &run,
+        &conditions,
+        &changed_node_settings,
+    ));
 
     // Connect the clients, the observer and the live page.
     let max_in_flight = max_in_flight(arguments, run.nodes, open_file_limit);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
-    let load_settings = ClientSettings { upload_limit, ..settings.clone() };
+    let load_settings = ClientSettings { upload_limit, ..client_settings.clone() };
     let cluster = connect(load_settings.clone(), &arguments.conditions)?;
-    let behind_links = connect_load_client(load_settings, &arguments.conditions)?;
-    let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
+    let load_client = connect_load_client(load_settings, &arguments.conditions)?;
+    let observer = Arc::new(DemoClusterObserver::new(client_settings.clone()).context("cannot set up the client")?);
     let page = if arguments.no_page {
         None
     } else {
-        dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress)
+        dashboard::open(client_settings, &live_stats, local_cluster.as_ref(), &observer, &progress)
     };
 
     Ok(PreparedLoadTest {
@@ -179,7 +183,7 @@ async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<Pr
         notes,
         progress,
         cluster,
-        behind_links,
+        behind_links: load_client,
         observer,
         share: None,
         answers: live_stats,
@@ -220,7 +224,7 @@ struct TargetNodes {
     /// `None` for an attached cluster.
     local_cluster: Option<SharedLocalCluster>,
     /// The addresses and credentials with which a client reaches the nodes.
-    settings: ClientSettings,
+    client_settings: ClientSettings,
     /// The job settings of each node. Empty for an attached cluster.
     node_jobs: Vec<JobsConfig>,
 }
@@ -236,8 +240,8 @@ async fn start_or_find_nodes(
     match &options.target {
         ClusterTarget::Own { nodes } => start_own_nodes(spec, *nodes, cores, options.seed, run_id, directory, echo),
         ClusterTarget::Attached { addresses } => {
-            let settings = discover_nodes(addresses, options).await?;
-            Ok(TargetNodes { local_cluster: None, settings, node_jobs: Vec::new() })
+            let client_settings = discover_nodes(addresses, options).await?;
+            Ok(TargetNodes { local_cluster: None, client_settings, node_jobs: Vec::new() })
         }
     }
 }
@@ -266,8 +270,8 @@ fn start_own_nodes(
     };
     let local_cluster = LocalCluster::start_configured(&plan, &node_jobs, node_settings)
         .map_err(|error| SetupError::Unavailable(error.to_string()))?;
-    let settings = local_cluster.client_settings(seed);
-    Ok(TargetNodes { local_cluster: Some(SharedLocalCluster::from(local_cluster)), settings, node_jobs })
+    let client_settings = local_cluster.client_settings(seed);
+    Ok(TargetNodes { local_cluster: Some(SharedLocalCluster::from(local_cluster)), client_settings, node_jobs })
 }
 
 fn check_down_leaves_a_node(conditions: &ConditionArguments, node_count: usize) -> Result<(), SetupError> {
@@ -323,58 +327,6 @@ fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> 
         links.push(link);
     }
     Ok(links)
-}
-
-/// Loads images from the user's directory, or generates them. Also returns notes that name the skipped files.
-async fn load_or_generate_images(spec: &RunSpec, seed: u64) -> Result<(Vec<InputImage>, Vec<String>)> {
-    let directory = spec.arguments.images.clone();
-    let mix = spec.arguments.op;
-    let limits = input_limits(spec);
-    // Generating the eight images takes about a second of CPU time, so use a blocking thread.
-    let task = spawn_blocking(move || {
-        let mut skipped = BTreeMap::<_, Vec<_>>::new();
-        let mut skip = |name, reason| skipped.entry(reason).or_default().push(name);
-        let images = match directory {
-            Some(path) => input_images::load_usable(&path, mix, &limits, &mut skip),
-            None => input_images::generate(seed),
-        };
-        (images, skipped)
-    });
-    let (images, skipped) = task.await.context("cannot prepare the images")?;
-
-    let notes: Vec<String> = skipped.iter().map(|(reason, names)| skipped_files_note(reason, names)).collect();
-    match images {
-        Ok(images) => Ok((images, notes)),
-        Err(error) => {
-            let mut message = error.to_string();
-            for note in notes {
-                message = format!("{message}; hint: {note}");
-            }
-            Err(SetupError::Usage(message).into())
-        }
-    }
-}
-
-/// Returns the limits for input images. An image must fit both the nodes' configured limits and the default limits,
-/// which verification uses.
-fn input_limits(spec: &RunSpec) -> ImageSizeLimits {
-    /// Converts MiB to bytes.
-    const MIB_SHIFT: u32 = 20;
-
-    let configured = &spec.configured.limits;
-    let mut limits = ImageSizeLimits::default();
-    limits.original_bytes = limits.original_bytes.min(configured.original_mib << MIB_SHIFT);
-    limits.pixels = limits.pixels.min(configured.megapixels * 1_000_000);
-    limits.side = limits.side.min(configured.side);
-    limits
-}
-
-fn skipped_files_note(reason: &str, names: &[String]) -> String {
-    const MAX_NAMES: usize = 10;
-    let count = format_count(names.len() as u64, "file");
-    let listed = names[..names.len().min(MAX_NAMES)].join(", ");
-    let more = if names.len() > MAX_NAMES { ", …" } else { "" };
-    format!("skipped {count} in --images ({reason}): {listed}{more}")
 }
 
 /// Returns the settings for all members of the attached cluster, including those that are down, so that the user needs
@@ -452,17 +404,17 @@ fn value_name(value: &impl clap::ValueEnum) -> String {
 async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     let PreparedLoadTest { options, run, progress, observer, own, .. } = prepared;
     if own.is_none() && options.arguments.conditions.down.is_some() {
-        return wait_for_all(observer, run, progress).await;
+        return wait_for_all_nodes(observer, run, progress).await;
     }
     let start_unix_ms = observer.now_ms();
     let goal = if own.is_some() { "start and elect a coordinator" } else { "respond" };
     progress.println(&format!("waiting for {} to {goal}", format_count(run.nodes as u64, "node")));
-    let expected = if own.is_some() { run.nodes } else { 1 };
+    let required_nodes = if own.is_some() { run.nodes } else { 1 };
     let grace_ends_at = if own.is_some() { None } else { Some(now() + COORDINATOR_GRACE_PERIOD) };
 
     // The first closure says when to stop waiting. The second prints new events, and fails if a local node has exited.
     let settled = observer.wait_until(
-        |state| is_ready(state, expected, grace_ends_at),
+        |state| is_ready(state, required_nodes, grace_ends_at),
         |events| {
             print_events_since(start_unix_ms, events, progress);
             match own.as_ref() {
@@ -490,8 +442,8 @@ fn not_ready_error(error: &LocalClusterError, prepared: &PreparedLoadTest) -> Se
 }
 
 /// Returns whether the load can start. After `grace_ends_at`, one Active node is enough, even without a coordinator.
-fn is_ready(state: &PolledClusterState, expected_nodes: usize, grace_ends_at: Option<MonotonicTime>) -> bool {
-    if state.is_settled(expected_nodes) {
+fn is_ready(state: &PolledClusterState, required_nodes: usize, grace_ends_at: Option<MonotonicTime>) -> bool {
+    if state.is_settled(required_nodes) {
         return true;
     }
     let accepts_jobs = state.nodes.values().any(|node_state| *node_state == Some(NodeState::Active));
@@ -504,17 +456,17 @@ fn print_events_since(start_unix_ms: u64, events: &[NodeEvent], progress: &Progr
     let mut log = EventLog::default();
     log.add_events(&events[first_new..]);
 
-    // The log holds lines back until they are released. Release all of them now. A load start in the far future makes
+    // The log holds lines back until they are due. Take all of them now. A load start in the far future makes
     // the log show them as preceding the load.
-    let release_until_ms = u64::MAX;
+    let due_until_ms = u64::MAX;
     let load_start_ms = u64::MAX;
-    for line in log.release(release_until_ms, load_start_ms) {
+    for line in log.take_due_lines(due_until_ms, load_start_ms) {
         progress.println(&line);
     }
 }
 
 /// Waits until all nodes of an attached cluster are Active. A run that was interrupted may have left some failed.
-pub(super) async fn wait_for_all(
+pub(super) async fn wait_for_all_nodes(
     observer: &DemoClusterObserver,
     run: &LoadTestSettings,
     progress: &ProgressDisplay,

@@ -19,10 +19,12 @@ impl SetupError {
     /// different cluster by default.
     pub(crate) fn unavailable_at(problem: &str, urls: &[String]) -> SetupError {
         let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
-        let ca = if uses_tls { ", and the same --ca if you gave one" } else { "" };
-        let urls = urls.join(",");
-        let nodes = ShellSyntax::NATIVE.quote(&urls);
-        SetupError::Unavailable(format!("{problem}; hint: check the nodes with `client status --nodes {nodes}`{ca}"))
+        let ca_hint = if uses_tls { ", and the same --ca if you gave one" } else { "" };
+        let url_list = urls.join(",");
+        let nodes = ShellSyntax::NATIVE.quote(&url_list);
+        SetupError::Unavailable(format!(
+            "{problem}; hint: check the nodes with `client status --nodes {nodes}`{ca_hint}"
+        ))
     }
 
     /// Returns the exit code documented in `demo --help`.

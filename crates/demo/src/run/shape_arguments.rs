@@ -46,7 +46,8 @@ impl ShapeArguments {
     pub(super) fn shape(&self, seed: u64, share: Option<MachineShare>) -> LoadShape {
         LoadShape {
             ramp: self.ramp.unwrap_or_default(),
-            head_start: self.warm_up.unwrap_or_default(),
+            // The ramp starts with the warm-up, so the measured load starts this far into the ramp.
+            warm_up_length: self.warm_up.unwrap_or_default(),
             poisson_seed: (self.arrivals == Some(Arrivals::Poisson)).then_some(seed),
             share,
         }

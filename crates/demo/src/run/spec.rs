@@ -65,8 +65,8 @@ fn parse_load(text: &str) -> Result<f64, &'static str> {
 /// The options that concern only this machine.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LocalOptions {
-    /// The paths in the order of [`RunSpec::local`]. Unlike a `PathBuf`, an `OsString` serializes even if it is not
-    /// UTF-8.
+    /// The paths, in the order in which [`RunSpec::local_options`] lists them. They are not `PathBuf`s, which fail to
+    /// serialize if they are not UTF-8.
     paths: [Option<OsString>; 6],
     attach: Vec<String>,
     team: Option<String>,
@@ -90,17 +90,23 @@ impl From<DemoArguments> for RunSpec {
 
 impl RunSpec {
     /// Returns the shared part of the spec, keyed by option ID.
-    pub fn shared(&self) -> Map<String, Value> {
+    pub fn shared_options(&self) -> Map<String, Value> {
         if let Ok(Value::Object(fields)) = serde_json::to_value(self) { fields } else { Map::new() }
     }
 
     /// Returns the part of the spec that concerns only this machine.
-    pub fn local(&self) -> LocalOptions {
-        let DemoArguments { images, cluster_key, ca, admin_token_file, out, attach, no_progress, conditions, .. } =
-            self.arguments.clone();
+    pub fn local_options(&self) -> LocalOptions {
+        let arguments = self.arguments.clone();
         let cover = self.configured.jobs.cover.clone();
-        let paths = [images, cluster_key, ca, admin_token_file, out, cover].map(|path| path.map(OsString::from));
-        LocalOptions { paths, attach, team: conditions.team.team, no_progress, command: self.command.clone() }
+        let paths =
+            [arguments.images, arguments.cluster_key, arguments.ca, arguments.admin_token_file, arguments.out, cover];
+        LocalOptions {
+            paths: paths.map(|path| path.map(OsString::from)),
+            attach: arguments.attach,
+            team: arguments.conditions.team.team,
+            no_progress: arguments.no_progress,
+            command: self.command.clone(),
+        }
     }
 
     /// Reassembles a spec from its two parts. Such a run belongs to a sweep or assists another machine, so it has no
@@ -133,11 +139,13 @@ impl RunSpec {
     pub fn resolve(&self) -> Result<DemoRunOptions, SetupError> {
         let mut options = self.validate().map_err(|error| SetupError::Usage(error.to_string()))?;
         let arguments = &mut options.arguments;
-        if options.failures == FailureInjectionMode::Random && arguments.attach.is_empty() {
-            // The nodes inject these failures themselves, and one may start just as the load ends.
+        let has_own_nodes = arguments.attach.is_empty();
+        if options.failures == FailureInjectionMode::Random && has_own_nodes {
+            // The nodes inject random failures themselves. One may start just as the load ends, so it can outlast the
+            // load by its full length.
             let longest_failure_s = self.node_settings().failures.max_s;
-            // `remote_failures` is how long such a failure may outlast the load.
-            arguments.conditions.team.remote_failures = Duration::try_from_secs_f64(longest_failure_s).ok();
+            let max_time_after_load = Duration::try_from_secs_f64(longest_failure_s).ok();
+            arguments.conditions.team.remote_failure_overhang = max_time_after_load;
         }
         if let Some(share) = arguments.conditions.team.share {
             reduce_to_share(arguments, share);
@@ -146,8 +154,9 @@ impl RunSpec {
     }
 
     fn validate(&self) -> Result<DemoRunOptions, CliUsageError> {
-        // `DemoRunOptions::resolve` requires the cluster key unless verification is off. To do without an optional key,
-        // turn verification off for that call only.
+        // `DemoRunOptions::resolve` fails if verification is on and the cluster key is missing. If the key is optional,
+        // avoid that error by turning verification off for the call, and restore the requested mode afterward.
+        let requested_verification = self.arguments.verify;
         let mut arguments = self.arguments.clone();
         let has_own_nodes = arguments.attach.is_empty();
         let has_key = has_own_nodes || arguments.cluster_key.is_some() || has_default_key_for(arguments.ca.as_deref());
@@ -159,22 +168,22 @@ impl RunSpec {
         // The command line parser has already generated a seed if the user gave none.
         let fallback_seed = 0;
         let mut options = DemoRunOptions::resolve(arguments, fallback_seed)?;
-        options.arguments.verify = self.arguments.verify;
+        options.arguments.verify = requested_verification;
         Ok(options)
     }
 
     /// Checks `--election` and `--simulated-load`, which configure the demo's own nodes.
     fn check_node_options(&self) -> Result<(), CliUsageError> {
         let is_attached = !self.arguments.attach.is_empty();
-        let values = self.simulated_load.len();
+        let load_count = self.simulated_load.len();
         let nodes = self.arguments.nodes;
         let conflict = |flag, hint| Err(CliUsageError::Conflict { flag, other: "--attach", hint });
         if is_attached && self.election.is_some() {
             conflict("--election", "omit --election, and set election.strategy or election.prefer on each node")
-        } else if is_attached && values > 0 {
+        } else if is_attached && load_count > 0 {
             conflict("--simulated-load", "run `client load NODE --add LOAD --for TIME` instead")
-        } else if values > 1 && values != usize::from(nodes) {
-            Err(CliUsageError::ListLength { flag: "--simulated-load", values, nodes })
+        } else if load_count > 1 && load_count != usize::from(nodes) {
+            Err(CliUsageError::ListLength { flag: "--simulated-load", values: load_count, nodes })
         } else {
             Ok(())
         }
@@ -195,31 +204,34 @@ impl RunSpec {
 
     /// Returns the settings that the demo's own nodes have in common. Options win over the configuration.
     pub fn node_settings(&self) -> NodeSettings {
-        let DemoArguments { nodes, failures: mode, attach, conditions, .. } = &self.arguments;
+        let arguments = &self.arguments;
+        let conditions = &arguments.conditions;
         let mut settings = self.configured.clone();
-        let NodeSettings { election, jobs, failures, .. } = &mut settings;
         // The configuration may prefer nodes that this run does not start. Node IDs go from 1 to `nodes`.
-        election.prefer.retain(|node| node.0 <= *nodes);
+        settings.election.prefer.retain(|node| node.0 <= arguments.nodes);
         if let Some(rule) = self.election {
-            rule.apply(election, *nodes);
+            rule.apply(&mut settings.election, arguments.nodes);
         }
 
-        // `node_jobs` applies `--workers` and `--delay` to each node. The configured values then have no effect, so
-        // reset them to their default of zero, which keeps them out of `changed_settings`.
+        // `--workers` and `--delay` override the configured values later, in `node_jobs`. The report lists every
+        // setting that differs from its default, so reset an overridden value to its default, which is zero.
         if !conditions.workers.is_empty() {
-            jobs.workers = 0;
+            settings.jobs.workers = 0;
         }
         if !conditions.delay.is_empty() {
-            jobs.simulated_delay_ms = 0;
+            settings.jobs.simulated_delay_ms = 0;
         }
 
-        // The failure settings apply only if the demo's own nodes fail at random. Otherwise, they are reset too.
-        failures.random = *mode == Some(FailureInjectionMode::Random) && attach.is_empty();
-        if !failures.random {
-            *failures = FailureConfig::default();
-        } else if let Some(fail_for) = conditions.fail_for {
-            failures.min_s = fail_for.as_secs_f64();
-            failures.max_s = fail_for.as_secs_f64();
+        let has_own_nodes = arguments.attach.is_empty();
+        if arguments.failures == Some(FailureInjectionMode::Random) && has_own_nodes {
+            settings.failures.random = true;
+            if let Some(fail_for) = conditions.fail_for {
+                settings.failures.min_s = fail_for.as_secs_f64();
+                settings.failures.max_s = fail_for.as_secs_f64();
+            }
+        } else {
+            // The failure settings apply only to random failures of the demo's own nodes.
+            settings.failures = FailureConfig::default();
         }
         settings
     }
@@ -227,16 +239,16 @@ impl RunSpec {
     /// Returns the job settings of each of the demo's own nodes.
     pub fn node_jobs(&self, cores: usize) -> Vec<JobsConfig> {
         let arguments = &self.arguments;
-        let mut all = arguments.conditions.jobs_from(
+        let mut jobs_per_node = arguments.conditions.node_jobs_from(
             &self.configured.jobs,
             arguments.nodes,
             cores,
             arguments.concurrent_requests(),
         );
-        for (index, jobs) in all.iter_mut().enumerate() {
+        for (index, jobs) in jobs_per_node.iter_mut().enumerate() {
             jobs.simulated_load = value_for_node(&self.simulated_load, index).unwrap_or(jobs.simulated_load);
         }
-        all
+        jobs_per_node
     }
 }
 

@@ -39,7 +39,7 @@ pub struct TeamArguments {
     /// If another machine or the nodes themselves inject failures, how long they may outlast the load.
     #[arg(skip)]
     #[serde(skip)]
-    pub(crate) remote_failures: Option<Duration>,
+    pub(crate) remote_failure_overhang: Option<Duration>,
 }
 
 fn parse_team(text: &str) -> Result<String, String> {

@@ -15,7 +15,7 @@ pub struct Axis {
     /// The template for [`Axis::describe`]. `#` stands for the value, and `(s)` for a plural ending.
     phrase: &'static str,
     /// The function that reads the option's numbers from the command line. `None` if its values are names.
-    numbers: Option<fn(&ArgMatches, &str) -> Vec<String>>,
+    read_numbers: Option<fn(&ArgMatches, &str) -> Vec<String>>,
 }
 
 impl PartialEq for Axis {
@@ -28,27 +28,28 @@ impl Eq for Axis {}
 
 impl Axis {
     pub const NODES: Axis =
-        Axis { name: "nodes", title: "Nodes", phrase: "# node(s)", numbers: Some(read_list::<u16>) };
+        Axis { name: "nodes", title: "Nodes", phrase: "# node(s)", read_numbers: Some(read_list::<u16>) };
     pub const DOWN: Axis =
-        Axis { name: "down", title: "Nodes down", phrase: "# node(s) down", numbers: Some(read_list::<u16>) };
+        Axis { name: "down", title: "Nodes down", phrase: "# node(s) down", read_numbers: Some(read_list::<u16>) };
     pub const CLIENTS: Axis =
-        Axis { name: "clients", title: "Clients", phrase: "# client(s)", numbers: Some(read_clients) };
+        Axis { name: "clients", title: "Clients", phrase: "# client(s)", read_numbers: Some(read_clients) };
     pub const RATE: Axis =
-        Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", numbers: Some(read_list::<f64>) };
-    pub const PLACEMENT: Axis = Axis { name: "placement", title: "Placement", phrase: "# placement", numbers: None };
+        Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", read_numbers: Some(read_list::<f64>) };
+    pub const PLACEMENT: Axis =
+        Axis { name: "placement", title: "Placement", phrase: "# placement", read_numbers: None };
 
-    pub const ELECTION: Axis = Axis { name: "election", title: "Election", phrase: "# election", numbers: None };
+    pub const ELECTION: Axis = Axis { name: "election", title: "Election", phrase: "# election", read_numbers: None };
 
     /// All axes, nested like loops: during a sweep, the first one changes least often and the last one most often.
     pub const ALL: [Axis; 6] = [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT, Axis::ELECTION];
 
     pub fn is_numeric(self) -> bool {
-        self.numbers.is_some()
+        self.read_numbers.is_some()
     }
 
     /// Returns the values on the command line, in canonical form: equal numbers have the same text.
     pub fn values(self, matches: &ArgMatches) -> Vec<String> {
-        match self.numbers {
+        match self.read_numbers {
             Some(read_numbers) => read_numbers(matches, self.name),
             None => read_raw(matches, self.name),
         }

@@ -9,7 +9,7 @@ use super::axis::Axis;
 use super::figures::FigureGroup;
 use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
-use super::results::{CombinationSummary, Spread, SweepResults, along};
+use super::results::{CombinationSummary, Spread, SweepResults, group_along_axis};
 use super::text::format_range;
 use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
 use crate::render::svg::node_color;
@@ -57,11 +57,11 @@ pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<Strin
 
 /// Returns the name and contents of each chart's file. `sweep.svg` has both the throughput and P95.
 pub fn render_files(results: &SweepResults) -> Vec<(String, String)> {
-    let groups = results.groups();
+    let groups = results.figure_groups();
     let mut files = Vec::new();
     for group in &groups {
         let svg = render_svg(results, std::slice::from_ref(group));
-        files.push((format!("{}.svg", group.file), svg));
+        files.push((format!("{}.svg", group.file_stem), svg));
     }
     let throughput_and_p95 = &groups[..2];
     files.push(("sweep.svg".to_owned(), render_svg(results, throughput_and_p95)));
@@ -128,15 +128,12 @@ fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plo
 /// Returns a series for each figure of the group and each combination of the options that are not on the x axis.
 fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &XAxis) -> Vec<Series> {
     let mut series = Vec::new();
-    // `along` collects the summaries that differ only in the option on the x axis.
-    for (other_options, members) in along(summaries, x_axis.axis) {
+    for (other_options, members) in group_along_axis(summaries, x_axis.option) {
         for (key, label) in &group.figures {
-            let label = if group.figures.len() > 1 { label } else { "" };
-            // Trimming removes the separator if either part is empty.
-            let name = format!("{label}, {other_options}").trim_matches([',', ' ']).to_owned();
+            let name = series_name(group, label, &other_options);
             let mut points = Vec::new();
             for summary in &members {
-                if let Some(spread) = summary.get(key) {
+                if let Some(spread) = summary.spread_of(key) {
                     points.push((x_axis.position(&summary.combination), spread));
                 }
             }
@@ -144,6 +141,13 @@ fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &
         }
     }
     series
+}
+
+/// Names a series, e.g. `Achieved, 3 nodes`. The figure's label is left out if the group has only one figure.
+fn series_name(group: &FigureGroup, figure_label: &str, other_options: &str) -> String {
+    let prefix = if group.figures.len() > 1 { figure_label } else { "" };
+    // Trimming removes the separator if either part is empty.
+    format!("{prefix}, {other_options}").trim_matches([',', ' ']).to_owned()
 }
 
 /// Returns how many series go in one plot. The figures of one combination stay together if they fit.
@@ -166,9 +170,9 @@ fn value_range(all_series: &[Series]) -> (f64, f64) {
 impl Plot<'_> {
     /// Draws the plot in the [`PLOT_HEIGHT`] pixels below `top`. A numeric x axis gets lines, and any other gets bars.
     fn draw(&self, canvas: &mut Canvas, top: f64) {
-        let has_lines = self.x_axis.axis.is_some_and(Axis::is_numeric);
+        let has_lines = self.x_axis.option.is_some_and(Axis::is_numeric);
         let (min, max) = self.value_range;
-        let is_latency = self.group.file == "p95";
+        let is_latency = self.group.file_stem == "p95";
         let is_logarithmic = has_lines && is_latency && max > MAX_LINEAR_RATIO * min;
         let scale = if is_logarithmic { Scale::log(min, max) } else { Scale::linear(max) };
         let scale_name = if is_logarithmic { ", log scale" } else { "" };
@@ -262,8 +266,8 @@ fn draw_whisker(canvas: &mut Canvas, panel: &Panel, x: f64, spread: Spread) {
 
 #[derive(Clone)]
 struct XAxis {
-    /// `None` if the sweep only repeats one combination.
-    axis: Option<Axis>,
+    /// The swept option that the x axis shows. `None` if the sweep only repeats one combination.
+    option: Option<Axis>,
     title: String,
     /// One tick for each value of the option, from left to right.
     ticks: Vec<Tick>,
@@ -277,15 +281,16 @@ struct Tick {
 
 impl XAxis {
     /// Chooses the option for the x axis. It prefers numeric options, and then the one with the most values.
-    fn choose(axes: &[(Axis, Vec<String>)]) -> XAxis {
-        let Some((axis, values)) = axes.iter().max_by_key(|(axis, values)| (axis.is_numeric(), values.len())) else {
+    fn choose(swept_options: &[(Axis, Vec<String>)]) -> XAxis {
+        let preferred = swept_options.iter().max_by_key(|(option, values)| (option.is_numeric(), values.len()));
+        let Some((option, values)) = preferred else {
             let tick = Tick { x: X_CENTER, label: "all repeats".to_owned() };
-            return XAxis { axis: None, title: String::new(), ticks: vec![tick] };
+            return XAxis { option: None, title: String::new(), ticks: vec![tick] };
         };
-        let title = axis.title.to_owned();
+        let title = option.title.to_owned();
         let numbers: Result<Vec<f64>, _> = values.iter().map(|value| value.parse()).collect();
         let Ok(numbers) = numbers else {
-            return XAxis { axis: Some(*axis), title, ticks: evenly_spaced_ticks(values) };
+            return XAxis { option: Some(*option), title, ticks: evenly_spaced_ticks(values) };
         };
 
         // Use a logarithmic scale only if the labels collide on a linear one, and it spreads them further apart.
@@ -294,13 +299,13 @@ impl XAxis {
         let logarithmic = proportional_ticks(&logarithms, values);
         let labels_collide = min_gap(&linear) < MIN_LABEL_GAP;
         if labels_collide && min_gap(&logarithmic) > min_gap(&linear) {
-            return XAxis { axis: Some(*axis), title: format!("{title}, log scale"), ticks: logarithmic };
+            return XAxis { option: Some(*option), title: format!("{title}, log scale"), ticks: logarithmic };
         }
-        XAxis { axis: Some(*axis), title, ticks: linear }
+        XAxis { option: Some(*option), title, ticks: linear }
     }
 
     fn position(&self, combination: &Combination) -> f64 {
-        let Some(value) = self.axis.and_then(|axis| combination.value(axis)) else { return X_CENTER };
+        let Some(value) = self.option.and_then(|option| combination.value(option)) else { return X_CENTER };
         self.ticks.iter().find(|tick| tick.label == value).map_or(X_CENTER, |tick| tick.x)
     }
 

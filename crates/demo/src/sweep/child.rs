@@ -1,4 +1,4 @@
-//! Runs one run of a sweep as a child `demo` process, so that runs share no memory, connections or threads.
+//! Performs each run of a sweep as a child `demo` process, so that runs share no memory, connections or threads.
 //!
 //! The child's stdin is a pipe from the sweep. The child stops gracefully when the pipe closes, whether the sweep was
 //! interrupted or killed. It shares the sweep's process group, so Ctrl-Z suspends both.
@@ -41,32 +41,36 @@ pub async fn run(
     signals: &ShutdownSignalWatcher,
 ) -> io::Result<(u8, Option<ShutdownSignal>)> {
     fs::create_dir_all(directory)?;
-    // An earlier sweep in the same directory must not supply the results of this run.
-    let node_logs_to_keep = 0;
-    let subdirectory_to_keep = None;
-    crate::record::earlier_run::remove(directory, node_logs_to_keep, subdirectory_to_keep);
-    // That removal ignores errors, but a leftover report would be taken for this run's, so make sure that it is gone.
-    if let Err(error) = fs::remove_file(directory.join("report.json"))
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(error);
-    }
+    remove_earlier_run(directory)?;
     let log = File::create(directory.join(LOG_FILE))?;
 
     let mut command = Command::new(own_program()?);
     let mut spec = spec.clone();
     spec.arguments.out = Some(directory.to_owned());
     spec.arguments.no_progress = true;
-    command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared(), spec.local()))?);
+    command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared_options(), spec.local_options()))?);
     let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;
 
-    // `wait` closes the child's stdin, which would stop the child. Hold the pipe until it exits or a signal arrives.
-    let pipe = child.stdin.take();
+    // `wait` would close the child's stdin and thereby stop the child, so take the pipe out of `child` first.
+    let stdin_pipe = child.stdin.take();
     let signal = signals.run_until_interrupted(child.wait()).await.err();
-    drop(pipe);
+    // If the child is still running, closing the pipe tells it to stop.
+    drop(stdin_pipe);
     // After a signal, this waits for the child to stop. Otherwise, the child has exited, and this returns its status.
     let status = child.wait().await?;
     Ok((exit_code(status, signal), signal))
+}
+
+/// Removes the run that an earlier sweep left in `directory`, so that its results are not taken for the new run's.
+fn remove_earlier_run(directory: &Path) -> io::Result<()> {
+    let node_logs_to_keep = 0;
+    let subdirectory_to_keep = None;
+    crate::record::earlier_run::remove(directory, node_logs_to_keep, subdirectory_to_keep);
+    // That call ignores errors, so make sure that at least the report is gone.
+    match fs::remove_file(directory.join("report.json")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Returns the exit code of a run. `signal` is the signal that the sweep received, if any.
@@ -85,15 +89,15 @@ fn exit_code(status: ExitStatus, signal: Option<ShutdownSignal>) -> u8 {
 }
 
 /// Shows what a child is waiting for, whenever its log ends with such a notice.
-pub async fn relay_waits(directory: &Path, progress: &ProgressDisplay) -> Infallible {
-    let mut shown = None;
+pub async fn relay_wait_notices(directory: &Path, progress: &ProgressDisplay) -> Infallible {
+    let mut last_notice = None;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let Some(line) = last_log_line(directory) else { continue };
         let is_notice = line.contains("; waiting up to ");
-        if is_notice && shown.as_ref() != Some(&line) {
+        if is_notice && last_notice.as_ref() != Some(&line) {
             progress.println(&line);
-            shown = Some(line);
+            last_notice = Some(line);
         }
     }
 }

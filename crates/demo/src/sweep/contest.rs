@@ -105,7 +105,7 @@ impl Contest {
     fn entry(&self, summary: &CombinationSummary, axis: Axis) -> Option<Entry> {
         Some(Entry {
             name: axis.describe(summary.combination.value(axis)?),
-            spread: summary.get(self.key).filter(|spread| spread.has_repeats())?,
+            spread: summary.spread_of(self.key).filter(|spread| spread.has_repeats())?,
             omits_failures: self.omits_failures(summary),
             beats: Vec::new(),
         })

@@ -72,39 +72,44 @@ fn into_fields(object: Value) -> Map<String, Value> {
 
 /// Returns the columns of one run: the common ones, the swept options, and the figures that this sweep shows.
 fn run_row(summaries: &[CombinationSummary], outcome: &RunOutcome) -> Map<String, Value> {
-    let summary = &summaries[outcome.planned.combination];
+    let summary = &summaries[outcome.planned.combination_index];
     let finished = outcome.finished();
     let mut row = common_columns(outcome);
-    // A swept option that is also a common column overwrites that column, so even a run without a report has its value.
+    // Some swept options, such as `clients`, are also common columns, which are empty if the run wrote no report.
+    // The planned values overwrite those columns, so that they are always filled.
     row.extend(summary.combination.fields());
     for key in summary.figures.keys() {
-        let value = finished.and_then(|run| figure(run, summary, key));
+        let value = finished.and_then(|run| figure_value(run, summary, key));
         // Some figures are already among the common columns.
         row.entry(key).or_insert(json!(value.map(round)));
     }
     if summary.combination.value(Axis::ELECTION).is_some() {
         let winners = finished.map(|run| run.winners.as_slice()).unwrap_or_default();
-        let wins = winners.iter().filter(|winner| winner.was_least_loaded).count();
-        let winner = winners.first().map(|winner| winner.node);
-        row.extend(into_fields(json!({"winner": winner, "elections": winners.len(), "least_loaded_wins": wins})));
+        let least_loaded_wins = winners.iter().filter(|winner| winner.was_least_loaded).count();
+        let first_winner = winners.first().map(|winner| winner.node);
+        row.extend(into_fields(json!({
+            "winner": first_winner,
+            "elections": winners.len(),
+            "least_loaded_wins": least_loaded_wins,
+        })));
     }
     row
 }
 
-fn figure(run: &RunMeasurements, summary: &CombinationSummary, key: &str) -> Option<f64> {
+fn figure_value(run: &RunMeasurements, summary: &CombinationSummary, key: &str) -> Option<f64> {
     match run.figures.get(key) {
         Some(value) => Some(*value),
         // No run measures linear scaling. It is computed for the whole combination.
-        None if key == LINEAR => summary.get(LINEAR).map(|spread| spread.median),
+        None if key == LINEAR => summary.spread_of(LINEAR).map(|spread| spread.median),
         None => None,
     }
 }
 
-/// Returns the columns that every sweep has. Settings come from any run with a report, but results only from a run
-/// that finished.
+/// Returns the columns that every sweep has. An interrupted run may have written a partial report. Its row then shows
+/// the settings from that report, but no results.
 fn common_columns(outcome: &RunOutcome) -> Map<String, Value> {
     let planned = &outcome.planned;
-    let reported = outcome.measurements.as_ref();
+    let report = outcome.measurements.as_ref();
     let finished = outcome.finished();
     let totals = finished.map(|run| &run.totals);
     let metrics = finished.map(|run| &run.metrics);
@@ -112,10 +117,10 @@ fn common_columns(outcome: &RunOutcome) -> Map<String, Value> {
     into_fields(json!({
         "run": planned.number,
         "repeat": planned.repeat,
-        "nodes": reported.map(|report| report.run.nodes),
-        "clients": reported.map(|report| report.run.clients),
-        "rate": reported.map(|report| report.run.rate),
-        "placement": reported.map(|report| &report.placement),
+        "nodes": report.map(|report| report.settings.nodes),
+        "clients": report.map(|report| report.settings.clients),
+        "rate": report.map(|report| report.settings.rate),
+        "placement": report.map(|report| &report.placement),
         "seed": planned.seed,
         "status": outcome.status(),
         "exit_code": outcome.exit_code,
@@ -131,7 +136,7 @@ fn common_columns(outcome: &RunOutcome) -> Map<String, Value> {
         "p99_ms": latency.map(|ms| ms.p99),
         "max_ms": latency.map(|ms| ms.max),
         "directory": planned.directory,
-        "down": reported.map(|report| report.down),
+        "down": report.map(|report| report.down),
         "limited_by": finished.map(|run| run.limited_by),
         "sustained": finished.map(|run| run.sustained),
         "processor_limited": finished.map(|run| run.is_processor_limited),

@@ -26,8 +26,8 @@ pub const CHART_NAMES: [&str; 10] = [
 
 /// Related figures, which share a chart.
 pub struct FigureGroup {
-    /// The chart's file name, without its extension.
-    pub file: &'static str,
+    /// The chart is written to `<file_stem>.svg`.
+    pub file_stem: &'static str,
     pub title: &'static str,
     pub unit: &'static str,
     /// The name of each figure in JSON and CSV, and its label.
@@ -41,7 +41,7 @@ impl FigureGroup {
 }
 
 /// Returns the groups to show. The first two are the throughput and P95.
-pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
+pub fn choose_groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
     let mut throughput = vec![(THROUGHPUT, "Achieved")];
     if plan.varies(Axis::RATE) {
         throughput.push((OFFERED, "Offered"));
@@ -50,17 +50,17 @@ pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
         throughput.push((LINEAR, "Linear scaling"));
     }
     let mut groups = vec![
-        group("throughput", "Throughput", "req/s", &throughput),
-        group("p95", "P95 latency", "ms", &[(P95, "P95")]),
+        new_group("throughput", "Throughput", "req/s", &throughput),
+        new_group("p95", "P95 latency", "ms", &[(P95, "P95")]),
     ];
 
     if plan.varies(Axis::PLACEMENT) {
         let nodes: BTreeSet<NodeId> = runs.iter().flat_map(|run| run.nodes.iter().copied()).collect();
         let figures = nodes.into_iter().map(|node| (busy_key(node), format!("Node {node} busy"))).collect();
-        groups.push(FigureGroup { file: "utilization", title: "Utilization of the workers", unit: "%", figures });
+        groups.push(FigureGroup { file_stem: "utilization", title: "Utilization of the workers", unit: "%", figures });
     }
     if plan.varies(Axis::ELECTION) {
-        groups.push(group(
+        groups.push(new_group(
             "winner-load",
             "Load of the new coordinator",
             "jobs/worker",
@@ -69,23 +69,28 @@ pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
     }
     if runs.iter().any(|run| injects_failures(run)) {
         let parts = [(FAILOVER, "Failover"), ("detection_ms", "Detection"), ("election_ms", "Election")];
-        groups.push(group("failover", "Failover time", "ms", &parts));
-        groups.push(group("messages", "Messages per election", "count", &[("election_messages", "Messages")]));
+        groups.push(new_group("failover", "Failover time", "ms", &parts));
+        groups.push(new_group("messages", "Messages per election", "count", &[("election_messages", "Messages")]));
         if !plan.varies(Axis::ELECTION) {
-            groups.push(group("failed", "Failed requests", "count", &[("failed_requests", "Failed requests")]));
-            groups.push(group("sync-entries", "State sync", "entries", &[("sync_entries", "State sync")]));
-            groups.push(group("sync-time", "State sync", "ms", &[("sync_ms", "State sync")]));
+            groups.push(new_group("failed", "Failed requests", "count", &[("failed_requests", "Failed requests")]));
+            groups.push(new_group("sync-entries", "State sync", "entries", &[("sync_entries", "State sync")]));
+            groups.push(new_group("sync-time", "State sync", "ms", &[("sync_ms", "State sync")]));
         }
     }
-    debug_assert!(groups.iter().all(|group| CHART_NAMES.contains(&group.file)));
+    debug_assert!(groups.iter().all(|group| CHART_NAMES.contains(&group.file_stem)));
     groups
 }
 
-fn group(file: &'static str, title: &'static str, unit: &'static str, figures: &[(&str, &str)]) -> FigureGroup {
+fn new_group(
+    file_stem: &'static str,
+    title: &'static str,
+    unit: &'static str,
+    figures: &[(&str, &str)],
+) -> FigureGroup {
     let figures = figures.iter().map(|&(key, label)| (key.to_owned(), label.to_owned())).collect();
-    FigureGroup { file, title, unit, figures }
+    FigureGroup { file_stem, title, unit, figures }
 }
 
 fn injects_failures(run: &RunMeasurements) -> bool {
-    run.down > 0 || matches!(run.run.failures.as_str(), "scenario" | "random")
+    run.down > 0 || matches!(run.settings.failures.as_str(), "scenario" | "random")
 }

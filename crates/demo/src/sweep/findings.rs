@@ -10,7 +10,7 @@ use super::axis::Axis;
 use super::contest::CONTESTS;
 use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
 use super::plan::SweepPlan;
-use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, along};
+use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, group_along_axis};
 use crate::analyze::balance::format_share;
 use crate::analyze::comparison::EQUAL_MARGIN;
 use crate::format::{format_count, format_value};
@@ -22,10 +22,11 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
     let summaries = results.summaries();
     let runs: Vec<&RunMeasurements> = results.outcomes.iter().filter_map(RunOutcome::finished).collect();
     let mut sentences = Vec::new();
-    let paused = runs.iter().filter(|run| run.was_paused).count();
-    if paused > 0 {
+    let paused_runs = runs.iter().filter(|run| run.was_paused).count();
+    if paused_runs > 0 {
         sentences.push(format!(
-            "The demo was suspended or stalled in {paused} of the runs, which distorts the results; repeat the sweep"
+            "The demo was suspended or stalled in {paused_runs} of the runs, which distorts the results; repeat \
+             the sweep"
         ));
     }
     sentences.extend(describe_trends(&results.plan, &summaries));
@@ -36,17 +37,17 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
 
 fn describe_trends(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<String> {
     let trends: [(Axis, Trend); 4] = [
-        (Axis::ELECTION, least_loaded_wins),
-        (Axis::RATE, capacity),
-        (Axis::NODES, scaling),
-        (Axis::DOWN, failure_cost),
+        (Axis::ELECTION, describe_least_loaded_wins),
+        (Axis::RATE, describe_capacity),
+        (Axis::NODES, describe_scaling),
+        (Axis::DOWN, describe_failure_cost),
     ];
     let mut sentences = Vec::new();
     for (axis, describe) in trends {
         if !plan.varies(axis) {
             continue;
         }
-        for (name, group) in along(summaries, Some(axis)) {
+        for (name, group) in group_along_axis(summaries, Some(axis)) {
             if let Some(sentence) = describe(&group) {
                 sentences.push(with_group_name(sentence, &name));
             }
@@ -68,7 +69,7 @@ fn judge_contests(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<Str
     // needs the number of comparisons in all contests together.
     let mut comparisons = 0;
     for (axis, contests) in &contests_by_axis {
-        for (_, group) in along(summaries, Some(*axis)) {
+        for (_, group) in group_along_axis(summaries, Some(*axis)) {
             let pairs = group.len() * (group.len() - 1) / 2;
             comparisons += contests.len() * pairs;
         }
@@ -76,7 +77,7 @@ fn judge_contests(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<Str
 
     let mut sentences = Vec::new();
     for (axis, contests) in contests_by_axis {
-        let groups = along(summaries, Some(axis));
+        let groups = group_along_axis(summaries, Some(axis));
         for contest in contests {
             for (name, group) in &groups {
                 for sentence in contest.judge(group, axis, comparisons) {
@@ -95,19 +96,20 @@ fn with_group_name(sentence: String, name: &str) -> String {
 
 fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasurements]) -> Vec<String> {
     let mut sentences = Vec::new();
-    let rate_limited = runs.iter().filter(|run| run.follows_rate()).count();
+    let rate_limited_runs = runs.iter().filter(|run| run.follows_rate()).count();
     let compares_capacities = summaries.len() > 1 && !plan.varies(Axis::RATE);
-    if rate_limited > 0 && compares_capacities {
+    if rate_limited_runs > 0 && compares_capacities {
         sentences.push(format!(
-            "In {rate_limited} of the runs, the throughput shows --rate and not the capacity; omit it to compare \
+            "In {rate_limited_runs} of the runs, the throughput shows --rate and not the capacity; omit it to compare \
              capacities"
         ));
     }
 
-    let without_election: usize = summaries.iter().map(|summary| summary.runs.saturating_sub(summary.elections)).sum();
-    if without_election > 0 && plan.varies(Axis::ELECTION) {
+    let runs_without_election: usize =
+        summaries.iter().map(|summary| summary.runs.saturating_sub(summary.elections)).sum();
+    if runs_without_election > 0 && plan.varies(Axis::ELECTION) {
         let requirement = "the coordinator must fail for long enough, while a majority remains";
-        sentences.push(format!("No failover was measured in {without_election} of the runs: {requirement}"));
+        sentences.push(format!("No failover was measured in {runs_without_election} of the runs: {requirement}"));
     }
 
     if summaries.iter().any(|summary| summary.runs == 1) {
@@ -116,10 +118,10 @@ fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasu
 
     let processor_limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
     if processor_limited > 0 {
-        // `--delay` makes jobs wait instead of compute, but applies only to nodes that the demo starts itself. All runs
-        // agree in these settings, so the first one stands for all.
+        // `--delay` relieves the processors, because jobs then spend time waiting. It applies only to nodes that the
+        // demo starts itself, so an attached cluster needs another remedy. These settings are the same in all runs.
         let remedy = match runs.first() {
-            Some(first) if !first.run.attached.is_empty() => "a separate computer",
+            Some(first) if !first.settings.attached.is_empty() => "a separate computer",
             Some(first) if first.has_delay => "a longer --delay",
             _ => "--delay",
         };
@@ -130,7 +132,7 @@ fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasu
 }
 
 /// Says how often the least-loaded node won under each election rule.
-fn least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
+fn describe_least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
     let mut counts = Vec::new();
     for summary in group {
         if summary.elections > 0
@@ -162,12 +164,13 @@ fn rate_verdict(summary: &CombinationSummary) -> RateVerdict {
 }
 
 /// Names the highest rate that the cluster sustained, and the first rate that overloaded it.
-fn capacity(group: &[&CombinationSummary]) -> Option<String> {
-    let throughputs = group.iter().filter_map(|summary| summary.get(THROUGHPUT));
+fn describe_capacity(group: &[&CombinationSummary]) -> Option<String> {
+    let throughputs = group.iter().filter_map(|summary| summary.spread_of(THROUGHPUT));
     let peak = throughputs.map(|spread| spread.median).reduce(f64::max)?;
     let first_overloaded = group.iter().position(|summary| rate_verdict(summary) == RateVerdict::Overloaded);
     let below_overload = &group[..first_overloaded.unwrap_or(group.len())];
-    let mut text = match below_overload.iter().rfind(|summary| rate_verdict(summary) == RateVerdict::Sustained) {
+    let highest_sustained = below_overload.iter().rfind(|summary| rate_verdict(summary) == RateVerdict::Sustained);
+    let mut text = match highest_sustained {
         Some(summary) => format!("Highest sustained rate: {} req/s", summary.number(Axis::RATE)?),
         None => "No rate was clearly sustained".to_owned(),
     };
@@ -190,11 +193,11 @@ fn capacity(group: &[&CombinationSummary]) -> Option<String> {
 }
 
 /// Compares the throughput of the largest cluster with linear scaling from the smallest one.
-fn scaling(group: &[&CombinationSummary]) -> Option<String> {
+fn describe_scaling(group: &[&CombinationSummary]) -> Option<String> {
     let (smallest, larger) = group.split_first()?;
     let largest = larger.iter().rfind(|summary| summary.runs > 0)?;
-    let achieved = largest.get(THROUGHPUT)?;
-    let linear = largest.get(LINEAR).filter(|linear| linear.median > 0.0)?;
+    let achieved = largest.spread_of(THROUGHPUT)?;
+    let linear = largest.spread_of(LINEAR).filter(|linear| linear.median > 0.0)?;
     let from = smallest.number(Axis::NODES)?;
     let to = largest.number(Axis::NODES)?;
     if largest.has_spare_capacity {
@@ -202,19 +205,21 @@ fn scaling(group: &[&CombinationSummary]) -> Option<String> {
             "The load did not saturate {to} nodes, so the scaling is unknown; raise --clients or --rate"
         ));
     }
-    // Linear scaling is computed from the smallest cluster's throughput, so its error is that throughput's error.
-    let share = format_ratio(achieved.median / linear.median, achieved, smallest.get(THROUGHPUT)?);
+    // `linear` is computed, so it has no noise of its own. It is a multiple of the smallest cluster's throughput, so
+    // the margin of error uses the noise of that throughput instead.
+    let baseline = smallest.spread_of(THROUGHPUT)?;
+    let share = format_share_with_margin(achieved.median / linear.median, achieved, baseline);
     Some(format!("From {from} to {to} nodes, the throughput reaches {share} of linear scaling"))
 }
 
 /// Says how much of the throughput remains as more nodes are down.
-fn failure_cost(group: &[&CombinationSummary]) -> Option<String> {
+fn describe_failure_cost(group: &[&CombinationSummary]) -> Option<String> {
     let (fewest_down, others) = group.split_first()?;
-    let baseline = fewest_down.get(THROUGHPUT).filter(|throughput| throughput.median > 0.0)?;
+    let baseline = fewest_down.spread_of(THROUGHPUT).filter(|throughput| throughput.median > 0.0)?;
     let mut shares = Vec::new();
     for summary in others {
-        let Some(throughput) = summary.get(THROUGHPUT) else { continue };
-        let share = format_ratio(throughput.median / baseline.median, throughput, baseline);
+        let Some(throughput) = summary.spread_of(THROUGHPUT) else { continue };
+        let share = format_share_with_margin(throughput.median / baseline.median, throughput, baseline);
         shares.push(format!("{share} with {}", describe_nodes_down(summary)?));
     }
     if shares.is_empty() {
@@ -235,12 +240,13 @@ fn describe_nodes_down(summary: &CombinationSummary) -> Option<String> {
 
 /// Formats `share` as a percentage. `throughput` and `baseline` are the two measurements behind it. If both have
 /// repeats, their noise gives a margin of error, which is shown in percentage points.
-fn format_ratio(share: f64, throughput: Spread, baseline: Spread) -> String {
+fn format_share_with_margin(share: f64, throughput: Spread, baseline: Spread) -> String {
     let Some(relative_error) = throughput.ratio_error(baseline) else { return format_share(share) };
-    let error = relative_error * share;
-    // `EQUAL_MARGIN` is the largest difference at which two results still count as equal.
-    let remedy = if error > EQUAL_MARGIN { "; inconclusive without a higher --repeat" } else { "" };
-    format!("{} (±{:.0} points{remedy})", format_share(share), (error * 100.0).ceil())
+    let margin = relative_error * share;
+    let margin_points = (margin * 100.0).ceil();
+    // Results that differ by at most `EQUAL_MARGIN` count as equal, so a wider margin could hide a real difference.
+    let remedy = if margin > EQUAL_MARGIN { "; inconclusive without a higher --repeat" } else { "" };
+    format!("{} (±{margin_points:.0} points{remedy})", format_share(share))
 }
 
 #[cfg(test)]
@@ -260,9 +266,9 @@ mod tests {
     fn conclude(lists: &[(Axis, &str)], repeats: u32, mut value: impl FnMut(usize) -> f64) -> String {
         let plan = plan(lists, repeats).unwrap();
         let outcome = |planned: &PlannedRun| {
-            let figures = [THROUGHPUT, P95].map(|key| (key.to_owned(), value(planned.combination)));
+            let figures = [THROUGHPUT, P95].map(|key| (key.to_owned(), value(planned.combination_index)));
             let figures = figures.into_iter().filter(|(_, value)| !value.is_nan()).collect();
-            let run = RunMeasurements { figures, sustained: Some(planned.combination > 0), ..Default::default() };
+            let run = RunMeasurements { figures, sustained: Some(planned.combination_index > 0), ..Default::default() };
             RunOutcome { planned: planned.clone(), exit_code: 0, measurements: Some(run), was_stopped: false }
         };
         let results = SweepResults {
@@ -348,7 +354,7 @@ mod tests {
         assert!(conclude(&[(Axis::PLACEMENT, "a,b")], 3, |_| 0.0).contains("no request succeeded"));
         let mut results = sample_results();
         for run in results.outcomes.iter_mut().flat_map(|outcome| &mut outcome.measurements) {
-            (run.run.rate, run.sustained) = (Some(4.0), Some(true));
+            (run.settings.rate, run.sustained) = (Some(4.0), Some(true));
             run.figures.insert(THROUGHPUT.to_owned(), 4.0);
         }
         assert!(findings(&results).join(" ").contains("it follows --rate"));
@@ -361,7 +367,7 @@ mod tests {
             // A quarter of the second combination's requests fail.
             let mut results = sample_results();
             for RunOutcome { planned, measurements, .. } in &mut results.outcomes {
-                measurements.as_mut().unwrap().figures.insert(P95.to_owned(), p95s[planned.combination]);
+                measurements.as_mut().unwrap().figures.insert(P95.to_owned(), p95s[planned.combination_index]);
             }
             let text = findings(&results).join(" ");
             assert!(text.contains(expected) && !text.contains("is lower"), "{text}");

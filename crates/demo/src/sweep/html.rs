@@ -26,7 +26,7 @@ pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
     // The first chart of each main group goes on the first printed page, with the results.
     let mut main_charts = Vec::new();
     let mut other_charts = Vec::new();
-    for (group_index, figures) in results.groups().iter().enumerate() {
+    for (group_index, figures) in results.figure_groups().iter().enumerate() {
         let cards = charts::render_cards(results, std::slice::from_ref(figures));
         for (card_index, card) in cards.into_iter().enumerate() {
             if group_index < MAIN_GROUPS && card_index == 0 {
@@ -89,7 +89,7 @@ fn results_table(results: &SweepResults) -> String {
     ];
     let mut table = Table::new(headers).max_rows(MAX_RUNS as usize);
     for (index, summary) in results.summaries().iter().enumerate() {
-        table.row(results_row(summary, &results.runs_of(index)));
+        table.add_row(results_row(summary, &results.runs_of(index)));
     }
     let explanation = match results.plan.repeats {
         1 => "Each combination ran once. Add --repeat 3 to see how much the results vary.",
@@ -102,11 +102,9 @@ fn results_table(results: &SweepResults) -> String {
 }
 
 fn results_row(summary: &CombinationSummary, runs: &[&RunMeasurements]) -> [Cell; 10] {
-    let sum = |count: fn(&RunMeasurements) -> u64| Cell::from(format_thousands(runs.iter().copied().map(count).sum()));
-    let median = |spread: Option<Spread>| or_missing(spread.map(|spread| format_value(spread.median)));
-    // Unlike `sum`, `reduce` gives `None` if no run has finished.
+    // Without finished runs, the duration is shown as missing instead of as zero, so this uses `reduce` and not `sum`.
     let duration_s = runs.iter().map(|run| run.totals.duration_s).reduce(|sum, seconds| sum + seconds);
-    let means = runs.iter().filter_map(|run| run.metrics.latency_ms.as_ref()).map(|ms| ms.mean);
+    let mean_latencies = runs.iter().filter_map(|run| run.metrics.latency_ms.as_ref()).map(|ms| ms.mean);
     let success_rate = match summary.success_rate.map(format_percent) {
         Some(rate) if summary.failed > 0 => Cell::bad(&rate),
         Some(rate) => rate.into(),
@@ -115,15 +113,24 @@ fn results_row(summary: &CombinationSummary, runs: &[&RunMeasurements]) -> [Cell
     [
         summary.name().into(),
         or_missing(duration_s.map(format_value)),
-        sum(|run| run.totals.requests),
-        sum(|run| run.totals.successful),
-        sum(|run| run.totals.failed),
+        total_cell(runs, |run| run.totals.requests),
+        total_cell(runs, |run| run.totals.successful),
+        total_cell(runs, |run| run.totals.failed),
         success_rate,
-        median(summary.get(THROUGHPUT)),
-        median(Spread::of(means)),
-        median(summary.get(P95)),
-        sum(|run| run.decisions),
+        median_cell(summary.spread_of(THROUGHPUT)),
+        median_cell(Spread::of(mean_latencies)),
+        median_cell(summary.spread_of(P95)),
+        total_cell(runs, |run| run.decisions),
     ]
+}
+
+fn total_cell(runs: &[&RunMeasurements], count: fn(&RunMeasurements) -> u64) -> Cell {
+    let total: u64 = runs.iter().copied().map(count).sum();
+    format_thousands(total).into()
+}
+
+fn median_cell(spread: Option<Spread>) -> Cell {
+    or_missing(spread.map(|spread| format_value(spread.median)))
 }
 
 fn ranges_table(results: &SweepResults) -> String {
@@ -133,8 +140,9 @@ fn ranges_table(results: &SweepResults) -> String {
     let mut table =
         Table::new(["Combination", "Throughput range (req/s)", "P95 range (ms)"]).max_rows(MAX_RUNS as usize);
     for summary in results.summaries() {
-        let range = |key| or_missing(summary.get(key).filter(|spread| spread.has_repeats()).map(text::format_range));
-        table.row([summary.name().into(), range(THROUGHPUT), range(P95)]);
+        let range =
+            |key| or_missing(summary.spread_of(key).filter(|spread| spread.has_repeats()).map(text::format_range));
+        table.add_row([summary.name().into(), range(THROUGHPUT), range(P95)]);
     }
     table.to_html()
 }
@@ -147,7 +155,7 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let tool = ToolVersion::current();
     let machine = format!("{}, {} GiB, {}", format_count(host.cores as u64, "core"), host.memory_bytes / GIB, host.os);
     let mut file_names = vec!["runs.csv".to_owned(), SUMMARY_FILE.to_owned(), "sweep.svg".to_owned()];
-    file_names.extend(results.groups().iter().map(|group| format!("{}.svg", group.file)));
+    file_names.extend(results.figure_groups().iter().map(|group| format!("{}.svg", group.file_stem)));
     let files = file_names.iter().map(|name| link(name, name)).collect::<Vec<_>>().join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
@@ -162,12 +170,12 @@ fn runs_table(results: &SweepResults) -> String {
     let mut header = vec!["Report"];
     header.extend(results.plan.axes.iter().map(|(axis, _)| axis.title));
     header.extend(["Repeat", "Status"]);
-    let text_columns = 0..header.len();
+    let left_aligned_columns = 0..header.len();
     header.extend(["Throughput (req/s)", "P95 (ms)", "Failed"]);
 
-    let mut table = Table::new(header).text_columns(text_columns).max_rows(MAX_RUNS as usize);
+    let mut table = Table::new(header).left_aligned_columns(left_aligned_columns).max_rows(MAX_RUNS as usize);
     for outcome in &results.outcomes {
-        table.row(run_row(results, outcome));
+        table.add_row(run_row(results, outcome));
     }
     table.to_html()
 }
@@ -176,7 +184,7 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Vec<Cell> {
     let planned = &outcome.planned;
     let file = if outcome.measurements.is_some() { "report.html" } else { child::LOG_FILE };
     let mut row = vec![Cell::link(&format!("{}/{file}", planned.directory), &format!("Run {}", planned.number))];
-    let Combination(settings) = &results.plan.combinations[planned.combination];
+    let Combination(settings) = &results.plan.combinations[planned.combination_index];
     row.extend(settings.iter().map(|(_, value)| value.as_str().into()));
     row.push(planned.repeat.to_string().into());
 

@@ -28,7 +28,7 @@ pub fn busy_key(node: NodeId) -> String {
 /// The part of a run's report that a sweep keeps.
 #[derive(Clone, Debug, Default)]
 pub struct RunMeasurements {
-    pub run: LoadTestSettings,
+    pub settings: LoadTestSettings,
     pub placement: String,
     /// The number of nodes that were kept failed for the whole run.
     pub down: u16,
@@ -52,7 +52,8 @@ pub struct RunMeasurements {
 impl RunMeasurements {
     /// Whether `--rate` may have set the throughput, which then does not show the cluster's capacity.
     pub fn follows_rate(&self) -> bool {
-        self.run.rate.is_some() && self.sustained != Some(false)
+        let was_overloaded = self.sustained == Some(false);
+        self.settings.rate.is_some() && !was_overloaded
     }
 }
 
@@ -66,7 +67,7 @@ impl From<RunReport> for RunMeasurements {
         let LoadTestReport { run, conditions, metrics, totals, load_balancing, concurrency, .. } = report.base;
         let limited_by = concurrency.map(|concurrency| concurrency.limited_by).unwrap_or_default();
         RunMeasurements {
-            run,
+            settings: run,
             was_paused,
             has_delay: conditions.nodes.iter().any(|node| node.delay_ms.is_some_and(|ms| ms > 0)),
             placement: conditions.placement,
@@ -95,8 +96,8 @@ pub struct Winner {
 /// For a run without failures, the winner of the first election is returned.
 fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
     let mut samples = Samples::default();
-    sample_load(report, &mut samples);
-    let mut elections = sample_failures(report, &mut samples);
+    add_load_samples(report, &mut samples);
+    let mut elections = add_failure_samples(report, &mut samples);
     if report.failures.is_empty()
         && let Some(first) = report.elections.first()
     {
@@ -105,21 +106,24 @@ fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
 
     let mut winners = Vec::new();
     for election in elections {
-        // If the least-loaded node's log was behind, another node won and then transferred the leadership to it.
-        let node = election.handed_over_to.unwrap_or(election.coordinator.node);
+        // The least-loaded node cannot win the vote if its log is behind. The elected node then transfers the
+        // leadership to it, and the recipient counts as the winner.
+        let final_coordinator = election.handed_over_to.unwrap_or(election.coordinator.node);
         // The coordinator that the election replaced does not count as a candidate.
         let replaced = election.vacancy.map(|former_coordinator| former_coordinator.node);
         let candidates: Vec<_> =
             election.standings.iter().filter(|standing| Some(standing.member.node) != replaced).collect();
-        let Some(winner) = candidates.iter().find(|candidate| candidate.member.node == node) else { continue };
+        let Some(winner) = candidates.iter().find(|candidate| candidate.member.node == final_coordinator) else {
+            continue;
+        };
         samples.add(WINNER_LOAD, winner.load.into());
         let was_least_loaded = candidates.iter().all(|candidate| candidate.load >= winner.load);
-        winners.push(Winner { node, was_least_loaded });
+        winners.push(Winner { node: final_coordinator, was_least_loaded });
     }
     (samples.into_means(), winners)
 }
 
-fn sample_load(report: &RunReport, samples: &mut Samples) {
+fn add_load_samples(report: &RunReport, samples: &mut Samples) {
     samples.add(THROUGHPUT, report.metrics.requests_per_sec);
     if let Some(latency) = &report.metrics.latency_ms {
         samples.add(P95, latency.p95);
@@ -138,7 +142,7 @@ fn sample_load(report: &RunReport, samples: &mut Samples) {
 }
 
 /// Adds samples for each recovery and failover. Returns the elections of those failovers.
-fn sample_failures<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a ElectionResult> {
+fn add_failure_samples<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a ElectionResult> {
     let mut elections = Vec::new();
     for failure in &report.failures {
         if let Some(sync) = &failure.recovery {
@@ -156,7 +160,7 @@ fn sample_failures<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a 
             elections.push(&election.result);
         }
         let term = failover.coordinator.term.0;
-        if let Some(counts) = report.added.election_messages.get(&term) {
+        if let Some(counts) = report.additions.election_messages.get(&term) {
             samples.add("election_messages", counts.values().map(|count| *count as f64).sum());
         }
     }

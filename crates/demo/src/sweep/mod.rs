@@ -57,7 +57,8 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     let (directory, mut results) = prepare(sweep)?;
     let mut run_times = Vec::new();
     let expected_run_time = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
-    print_result(&render_header(sweep, plan.remaining_time(&run_times, expected_run_time), &directory));
+    let estimated_total_time = plan.remaining_time(&run_times, expected_run_time);
+    print_result(&render_header(sweep, estimated_total_time, &directory));
 
     let bar = if arguments.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown };
     let progress = ProgressDisplay::new(plan.runs.len() as u64, bar);
@@ -113,7 +114,8 @@ async fn run_child(
     spec.arguments.conditions.team.sweep_id = Some(sweep_id.to_owned());
     let exit = tokio::select! {
         exit = child::run(&spec, run_path, signals) => exit,
-        never = child::relay_waits(run_path, progress) => match never {},
+        // This branch prints notices while the child runs, and never completes.
+        never = child::relay_wait_notices(run_path, progress) => match never {},
     };
     exit.with_context(|| format!("cannot start a run in {}", run_path.display()))
 }
@@ -157,16 +159,17 @@ fn check_output_directory(out: &Path) -> Result<(), SetupError> {
 
 fn check_run_directories(plan: &SweepPlan, directory: &Path) -> Result<(), SetupError> {
     for planned in &plan.runs {
-        let run = directory.join(&planned.directory);
-        let has_earlier_run = earlier_run::check(&run).map_err(SetupError::Usage)?;
+        let run_path = directory.join(&planned.directory);
+        let has_earlier_run = earlier_run::check_replaceable(&run_path).map_err(SetupError::Usage)?;
         if has_earlier_run {
-            diagnostic!("note: this sweep replaces the run in {}", run.display());
+            diagnostic!("note: this sweep replaces the run in {}", run_path.display());
             continue;
         }
-        // An earlier sweep may have left the log of a run that could not start. Any other log is the user's own file.
+        // The child's log will overwrite any file of the same name. After an earlier sweep, such a file is the log of a
+        // run that could not start. Otherwise, the file belongs to the user and must not be lost.
         let has_earlier_sweep = directory.join(SUMMARY_FILE).exists();
         if !has_earlier_sweep {
-            earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
+            earlier_run::check_unused(&run_path, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
         }
     }
     Ok(())
@@ -190,7 +193,8 @@ fn uses_several_machines(sweep: &Sweep) -> bool {
     sweep.spec.arguments.conditions.team.machines.is_some_and(|machines| machines > 1)
 }
 
-/// Returns whether a run broke off by itself. Failed requests and missed thresholds are results, not errors.
+/// Returns whether a run aborted, although the sweep did not stop it.
+/// Failed requests and missed thresholds are results, not errors.
 fn ended_with_error(sweep: &Sweep, outcome: &RunOutcome) -> bool {
     if outcome.was_stopped {
         return false;
@@ -270,8 +274,8 @@ fn write_reports(directory: &Path, results: &SweepResults, host: &HostMachineSpe
 
 /// Refuses an output directory that holds a sweep's results, which a run or another sweep would overwrite.
 pub fn check_not_overwritten(out: &Path) -> Result<(), SetupError> {
-    let summary = fs::read(out.join(SUMMARY_FILE)).unwrap_or_default();
-    let summary: serde_json::Value = serde_json::from_slice(&summary).unwrap_or_default();
+    let json = fs::read(out.join(SUMMARY_FILE)).unwrap_or_default();
+    let summary: serde_json::Value = serde_json::from_slice(&json).unwrap_or_default();
     if summary["finished_runs"].as_u64().is_some_and(|finished| finished > 0) {
         let message = format!("{} already contains a sweep; hint: choose another --out DIR", out.display());
         return Err(SetupError::Usage(message));
@@ -280,14 +284,14 @@ pub fn check_not_overwritten(out: &Path) -> Result<(), SetupError> {
 }
 
 /// Returns an error message if `path`, which should name a single run, names a sweep.
-pub fn reject_as_run(path: &Path) -> Option<String> {
+pub fn not_a_run_error(path: &Path) -> Option<String> {
     let directory = if path.ends_with(SUMMARY_FILE) { path.parent()? } else { path };
-    let summary = fs::read(directory.join(SUMMARY_FILE)).ok()?;
+    let json = fs::read(directory.join(SUMMARY_FILE)).ok()?;
     let has_single_run = directory.join("report.json").exists();
     if has_single_run {
         return None;
     }
-    let summary: serde_json::Value = serde_json::from_slice(&summary).unwrap_or_default();
+    let summary: serde_json::Value = serde_json::from_slice(&json).unwrap_or_default();
     let example = summary["runs"][0]["directory"].as_str().unwrap_or("run-1").escape_debug().to_string();
     Some(format!(
         "{} is a sweep, not a single run; hint: specify one of its runs, e.g. {}; hint: open {} to compare all of them",

@@ -44,7 +44,7 @@ pub struct PlannedRun {
     /// Position in the sweep, from 1.
     pub number: usize,
     /// Index into [`SweepPlan::combinations`].
-    pub combination: usize,
+    pub combination_index: usize,
     /// Repeat number, from 1.
     pub repeat: u32,
     pub seed: u64,
@@ -74,27 +74,29 @@ pub struct SweepPlan {
 impl SweepPlan {
     /// Plans `repeats` runs of every combination. The values must be in canonical form, to detect duplicates.
     pub fn new(axes: Vec<(Axis, Vec<String>)>, repeats: u32, seed: u64) -> Result<SweepPlan, PlanError> {
-        let total =
-            axes.iter().fold(u64::from(repeats), |total, (_, values)| total.saturating_mul(values.len() as u64));
-        if total > u64::from(MAX_RUNS) {
-            return Err(PlanError::TooManyRuns(total));
+        let mut run_count = u64::from(repeats);
+        for (_, values) in &axes {
+            run_count = run_count.saturating_mul(values.len() as u64);
+        }
+        if run_count > u64::from(MAX_RUNS) {
+            return Err(PlanError::TooManyRuns(run_count));
         }
         check_no_duplicates(&axes)?;
         let combinations = all_combinations(&axes);
 
-        let digits = total.to_string().len();
+        let digits = run_count.to_string().len();
         let mut runs = Vec::new();
         for repeat in 1..=repeats {
-            for (index, combination) in combinations.iter().enumerate() {
+            for (combination_index, combination) in combinations.iter().enumerate() {
                 let number = runs.len() + 1;
-                let values: String =
+                let suffix: String =
                     combination.0.iter().map(|(axis, value)| format!("-{}-{value}", axis.name)).collect();
                 runs.push(PlannedRun {
                     number,
-                    combination: index,
+                    combination_index,
                     repeat,
                     seed: seed.wrapping_add(u64::from(repeat - 1)),
-                    directory: format!("run-{number:0digits$}{values}"),
+                    directory: format!("run-{number:0digits$}{suffix}"),
                 });
             }
         }
@@ -107,7 +109,7 @@ impl SweepPlan {
 
     /// Describes a run, e.g. `10 clients, load placement, repeat 2`.
     pub fn describe(&self, run: &PlannedRun) -> String {
-        let combination = self.combinations[run.combination].describe();
+        let combination = self.combinations[run.combination_index].describe();
         if combination.is_empty() {
             format!("repeat {}", run.repeat)
         } else if self.repeats == 1 {
@@ -123,11 +125,11 @@ impl SweepPlan {
     pub fn remaining_time(&self, run_times: &[Duration], expected: Option<Duration>) -> Option<Duration> {
         let fallback =
             if run_times.is_empty() { expected? } else { run_times.iter().sum::<Duration>() / run_times.len() as u32 };
-        let mut by_combination = vec![fallback; self.combinations.len()];
+        let mut time_by_combination = vec![fallback; self.combinations.len()];
         for (run, duration) in self.runs.iter().zip(run_times) {
-            by_combination[run.combination] = *duration;
+            time_by_combination[run.combination_index] = *duration;
         }
-        let remaining = self.runs.iter().skip(run_times.len()).map(|run| by_combination[run.combination]);
+        let remaining = self.runs.iter().skip(run_times.len()).map(|run| time_by_combination[run.combination_index]);
         Some(remaining.fold(Duration::ZERO, Duration::saturating_add))
     }
 }
@@ -173,7 +175,7 @@ pub(super) mod tests {
     #[test]
     fn repeats_are_interleaved_and_share_their_seed() {
         let plan = plan(&[(Axis::CLIENTS, "1,10"), (Axis::PLACEMENT, "load,single")], 3).unwrap();
-        let order: Vec<_> = plan.runs.iter().map(|run| (run.combination, run.seed)).collect();
+        let order: Vec<_> = plan.runs.iter().map(|run| (run.combination_index, run.seed)).collect();
         assert_eq!(order.len(), 12);
         assert_eq!(order[..6], [(0, 7), (1, 7), (2, 7), (3, 7), (0, 8), (1, 8)]);
         assert_eq!(plan.describe(&plan.runs[5]), "1 client, single placement, repeat 2");

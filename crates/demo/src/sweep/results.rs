@@ -14,7 +14,7 @@ use super::axis::Axis;
 use super::figures::{self, FigureGroup};
 use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
 use super::plan::{Combination, PlannedRun, SweepPlan};
-use crate::analyze::comparison::noise;
+use crate::analyze::comparison::noise_from_errors;
 use crate::analyze::report::Bottleneck;
 
 /// The exit code of a run that missed a `--threshold`.
@@ -41,20 +41,21 @@ impl SweepResults {
     }
 
     /// Returns the finished runs of the combination with this index in the plan.
-    pub fn runs_of(&self, combination: usize) -> Vec<&RunMeasurements> {
-        let outcomes = self.outcomes.iter().filter(|outcome| outcome.planned.combination == combination);
+    pub fn runs_of(&self, combination_index: usize) -> Vec<&RunMeasurements> {
+        let outcomes = self.outcomes.iter().filter(|outcome| outcome.planned.combination_index == combination_index);
         outcomes.filter_map(RunOutcome::finished).collect()
     }
 
     /// Returns the figures that this sweep shows, grouped by chart.
-    pub fn groups(&self) -> Vec<FigureGroup> {
+    pub fn figure_groups(&self) -> Vec<FigureGroup> {
         let runs: Vec<_> = self.outcomes.iter().filter_map(RunOutcome::finished).collect();
-        figures::groups(&self.plan, &runs)
+        figures::choose_groups(&self.plan, &runs)
     }
 
     /// Summarizes every combination, in plan order.
     pub fn summaries(&self) -> Vec<CombinationSummary> {
-        let keys: Vec<String> = self.groups().into_iter().flat_map(|group| group.figures).map(|(key, _)| key).collect();
+        let keys: Vec<String> =
+            self.figure_groups().into_iter().flat_map(|group| group.figures).map(|(key, _)| key).collect();
         let mut summaries = Vec::new();
         for (index, combination) in self.plan.combinations.iter().enumerate() {
             summaries.push(summarize(combination, &self.runs_of(index), &keys));
@@ -83,7 +84,7 @@ pub struct RunOutcome {
 impl RunOutcome {
     /// Returns the measurements of a run that finished its load.
     pub fn finished(&self) -> Option<&RunMeasurements> {
-        self.measurements.as_ref().filter(|measurements| !measurements.run.partial)
+        self.measurements.as_ref().filter(|measurements| !measurements.settings.partial)
     }
 
     pub fn status(&self) -> &'static str {
@@ -139,13 +140,15 @@ impl Spread {
         self.degrees_of_freedom > 0.0
     }
 
-    /// Returns the relative change of the mean from `other`, and the largest change that noise can explain. The latter
-    /// grows with `comparisons`, the number of pairs that are compared in total.
+    /// Returns the relative change of the mean from `other`, and the largest change that noise can explain.
+    ///
+    /// `comparisons` is the number of pairs that are compared in total. With more pairs, one is likelier to differ by
+    /// chance, so noise can explain a larger change.
     pub fn change_from(self, other: Spread, comparisons: usize) -> (f64, f64) {
         let change = (self.mean - other.mean) / other.mean.max(MIN_DIVISOR);
         // The change is a fraction of `other.mean`, so both errors must be fractions of that mean too.
         let errors = [self.error_relative_to(other.mean), other.error_relative_to(other.mean)];
-        (change, noise(errors, comparisons))
+        (change, noise_from_errors(errors, comparisons))
     }
 
     /// Returns the relative error of the ratio `self / other`, if both have repeats.
@@ -156,10 +159,10 @@ impl Spread {
         // The relative error of a ratio combines the errors of both values, each relative to its own mean.
         let errors = [self.error_relative_to(self.mean), other.error_relative_to(other.mean)];
         let comparisons = 1;
-        Some(noise(errors, comparisons))
+        Some(noise_from_errors(errors, comparisons))
     }
 
-    /// Returns the standard error as a fraction of `mean`, and its degrees of freedom, as [`noise`] takes them.
+    /// Returns the standard error as a fraction of `mean`, and its degrees of freedom, for [`noise_from_errors`].
     fn error_relative_to(self, mean: f64) -> (f64, f64) {
         (self.standard_error / mean.max(MIN_DIVISOR), self.degrees_of_freedom)
     }
@@ -200,7 +203,7 @@ impl CombinationSummary {
         if name.is_empty() { "all runs".to_owned() } else { name }
     }
 
-    pub fn get(&self, key: &str) -> Option<Spread> {
+    pub fn spread_of(&self, key: &str) -> Option<Spread> {
         self.figures.get(key).copied().flatten()
     }
 
@@ -212,7 +215,10 @@ impl CombinationSummary {
 
 /// Groups the summaries that differ only along `axis`. A group is named after the values that its members share, and
 /// is in ascending order if the axis is numeric. Without an axis, all summaries form one unnamed group.
-pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(String, Vec<&CombinationSummary>)> {
+pub fn group_along_axis(
+    summaries: &[CombinationSummary],
+    axis: Option<Axis>,
+) -> Vec<(String, Vec<&CombinationSummary>)> {
     let mut groups: Vec<(String, Vec<&CombinationSummary>)> = Vec::new();
     for summary in summaries {
         let name = axis.map(|axis| summary.combination.without(axis).describe()).unwrap_or_default();
@@ -223,9 +229,9 @@ pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(Strin
     }
     if let Some(axis) = axis {
         // On an axis that is not numeric, all keys are zero, so the stable sort keeps the plan's order.
-        let number = |summary: &CombinationSummary| summary.number(axis).unwrap_or(0.0);
+        let sort_key = |summary: &CombinationSummary| summary.number(axis).unwrap_or(0.0);
         for (_, members) in &mut groups {
-            members.sort_by(|left, right| number(left).total_cmp(&number(right)));
+            members.sort_by(|left, right| sort_key(left).total_cmp(&sort_key(right)));
         }
     }
     groups
@@ -238,14 +244,14 @@ fn summarize(combination: &Combination, runs: &[&RunMeasurements], keys: &[Strin
     let spread = |key| Spread::of(runs.iter().filter_map(|run| run.figures.get(key).copied()));
     let winners: Vec<_> = runs.iter().flat_map(|run| &run.winners).collect();
     let follows_rate = runs.iter().any(|run| run.follows_rate());
-    let is_limited_by_load =
+    let has_too_little_load =
         runs.iter().any(|run| matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate));
     CombinationSummary {
         combination: combination.clone(),
         runs: runs.len(),
         figures: keys.iter().map(|key| (key.clone(), spread(key))).collect(),
         processor_limited_runs: runs.iter().filter(|run| run.is_processor_limited).count(),
-        has_spare_capacity: is_limited_by_load || follows_rate,
+        has_spare_capacity: has_too_little_load || follows_rate,
         follows_rate,
         winners: winners.iter().map(|winner| winner.node).collect(),
         elections: winners.len(),
@@ -270,9 +276,9 @@ fn all_sustained(runs: &[&RunMeasurements]) -> Option<bool> {
 /// Fills in the [`LINEAR`] figure: the throughput if each node did as much as a node of the smallest cluster.
 fn add_linear_scaling(summaries: &mut [CombinationSummary]) {
     let mut throughput_per_node = BTreeMap::new();
-    for (group_name, group) in along(summaries, Some(Axis::NODES)) {
+    for (group_name, group) in group_along_axis(summaries, Some(Axis::NODES)) {
         let smallest = group[0];
-        if let Some(throughput) = smallest.get(THROUGHPUT)
+        if let Some(throughput) = smallest.spread_of(THROUGHPUT)
             && let Some(nodes) = smallest.number(Axis::NODES)
         {
             throughput_per_node.insert(group_name, throughput.median / nodes);
@@ -331,7 +337,8 @@ pub(super) mod tests {
     fn summary_has_median_and_range_of_finished_runs() {
         let results = sample_results();
         let [load, single] = &results.summaries()[..] else { panic!("expected two combinations") };
-        let spreads = [load.get(THROUGHPUT), load.get("p95_ms"), single.get(THROUGHPUT)].map(Option::unwrap);
+        let spreads =
+            [load.spread_of(THROUGHPUT), load.spread_of("p95_ms"), single.spread_of(THROUGHPUT)].map(Option::unwrap);
         assert_eq!(
             spreads.map(|spread| [spread.median, spread.min, spread.max].map(|value| value as u32)),
             [[70, 60, 90], [110, 100, 300], [15, 10, 20]]

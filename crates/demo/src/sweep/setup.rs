@@ -55,12 +55,12 @@ impl Sweep {
 
     /// Returns the options of one run: those of the sweep, with the run's own combination and seed.
     pub fn spec_for(&self, run: &PlannedRun) -> Result<RunSpec, SetupError> {
-        let combination = &self.plan.combinations[run.combination];
-        // `shared` returns the options as JSON fields, which the combination overwrites by name. `local` returns the
-        // remaining options, such as paths.
-        let mut options = self.spec.shared();
-        options.extend(combination.fields());
-        let mut spec = RunSpec::from_parts(options, self.spec.local())?;
+        let combination = &self.plan.combinations[run.combination_index];
+        // The combination's values overwrite the options of the same name, which is done in the spec's JSON form.
+        let mut json_options = self.spec.shared_options();
+        json_options.extend(combination.fields());
+        let machine_specific_options = self.spec.local_options();
+        let mut spec = RunSpec::from_parts(json_options, machine_specific_options)?;
         spec.arguments.seed = Some(run.seed);
         spec.arguments.conditions.team.more_runs = run.number < self.plan.runs.len();
 
@@ -96,8 +96,9 @@ impl Sweep {
         let sizes = self.plan.combinations.iter().filter_map(|combination| combination.value(Axis::NODES));
         let Some(largest) = sizes.filter_map(|size| size.parse::<usize>().ok()).max() else { return };
         let conditions = &mut self.spec.arguments.conditions;
-        let is_configured = !conditions.workers.is_empty() || self.spec.configured.jobs.workers > 0;
-        if is_configured {
+        let is_set_by_flag = !conditions.workers.is_empty();
+        let is_set_by_configuration = self.spec.configured.jobs.workers > 0;
+        if is_set_by_flag || is_set_by_configuration {
             return;
         }
         let workers = (cores / largest).max(1) as u32;

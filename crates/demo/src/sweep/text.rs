@@ -20,8 +20,9 @@ pub fn render_summary(results: &SweepResults) -> String {
     let mut text = String::from("\n");
     text += &render_summary_table(results);
     if let Some(table) = details_table(results) {
+        let indented = format!("\n{}", table.to_text());
         // Remove the indent that `to_text` gives each line.
-        text += &format!("\n{}", table.to_text()).replace("\n  ", "\n");
+        text += &indented.replace("\n  ", "\n");
     }
 
     let mut sentences = vec![describe_runs(results)];
@@ -68,15 +69,15 @@ fn render_summary_table(results: &SweepResults) -> String {
     titles.push("Success");
 
     // Units go on a second line, so that two swept axes fit in 80 columns.
-    let mut names = Vec::new();
-    let mut units = Vec::new();
+    let mut name_row = Vec::new();
+    let mut unit_row = Vec::new();
     for title in &titles {
         let unit_start = title.find(" (").unwrap_or(title.len());
         let (name, unit) = title.split_at(unit_start);
-        names.push(name.to_owned());
-        units.push(unit.trim().to_owned());
+        name_row.push(name.to_owned());
+        unit_row.push(unit.trim().to_owned());
     }
-    let mut rows = vec![names, units];
+    let mut rows = vec![name_row, unit_row];
     for summary in results.summaries() {
         rows.push(summary_row(&summary, has_range));
     }
@@ -86,7 +87,7 @@ fn render_summary_table(results: &SweepResults) -> String {
 fn summary_row(summary: &CombinationSummary, has_range: bool) -> Vec<String> {
     let Combination(settings) = &summary.combination;
     let mut cells: Vec<String> = settings.iter().map(|(_, value)| value.clone()).collect();
-    let spreads = [summary.get(THROUGHPUT), summary.get(P95)];
+    let spreads = [summary.spread_of(THROUGHPUT), summary.spread_of(P95)];
     for spread in spreads {
         cells.push(or_missing(spread.map(|spread| format_value(spread.median))));
     }
@@ -104,14 +105,14 @@ fn or_missing(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| MISSING.to_owned())
 }
 
-/// Joins the rows into lines, with names aligned to the left and numbers to the right.
+/// Joins the rows into lines, with text aligned to the left and numbers to the right.
 fn align_columns(titles: &[&str], mut rows: Vec<Vec<String>>) -> String {
     for (column, title) in titles.iter().enumerate() {
         let width = rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        let holds_names = Axis::ALL.iter().any(|axis| axis.title == *title && !axis.is_numeric());
+        let holds_text = Axis::ALL.iter().any(|axis| axis.title == *title && !axis.is_numeric());
         for row in &mut rows {
             let cell = &row[column];
-            row[column] = if holds_names { format!("{cell:<width$}") } else { format!("{cell:>width$}") };
+            row[column] = if holds_text { format!("{cell:<width$}") } else { format!("{cell:>width$}") };
         }
     }
     let mut text = String::new();
@@ -144,7 +145,7 @@ pub fn details_table(results: &SweepResults) -> Option<Table> {
     columns.insert(0, Column::new("Combination", &summaries, &CombinationSummary::name));
     let mut table = Table::new(columns.iter().map(|column| &column.title)).max_rows(summaries.len());
     for row in 0..summaries.len() {
-        table.row(columns.iter().map(|column| &column.cells[row]));
+        table.add_row(columns.iter().map(|column| &column.cells[row]));
     }
     Some(table)
 }
@@ -156,11 +157,11 @@ fn detail_columns(results: &SweepResults, summaries: &[CombinationSummary]) -> V
         let wins = |summary: &CombinationSummary| format!("{} of {}", summary.least_loaded_wins, summary.elections);
         columns.push(Column::new("Least-loaded won", summaries, &wins));
     }
-    for group in results.groups() {
+    for group in results.figure_groups() {
         for (key, label) in group.figures.iter().filter(|(key, _)| key != THROUGHPUT && key != P95) {
             let title = format!("{label} ({})", group.unit);
             columns.push(Column::new(&title, summaries, &|summary| {
-                or_missing(summary.get(key).map(|spread| group.format(spread.median)))
+                or_missing(summary.spread_of(key).map(|spread| group.format(spread.median)))
             }));
         }
     }

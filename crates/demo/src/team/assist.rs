@@ -3,6 +3,9 @@
 //! The machines communicate by posting their states on a shared [`Board`]. If the lead runs a sweep (a series of runs),
 //! this machine offers itself again for each run.
 //!
+//! The age of the lead's latest post shows whether it still runs. The lead is *late* after 3 seconds ([`LIVE_AGE`]) and
+//! *lost* after 15 seconds. After a minute, the board forgets the post.
+//!
 //! Messages to the user call the lead "the first machine".
 
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use image_cloud_base::time::{now, unix_millis};
 use super::board::{Board, LIVE_AGE, check_release, tick};
 use super::plan::{Plan, images_checksum};
 use super::post::{AssistantState, LeadState, MachineId, Role};
-use super::{say, transfer, without_hint};
+use super::{print_status, transfer, without_hint};
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::format::printable;
 use crate::record::run_directory;
@@ -35,31 +38,34 @@ pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         Err(signal) => return Ok(signal.exit_code()),
     };
     let team_flag = team.map(|team| format!(" --team {team}")).unwrap_or_default();
-    say(&format!("waiting for the first machine to run `demo --attach --machines N{team_flag}`"));
+    print_status(&format!("waiting for the first machine to run `demo --attach --machines N{team_flag}`"));
     let mut sweep_id = None;
     loop {
-        let assignment = match signals.run_until_interrupted(find_lead(&board, sweep_id.as_ref())).await {
-            Ok(found) => found?,
-            Err(_signal) => None,
+        let outcome = match signals.run_until_interrupted(offer_until_accepted(&board, sweep_id.as_ref())).await {
+            Ok(outcome) => outcome?,
+            Err(_signal) => OfferOutcome::Interrupted,
         };
-        let Some(Assignment { lead, plan, index }) = assignment else {
-            // Either this machine or the lead was interrupted.
-            return Ok(signals.received().unwrap_or(ShutdownSignal::Interrupted).exit_code());
+        let OfferOutcome::Accepted(Assignment { lead, plan, share_index }) = outcome else {
+            // If only the lead was interrupted, this machine has received no signal, and exits as if after Ctrl-C.
+            let signal = signals.received().unwrap_or(ShutdownSignal::Interrupted);
+            return Ok(signal.exit_code());
         };
 
         let assistant = Assistant { board: board.clone(), lead };
-        let result = match plan.share(own_spec, index) {
+        let result = match plan.spec_for(own_spec, share_index) {
             Ok(spec) => assistant.run(spec, signals).await,
             Err(error) => Err(error.into()),
         };
-        match &result {
+        match result {
             Ok(RunEnd::Completed) => {}
-            Ok(RunEnd::Interrupted(_)) => assistant.post_failure("it was interrupted".to_owned()).await,
-            Err(error) => assistant.post_failure(format!("{error:#}")).await,
-        }
-
-        if let RunEnd::Interrupted(signal) = result? {
-            return Ok(signal.exit_code());
+            Ok(RunEnd::Interrupted(signal)) => {
+                assistant.post_failure("it was interrupted".to_owned()).await;
+                return Ok(signal.exit_code());
+            }
+            Err(error) => {
+                assistant.post_failure(format!("{error:#}")).await;
+                return Err(error);
+            }
         }
         if !plan.more_runs {
             return Ok(0);
@@ -79,19 +85,24 @@ struct Assignment {
     lead: MachineId,
     plan: Plan,
     /// The index of this machine's share. The lead has index 0.
-    index: u32,
+    share_index: u32,
 }
 
-/// Offers this machine until a lead accepts it. With a `sweep_id`, only a run of that sweep qualifies, and the result
-/// is `None` if the sweep was interrupted.
-async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<Assignment>> {
+enum OfferOutcome {
+    Accepted(Assignment),
+    /// Either this machine or the lead's sweep was interrupted.
+    Interrupted,
+}
+
+/// Offers this machine until a lead accepts it. With a `sweep_id`, only a run of that sweep qualifies.
+async fn offer_until_accepted(board: &Board, sweep_id: Option<&String>) -> Result<OfferOutcome> {
     let mut offered_to = None;
     let mut sweep_last_seen = now();
     loop {
         board.check_contact()?;
         if let Some(sweep_id) = sweep_id {
             match sweep_status(board, sweep_id)? {
-                SweepStatus::Interrupted => return Ok(None),
+                SweepStatus::Interrupted => return Ok(OfferOutcome::Interrupted),
                 SweepStatus::Running => sweep_last_seen = now(),
                 SweepStatus::Unknown => {}
             }
@@ -99,9 +110,12 @@ async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<As
 
         let open_leads = match scan_leads(board, offered_to, sweep_id)? {
             LeadScan::Accepted { lead_name, assignment } => {
-                let machine_number = assignment.index + 1;
-                say(&format!("assisting {lead_name} as machine {machine_number} of {}", assignment.plan.machines));
-                return Ok(Some(assignment));
+                let machine_number = assignment.share_index + 1;
+                print_status(&format!(
+                    "assisting {lead_name} as machine {machine_number} of {}",
+                    assignment.plan.machines
+                ));
+                return Ok(OfferOutcome::Accepted(assignment));
             }
             LeadScan::NotAccepted { open_leads } => open_leads,
         };
@@ -131,7 +145,7 @@ enum LeadScan {
 
 /// Reads the leads' posts to see whether the lead `offered_to` has accepted this machine by listing it as an assistant.
 fn scan_leads(board: &Board, offered_to: Option<MachineId>, sweep_id: Option<&String>) -> Result<LeadScan> {
-    let leads = board.live().into_iter().map(|heard| heard.post).filter(|post| post.is_lead);
+    let leads = board.live_posts().into_iter().map(|received| received.post).filter(|post| post.is_lead);
     let mut open_leads = Vec::new();
     for post in leads {
         check_release(&post)?;
@@ -142,13 +156,13 @@ fn scan_leads(board: &Board, offered_to: Option<MachineId>, sweep_id: Option<&St
                 continue;
             }
             // The assistants' shares come after the lead's.
-            let assignment = Assignment { lead: post.id, plan, index: position as u32 + 1 };
+            let assignment = Assignment { lead: post.id, plan, share_index: position as u32 + 1 };
             return Ok(LeadScan::Accepted { lead_name: post.name, assignment });
         }
 
         let matches_sweep = sweep_id.is_none() || plan.sweep_id.as_ref() == sweep_id;
-        let machines_with_lead = assistants.len() + 1;
-        let needs_machines = machines_with_lead < plan.machines as usize;
+        let machines_including_lead = assistants.len() + 1;
+        let needs_machines = machines_including_lead < plan.machines as usize;
         if matches_sweep && needs_machines {
             open_leads.push(post.id);
         }
@@ -166,8 +180,8 @@ enum SweepStatus {
 /// Reads a sweep's status from the posts of its runs. Fails if one of them ended with an error.
 fn sweep_status(board: &Board, sweep_id: &str) -> Result<SweepStatus> {
     let mut status = SweepStatus::Unknown;
-    for heard in board.state.lock().others.values() {
-        let Role::Lead(lead) = &heard.post.role else { continue };
+    for received in board.state.lock().others.values() {
+        let Role::Lead(lead) = &received.post.role else { continue };
         if lead.plan.sweep_id.as_deref() != Some(sweep_id) {
             continue;
         }
@@ -178,7 +192,7 @@ fn sweep_status(board: &Board, sweep_id: &str) -> Result<SweepStatus> {
             let message = format!("the first machine ended the sweep: {}", without_hint(error));
             return Err(SetupError::Unavailable(message).into());
         }
-        if heard.age() < LIVE_AGE {
+        if received.age() < LIVE_AGE {
             status = SweepStatus::Running;
         }
     }
@@ -187,9 +201,9 @@ fn sweep_status(board: &Board, sweep_id: &str) -> Result<SweepStatus> {
 
 /// Chooses the lead to offer this machine to. `open_leads` are those that still need machines.
 fn choose_lead(board: &Board, offered_to: Option<MachineId>, open_leads: &[MachineId]) -> Option<MachineId> {
-    // `open_leads` omits a lead that has not posted within `LIVE_AGE`. Such a lead may already have accepted the offer,
-    // so the offer stands until the board declares the lead lost, and `find` no longer returns it.
-    let is_late = |lead| board.find(lead).is_some_and(|heard| heard.age() >= LIVE_AGE);
+    // A late lead is missing from `open_leads`, but may already have accepted the offer. The offer therefore stands
+    // until that lead is lost. (`find` returns `None` for a lost lead.)
+    let is_late = |lead| board.find(lead).is_some_and(|received| received.age() >= LIVE_AGE);
     match offered_to {
         Some(lead) if open_leads.contains(&lead) || is_late(lead) => Some(lead),
         _ => open_leads.first().copied(),
@@ -214,9 +228,10 @@ impl Assistant {
         let _ = self.board.flush().await;
     }
 
-    /// Returns the lead's state, unless the lead is lost, which means that it has not posted for 15 seconds.
+    /// Returns the lead's state, unless the lead is lost.
     fn lead_state(&self) -> Option<LeadState> {
-        if let Role::Lead(state) = self.board.find(self.lead)?.post.role { Some(state) } else { None }
+        let post = self.board.find(self.lead)?.post;
+        if let Role::Lead(state) = post.role { Some(state) } else { None }
     }
 
     /// Runs this machine's share, and delivers the records to the lead.
@@ -226,8 +241,9 @@ impl Assistant {
             out.push(run_directory::run_id(unix_millis(), std::process::id()));
         }
         // The run stops on a signal to this machine, or when the lead stops.
-        let stop = signals.or(self.clone().wait_for_stop());
-        let (mut prepared, down) = match stop.run_until_interrupted(self.prepare_and_wait_for_start(&spec)).await {
+        let stop = signals.also_interrupted_by(self.clone().wait_until_lead_stops());
+        let (mut prepared, nodes_down) = match stop.run_until_interrupted(self.prepare_and_wait_for_start(&spec)).await
+        {
             Ok(started) => started?,
             Err(signal) => {
                 self.check_stop_was_interrupt(signals)?;
@@ -236,21 +252,26 @@ impl Assistant {
         };
         // Remember where the lead collects the records. If the lead is lost later, the error's hint needs that path.
         let lead_directory = printable(&self.lead_state().unwrap_or_default().parts);
-        let finished = FinishedRun::record(&spec, &mut prepared, &stop, down).await?;
+        let finished = FinishedRun::record(&spec, &mut prepared, &stop, nodes_down).await?;
         prepared.progress.end();
-        finished.written?;
+        // The records can be delivered only if they were written to disk.
+        finished.write_result?;
 
         self.post(AssistantState::Finished);
         // The load may have delayed the lead's posts, so restart the timeout after which the lead counts as lost.
         self.board.restart_loss_timeout();
-        let directory = &prepared.directory;
-        let delivery = signals.run_until_interrupted(transfer::deliver(&self.board, self.lead, directory)).await;
+        let delivery =
+            signals.run_until_interrupted(transfer::deliver(&self.board, self.lead, &prepared.directory)).await;
         self.board.state.lock().is_transferring = false;
-        let directory = directory.display().to_string();
+        let directory = prepared.directory.display().to_string();
         let undelivered = |cause: &str| describe_undelivered(cause, &directory, &lead_directory);
         match delivery {
-            Ok(Ok(())) => say(&format!("the first machine has the records; a copy is in {directory}")),
-            Ok(Err(error)) => bail!(undelivered(&format!("{error:#}"))),
+            Ok(transfer_result) => {
+                if let Err(error) = transfer_result {
+                    bail!(undelivered(&format!("{error:#}")));
+                }
+                print_status(&format!("the first machine has the records; a copy is in {directory}"));
+            }
             Err(_signal) => prepared.progress.println(&format_warning(undelivered("interrupted"))),
         }
 
@@ -267,23 +288,23 @@ impl Assistant {
     async fn prepare_and_wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
         let prepared = prepare_run(spec, spec.resolve()?).await?;
         // Only the lead fails nodes. On an assistant, this call just refreshes the nodes' states.
-        let down = NodesDown::begin(&prepared).await?;
+        let nodes_down = NodesDown::begin(&prepared).await?;
         self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });
         while !self.is_time_to_start() {
             self.board.check_contact()?;
             tick().await;
         }
-        Ok((prepared, down))
+        Ok((prepared, nodes_down))
     }
 
     fn is_time_to_start(&self) -> bool {
         let Some(lead) = self.board.find(self.lead) else { return false };
-        lead.start.is_some_and(|start| now() >= start)
+        lead.load_starts_at.is_some_and(|start| now() >= start)
     }
 
     /// Completes when the lead is interrupted, has ended, or has been silent for a minute. A shorter silence may be an
     /// outage that the run is meant to measure.
-    async fn wait_for_stop(self) {
+    async fn wait_until_lead_stops(self) {
         while self.is_lead_running() {
             tick().await;
         }
@@ -291,9 +312,9 @@ impl Assistant {
 
     fn is_lead_running(&self) -> bool {
         let state = self.board.state.lock();
-        // Unlike `lead_state`, this also sees a lead that is lost, until the board forgets its post after a minute.
-        let Some(heard) = state.others.get(&self.lead) else { return false };
-        let Role::Lead(lead) = &heard.post.role else { return false };
+        // A lost lead counts as running until the board forgets its post, so this cannot use `lead_state`.
+        let Some(received) = state.others.get(&self.lead) else { return false };
+        let Role::Lead(lead) = &received.post.role else { return false };
         !lead.is_interrupted && lead.outcome.is_none()
     }
 
@@ -306,7 +327,7 @@ impl Assistant {
         let cause = match lead {
             Some(LeadState { outcome: Some(Err(error)), .. }) => printable(&error),
             Some(_) => {
-                say("the first machine was interrupted");
+                print_status("the first machine was interrupted");
                 return Ok(());
             }
             None => "it stopped responding; hint: start both machines again".to_owned(),

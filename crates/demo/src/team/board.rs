@@ -30,8 +30,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A machine whose post is younger than this is running.
 pub const LIVE_AGE: Duration = Duration::from_secs(3);
-/// A machine whose post is older than this is lost. Between the two ages, a machine is merely late: [`Board::live`]
-/// omits it, but [`Board::find`] still returns it.
+/// A machine whose post is older than this is lost. Between the two ages, a machine is merely late:
+/// [`Board::live_posts`] omits it, but [`Board::find`] still returns it.
 const LOST_AGE: Duration = Duration::from_secs(15);
 /// Posts are forgotten at this age, and a machine gives up if no node responds for as long.
 const MAX_AGE: Duration = Duration::from_secs(60);
@@ -105,27 +105,32 @@ impl Board {
     }
 
     /// Returns the post of a machine, unless that machine is lost.
-    pub fn find(&self, id: MachineId) -> Option<Heard> {
+    pub fn find(&self, id: MachineId) -> Option<ReceivedPost> {
         let state = self.state.lock();
-        let heard = state.others.get(&id)?;
-        let is_lost = heard.age() >= LOST_AGE && now() >= state.grace_ends_at;
-        if is_lost { None } else { Some(heard.clone()) }
+        let received = state.others.get(&id)?;
+        let is_lost = received.age() >= LOST_AGE && now() >= state.grace_period_ends_at;
+        if is_lost { None } else { Some(received.clone()) }
     }
 
-    /// Gives every machine another [`LOST_AGE`] before it counts as lost. This is called after the load, which may have
-    /// kept posts from getting through.
+    /// Starts a grace period of [`LOST_AGE`], in which no machine counts as lost. This is called after the load, which
+    /// may have kept posts from getting through.
     pub fn restart_loss_timeout(&self) {
-        self.state.lock().grace_ends_at = now() + LOST_AGE;
+        self.state.lock().grace_period_ends_at = now() + LOST_AGE;
     }
 
     /// Returns the posts of the running machines, except for leads whose runs have ended.
-    pub fn live(&self) -> Vec<Heard> {
-        let has_ended = |heard: &Heard| matches!(&heard.post.role, Role::Lead(lead) if lead.outcome.is_some());
-        self.state.lock().others.values().filter(|heard| heard.age() < LIVE_AGE && !has_ended(heard)).cloned().collect()
+    pub fn live_posts(&self) -> Vec<ReceivedPost> {
+        let state = self.state.lock();
+        state
+            .others
+            .values()
+            .filter(|received| received.age() < LIVE_AGE && !received.is_from_finished_lead())
+            .cloned()
+            .collect()
     }
 
     /// Leaves a chunk for `lead` on one node.
-    pub async fn send(&self, lead: MachineId, chunk: &Chunk) -> Result<(), NodeRequestError> {
+    pub async fn send_chunk(&self, lead: MachineId, chunk: &Chunk) -> Result<(), NodeRequestError> {
         let key = format!("demo-records/{lead}/{}", self.id);
         let put = BTreeMap::from([(key, json!(chunk).to_string())]);
         let node = self.state.lock().last_contact_node;
@@ -150,7 +155,7 @@ impl Board {
         for message in &messages {
             state.receive(now, self.id, message);
         }
-        state.others.retain(|_, heard| heard.age_at(now) <= MAX_AGE);
+        state.others.retain(|_, received| received.age_at(now) <= MAX_AGE);
         state.last_contact_node = node;
         state.last_contact_at = now;
         Ok(())
@@ -165,7 +170,7 @@ impl Board {
             release: RELEASE.to_owned(),
             serial: state.serial,
             is_lead: matches!(state.role, Role::Lead(_)),
-            start_in_ms: state.start.map(|start| start.since(now()).as_millis() as u64),
+            start_in_ms: state.load_starts_at.map(|start| start.since(now()).as_millis() as u64),
             role: state.role.clone(),
         }
     }
@@ -178,19 +183,23 @@ impl Board {
 
 /// The latest post of another machine.
 #[derive(Clone, Debug)]
-pub struct Heard {
+pub struct ReceivedPost {
     pub post: Post,
     received_at: MonotonicTime,
     /// The age is stored instead of the time of posting, which may be before this process's clock started.
     age_when_received: Duration,
-    /// When that machine starts the load. Each of its posts gives an estimate that is too late by the network delay, so
-    /// the earliest estimate is the best one.
-    pub start: Option<MonotonicTime>,
+    /// When that machine starts the load, on this machine's clock. Each of its posts has a countdown, which gives an
+    /// estimate. Network delay can only make an estimate too late, so the earliest one is kept.
+    pub load_starts_at: Option<MonotonicTime>,
 }
 
-impl Heard {
+impl ReceivedPost {
     pub fn age(&self) -> Duration {
         self.age_at(now())
+    }
+
+    fn is_from_finished_lead(&self) -> bool {
+        matches!(&self.post.role, Role::Lead(lead) if lead.outcome.is_some())
     }
 
     fn age_at(&self, now: MonotonicTime) -> Duration {
@@ -204,16 +213,16 @@ pub struct BoardState {
     /// This machine's role.
     pub role: Role,
     /// When the load starts. Only the lead sets it.
-    pub start: Option<MonotonicTime>,
+    pub load_starts_at: Option<MonotonicTime>,
     /// Whether chunks are being transferred, which makes the board refresh faster.
     pub is_transferring: bool,
-    pub others: BTreeMap<MachineId, Heard>,
+    pub others: BTreeMap<MachineId, ReceivedPost>,
     /// The latest chunk from each assistant.
     pub chunks: BTreeMap<MachineId, Chunk>,
     /// The serial number of this machine's latest post.
     serial: u64,
     /// Until this time, no machine counts as lost.
-    grace_ends_at: MonotonicTime,
+    grace_period_ends_at: MonotonicTime,
     /// The index of the node that responded last.
     last_contact_node: usize,
     last_contact_at: MonotonicTime,
@@ -235,25 +244,25 @@ impl BoardState {
     fn store_post(&mut self, now: MonotonicTime, post: Post, age_ms: u64) {
         // The age and the countdown come from the network, so both are capped to keep the time arithmetic in range.
         let age = Duration::from_millis(age_ms).min(MAX_AGE);
-        let heard = self.others.entry(post.id).or_insert_with(|| Heard {
+        let received = self.others.entry(post.id).or_insert_with(|| ReceivedPost {
             post: post.clone(),
             received_at: now,
             age_when_received: age,
-            start: None,
+            load_starts_at: None,
         });
         if let Some(start_in_ms) = post.start_in_ms {
             let countdown = Duration::from_millis(start_in_ms).min(MAX_AGE);
             // The countdown began when the post was sent, which was at least `age` ago.
             let estimate = now + countdown - age;
-            if heard.start.is_none_or(|earliest| estimate < earliest) {
-                heard.start = Some(estimate);
+            if received.load_starts_at.is_none_or(|earliest| estimate < earliest) {
+                received.load_starts_at = Some(estimate);
             }
         }
         // Every node has a copy of the post, so an older copy may arrive after a newer one.
-        if post.serial > heard.post.serial {
-            heard.post = post;
-            heard.received_at = now;
-            heard.age_when_received = age;
+        if post.serial > received.post.serial {
+            received.post = post;
+            received.received_at = now;
+            received.age_when_received = age;
         }
     }
 }
@@ -306,9 +315,12 @@ mod tests {
         {
             state.receive(at(now_ms), 1, &message(serial, start_in_ms, age_ms, RELEASE, json!("Waiting")));
         }
-        let heard = &state.others[&7];
-        assert_eq!((heard.post.serial, heard.age_at(at(11_404)).as_millis(), heard.start), (3, 1000, Some(at(12_004))));
-        assert_eq!(heard.post.name, "unnamed");
+        let received = &state.others[&7];
+        assert_eq!(
+            (received.post.serial, received.age_at(at(11_404)).as_millis(), received.load_starts_at),
+            (3, 1000, Some(at(12_004)))
+        );
+        assert_eq!(received.post.name, "unnamed");
     }
 
     #[test]

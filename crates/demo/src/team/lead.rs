@@ -16,13 +16,13 @@ use image_cloud_base::time::{now, unix_millis};
 use super::board::{Board, LIVE_AGE, check_release, tick};
 use super::plan::{Plan, images_checksum};
 use super::post::{AssistantState, LeadState, MachineId, Role};
-use super::{say, transfer, without_hint};
+use super::{print_status, transfer, without_hint};
 use crate::analyze::run_analysis::report_of;
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::format::printable;
 use crate::load::generator_limits::GeneratorLimitHit;
 use crate::merge::combine::MergedRun;
-use crate::record::earlier_run::{self, PARTS};
+use crate::record::earlier_run::{self, PARTS_DIRECTORY};
 use crate::record::manifest::RunManifest;
 use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
@@ -47,28 +47,28 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let directory = run_directory::create(spec.arguments.out.as_deref(), &run_id)?;
     let mut lead = Lead { directory, board: board.clone(), assistants: Vec::new() };
-    update_post(&board, |state| state.parts = lead.directory.join(PARTS).display().to_string());
+    let parts_directory = lead.directory.join(PARTS_DIRECTORY);
+    update_post(&board, |state| state.parts = parts_directory.display().to_string());
 
-    // This future waits for a signal and posts it for the assistants. It never completes, so that the run can still
-    // collect their records.
+    // This future tells the assistants about an interrupt. The run must then continue to collect their records, so the
+    // future never completes: otherwise, `select!` would cancel the run.
     let pass_on_interrupt = async {
-        let _ = signals.run_until_interrupted(std::future::pending::<()>()).await;
+        let forever = std::future::pending::<()>();
+        let _signal = signals.run_until_interrupted(forever).await;
         update_post(&board, |state| state.is_interrupted = true);
         std::future::pending().await
     };
-    let result = tokio::select! {
+    let collected: Result<Option<CollectedRecords>> = tokio::select! {
         biased;
         never = pass_on_interrupt => never,
-        result = lead.run(spec, signals) => result,
+        collected = lead.run(spec, signals) => collected,
     };
     board.state.lock().is_transferring = false;
-    let run_end = match result {
-        Ok(Some(records)) => {
-            lead.publish_report(records, &run_id, &spec.arguments).map(|exit_code| RunEnd::Reported { exit_code })
-        }
-        Ok(None) => Ok(RunEnd::InterruptedBeforeStart),
-        Err(error) => Err(error),
-    };
+    let run_end = collected.and_then(|records| {
+        let Some(records) = records else { return Ok(RunEnd::InterruptedBeforeStart) };
+        let exit_code = lead.publish_report(records, &run_id, &spec.arguments)?;
+        Ok(RunEnd::Reported { exit_code })
+    });
 
     // Tell the assistants how the run ended.
     let outcome = match &run_end {
@@ -97,7 +97,7 @@ async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
     let board = Board::connect(&spec.resolve()?, spec.arguments.conditions.team.team.as_ref()).await?;
     // The post of a lead that was just killed still looks live, so wait long enough for such a post to expire.
     let deadline = now() + LIVE_AGE + Duration::from_secs(1);
-    while let Some(other) = board.live().into_iter().find(|heard| heard.post.is_lead) {
+    while let Some(other) = board.live_posts().into_iter().find(|received| received.post.is_lead) {
         if now() > deadline {
             bail!(SetupError::Unavailable(format!(
                 "machine {} is already leading a run on this cluster; hint: wait for it, or add the same --team NAME \
@@ -146,19 +146,19 @@ impl Lead {
     /// Returns this machine's run and the assistants' records, or `None` after an interrupt before the start.
     async fn run(&mut self, spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<CollectedRecords>> {
         let Ok(started) = signals.run_until_interrupted(self.start(spec)).await else { return Ok(None) };
-        let (mut prepared, down) = started?;
-        let own = FinishedRun::record(spec, &mut prepared, signals, down).await?;
+        let (mut prepared, nodes_down) = started?;
+        let own = FinishedRun::record(spec, &mut prepared, signals, nodes_down).await?;
         prepared.progress.end();
 
         // The load may have delayed the assistants' posts, so restart the timeout after which they count as lost.
         self.board.restart_loss_timeout();
-        say("collecting the records of the other machines");
+        print_status("collecting the records of the other machines");
         // A transfer must not compete with the load of a slower machine.
         while self.assistants.iter().any(|assistant| self.is_still_sending_load(assistant)) {
             tick().await;
         }
         self.board.state.lock().is_transferring = true;
-        let transfers = self.assistants.iter().map(|assistant| self.collect(assistant.id, &assistant.label));
+        let transfers = self.assistants.iter().map(|assistant| self.fetch_record(assistant.id, &assistant.label));
         let from_assistants = join_all(transfers).await;
         Ok(Some(CollectedRecords { own, from_assistants }))
     }
@@ -167,10 +167,10 @@ impl Lead {
     async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
         let plan = Plan::new(spec);
         let own_index = 0;
-        let mut share = plan.share(spec, own_index)?;
+        let mut share = plan.spec_for(spec, own_index)?;
         let own_label = format!("1-{}", self.board.name);
         share.arguments.out = Some(self.directory.join(part_path(&own_label)));
-        say(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
+        print_status(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
         let prepared = prepare_run(&share, share.resolve()?).await?;
 
         let team = &spec.arguments.conditions.team;
@@ -182,22 +182,22 @@ impl Lead {
         // Remove an earlier run from the directory, but keep the part that this machine has just prepared.
         let node_logs_to_keep = 0;
         earlier_run::remove(&self.directory, node_logs_to_keep, Some(&prepared.directory));
-        let down = NodesDown::begin(&prepared).await?;
+        let nodes_down = NodesDown::begin(&prepared).await?;
         let start = now() + COUNTDOWN;
-        self.board.state.lock().start = Some(start);
+        self.board.state.lock().load_starts_at = Some(start);
         tokio::time::sleep(start.since(now())).await;
-        Ok((prepared, down))
+        Ok((prepared, nodes_down))
     }
 
     /// Accepts assistants until there are `machines` machines, including this one.
-    async fn gather(&mut self, machines: usize, wait: Duration, hint: &str) -> Result<()> {
-        let deadline = now() + wait;
-        let seconds = wait.as_secs_f64();
-        let waiting = format!("; waiting up to {seconds} s: {hint}");
-        say(&format!("1 of {machines} machines has arrived{waiting}"));
+    async fn gather(&mut self, machines: usize, timeout: Duration, hint: &str) -> Result<()> {
+        let deadline = now() + timeout;
+        let seconds = timeout.as_secs_f64();
+        let wait_notice = format!("; waiting up to {seconds} s: {hint}");
+        print_status(&format!("1 of {machines} machines has arrived{wait_notice}"));
         while self.machine_count() < machines {
             let arrived = self.machine_count();
-            let posts: Vec<_> = self.board.live().into_iter().map(|heard| heard.post).collect();
+            let posts: Vec<_> = self.board.live_posts().into_iter().map(|received| received.post).collect();
             for post in &posts {
                 check_release(post)?;
             }
@@ -205,8 +205,8 @@ impl Lead {
                 let number = arrived + 1;
                 update_post(&self.board, |state| state.assistants.push(post.id));
                 self.assistants.push(Assistant { id: post.id, label: format!("{number}-{}", post.name) });
-                let suffix = if number < machines { &waiting } else { "" };
-                say(&format!("{number} of {machines} machines have arrived, now {}{suffix}", post.name));
+                let suffix = if number < machines { &wait_notice } else { "" };
+                print_status(&format!("{number} of {machines} machines have arrived, now {}{suffix}", post.name));
             } else if now() >= deadline {
                 bail!(SetupError::Unavailable(format!(
                     "only {arrived} of {machines} machines arrived within {seconds} s; hint: {hint}, or raise --wait"
@@ -262,7 +262,7 @@ impl Lead {
 
     /// Returns the state of an assistant. Fails with the cause if the assistant has failed or is gone.
     fn state_of(&self, id: MachineId) -> Result<AssistantState> {
-        match self.board.find(id).map(|heard| heard.post.role) {
+        match self.board.find(id).map(|received| received.post.role) {
             Some(Role::Assistant { state: AssistantState::Failed(cause), .. }) => Err(anyhow!("{}", printable(&cause))),
             Some(Role::Assistant { lead, state }) if lead == self.board.id => Ok(state),
             _ => Err(anyhow!("it stopped responding")),
@@ -270,7 +270,7 @@ impl Lead {
     }
 
     /// Copies an assistant's record to this machine and reads it.
-    async fn collect(&self, id: MachineId, label: &str) -> Result<RunRecord> {
+    async fn fetch_record(&self, id: MachineId, label: &str) -> Result<RunRecord> {
         if self.state_of(id)? != AssistantState::Finished {
             bail!("it did not finish");
         }
@@ -299,7 +299,8 @@ impl Lead {
     /// Merges the records, publishes the report and returns the exit code. If a record is missing, it publishes a
     /// partial report and then fails.
     fn publish_report(&self, collected: CollectedRecords, run_id: &str, arguments: &DemoArguments) -> Result<u8> {
-        let FinishedRun { record: own_record, written: own_written, interrupted_by, all_recovered } = collected.own;
+        let FinishedRun { record: own_record, write_result: own_write_result, interrupted_by, all_recovered } =
+            collected.own;
         let mut records = vec![own_record];
         let mut lost = Vec::new();
         for (Assistant { label, .. }, part) in self.assistants.iter().zip(collected.from_assistants) {
@@ -314,12 +315,15 @@ impl Lead {
             record.directory = record.directory.file_name().unwrap_or_default().into();
         }
 
-        let mut merged = MergedRun::started_together(&records[0], &records[1..], run_id);
-        complete_manifest(&mut merged.manifest, &records[0].manifest, arguments, &lost);
-        let (record, merged_written) = merged.write(&self.directory)?;
-        let report = report_of(&record);
-        let written = own_written.and(merged_written);
-        FinishedRun { record, written, interrupted_by, all_recovered }.publish(&report, arguments)?;
+        let own_record = &records[0];
+        let assistant_records = &records[1..];
+        let mut merged = MergedRun::started_together(own_record, assistant_records, run_id);
+        complete_manifest(&mut merged.manifest, &own_record.manifest, arguments, &lost);
+        let (merged_record, merged_write_result) = merged.write(&self.directory)?;
+        let report = report_of(&merged_record);
+        let write_result = own_write_result.and(merged_write_result);
+        FinishedRun { record: merged_record, write_result, interrupted_by, all_recovered }
+            .publish(&report, arguments)?;
 
         if !lost.is_empty() {
             return Err(lost_machines_error(&lost, &paths));
@@ -336,7 +340,8 @@ impl Lead {
 }
 
 async fn read_record(directory: PathBuf) -> Result<RunRecord> {
-    Ok(spawn_blocking(move || RunRecord::read(&directory)).await??)
+    let read_result = spawn_blocking(move || RunRecord::read(&directory)).await?;
+    Ok(read_result?)
 }
 
 /// Adds what a merge cannot derive from the machines' shares: the options of the whole run, and the lost machines.
@@ -369,5 +374,5 @@ fn lost_machines_error(lost: &[LostMachine<'_>], paths: &[String]) -> anyhow::Er
 }
 
 fn part_path(label: &str) -> PathBuf {
-    Path::new(PARTS).join(label)
+    Path::new(PARTS_DIRECTORY).join(label)
 }

@@ -22,7 +22,7 @@ pub use assist::assist;
 pub use lead::lead;
 
 /// Prints a status line while there is no progress bar.
-fn say(line: &str) {
+fn print_status(line: &str) {
     let bar_length = 0;
     ProgressDisplay::new(bar_length, ProgressBarVisibility::Hidden).println(&printable(line));
 }

@@ -21,7 +21,7 @@ const MAX_TIME: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Plan {
     pub machines: u32,
-    /// The options that apply to all machines. See [`RunSpec::shared`].
+    /// The options that apply to all machines. See [`RunSpec::shared_options`].
     spec: Map<String, Value>,
     /// The sweep (a series of runs) to which this run belongs, if any.
     pub sweep_id: Option<String>,
@@ -32,18 +32,18 @@ pub struct Plan {
 impl Plan {
     pub fn new(spec: &RunSpec) -> Plan {
         let team = spec.arguments.conditions.team.clone();
-        let mut options = spec.shared();
-        // The plan must fit in a small message, so it omits what only the lead needs: the thresholds and the node
-        // settings (`configured`). The thresholds are emptied instead of removed, because deserialization requires that
-        // field.
+        let mut options = spec.shared_options();
+        // The plan must fit in a small message, so it omits the thresholds, which only the lead needs. Deserialization
+        // requires that field, so it is emptied instead of removed.
         options.insert("threshold".to_owned(), Value::Array(Vec::new()));
+        // The assistants do not need the configured node settings either.
         options.remove("configured");
         Plan { machines: team.machines.unwrap_or(1), spec: options, sweep_id: team.sweep_id, more_runs: team.more_runs }
     }
 
-    /// Returns the run of the machine at `index`, where the lead is at 0. `own` is that machine's command line.
-    pub fn share(&self, own: &RunSpec, index: u32) -> Result<RunSpec, SetupError> {
-        let mut spec = RunSpec::from_parts(self.spec.clone(), own.local())?;
+    /// Returns the run of the machine at `index`, where the lead is at 0. `own_spec` is that machine's command line.
+    pub fn spec_for(&self, own_spec: &RunSpec, index: u32) -> Result<RunSpec, SetupError> {
+        let mut spec = RunSpec::from_parts(self.spec.clone(), own_spec.local_options())?;
         // Even if the plan is inconsistent, the number of machines must include the one at `index`.
         let machines = self.machines.max(index + 1);
         let arguments = &mut spec.arguments;
@@ -57,6 +57,7 @@ impl Plan {
             conditions.shape.ramp,
             conditions.shape.timeout,
         ];
+        // Each machine needs at least one client.
         let are_clients_in_range = (machines..=MAX_CLIENTS).contains(&arguments.clients);
         let are_times_in_range = times.iter().flatten().all(|time| *time <= MAX_TIME);
         if !are_clients_in_range || !are_times_in_range {
@@ -69,8 +70,9 @@ impl Plan {
             // Only the lead injects failures. An assistant just needs to know how long they may outlast the load.
             let injects_failures = arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
             let keeps_nodes_down = conditions.down.is_some_and(|nodes| nodes > 0);
-            conditions.team.remote_failures =
+            let max_time_after_load =
                 if injects_failures || keeps_nodes_down { Some(conditions.failure_overhang()) } else { None };
+            conditions.team.remote_failure_overhang = max_time_after_load;
             arguments.failures = None;
             conditions.down = None;
             conditions.fail_for = None;
@@ -112,7 +114,7 @@ mod tests {
     #[test]
     fn assistant_gets_the_leads_settings_and_its_own_share() {
         let lead = parse(LINE);
-        let shares = [0, 1, 2].map(|index| Plan::new(&lead).share(&parse(""), index).unwrap().resolve().unwrap());
+        let shares = [0, 1, 2].map(|index| Plan::new(&lead).spec_for(&parse(""), index).unwrap().resolve().unwrap());
         let sizes = shares.each_ref().map(|share| (share.arguments.clients, share.arguments.rate.unwrap()));
         assert_eq!(sizes, [(4, 20.0), (3, 15.0), (3, 15.0)]);
         let [.., DemoRunOptions { arguments, seed, .. }] = &shares;
@@ -126,9 +128,9 @@ mod tests {
     fn plan_cannot_set_paths_or_exceed_limits() {
         let mut plan = Plan::new(&parse(LINE));
         plan.spec.extend(["out", "images", "attach"].map(|name| (name.into(), "/tmp".into())));
-        let DemoArguments { out, images, attach, .. } = plan.share(&parse(""), 1).unwrap().arguments;
+        let DemoArguments { out, images, attach, .. } = plan.spec_for(&parse(""), 1).unwrap().arguments;
         assert_eq!((out, images, attach), (None, None, vec!["h:1".to_owned()]));
         plan.spec["clients"] = u32::MAX.into();
-        assert!(plan.share(&parse(""), 1).is_err());
+        assert!(plan.spec_for(&parse(""), 1).is_err());
     }
 }

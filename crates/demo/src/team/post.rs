@@ -14,16 +14,17 @@ pub type MachineId = u64;
 
 /// The current state of one machine.
 ///
-/// The fields other than `role` have the same format in every release. A post is first parsed with plain JSON as `R`,
-/// so that a machine with a different release is recognized even if its role cannot be parsed.
+/// The format of `role` may differ between releases, while the other fields never change. A received post is therefore
+/// first parsed as `Post<serde_json::Value>`, which accepts any role, so that its `release` can always be checked.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Post<R = Role> {
     pub id: MachineId,
     /// The host name.
     pub name: String,
     pub release: String,
-    /// Increases with every post of a machine, which identifies the newest of the copies on different nodes.
+    /// Increases with every post of a machine. If the nodes hold different posts, the highest serial marks the newest.
     pub serial: u64,
+    /// Repeats what `role` says, for machines that cannot parse the role.
     pub is_lead: bool,
     /// The time from sending this post to the start of the load.
     pub start_in_ms: Option<u64>,
@@ -46,7 +47,8 @@ pub struct LeadState {
     pub plan: Plan,
     /// The accepted assistants, in the order of their shares.
     pub assistants: Vec<MachineId>,
-    /// The lead's directory for the records, only to be shown in a hint.
+    /// The directory in which the lead collects the records. An assistant names it in an error message if it cannot
+    /// deliver its record.
     pub parts: String,
     pub is_interrupted: bool,
     /// The position of the chunk that the lead wants next from each assistant.
@@ -61,7 +63,7 @@ pub struct LeadState {
 pub enum AssistantState {
     /// Has offered to assist, but is not yet ready to start.
     Offered,
-    /// Waiting for the start, or sending.
+    /// Is waiting for the start, or is already sending its load.
     Ready {
         images_checksum: String,
     },

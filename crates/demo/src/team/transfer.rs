@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use image_cloud_base::time::now;
+use image_cloud_base::time::{MonotonicTime, now};
 
 use super::board::{Board, tick};
 use super::post::{Chunk, MachineId, RecordPosition, Role};
@@ -25,44 +25,54 @@ const CHUNK_BYTES: u64 = 512 * 1024;
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A chunk that has reached a node.
+#[derive(Clone, Copy)]
+struct SentChunk {
+    position: RecordPosition,
+    sent_at: MonotonicTime,
+}
+
 /// Serves the record in `directory` until `lead` has all of it.
 pub async fn deliver(board: &Board, lead: MachineId, directory: &Path) -> Result<()> {
-    // The position and time of the last chunk that reached a node.
-    let mut last_sent = None;
+    let mut last_sent: Option<SentChunk> = None;
     loop {
-        let Some(Role::Lead(state)) = board.find(lead).map(|heard| heard.post.role) else {
+        let Some(Role::Lead(lead_state)) = board.find(lead).map(|received| received.post.role) else {
             bail!("the first machine stopped responding");
         };
-        if state.collected.contains(&board.id) {
+        if lead_state.collected.contains(&board.id) {
             return Ok(());
         }
         // An outcome means that the lead has ended its run without this machine's records.
-        match state.outcome {
+        match lead_state.outcome {
             Some(Err(error)) => bail!(error),
             Some(Ok(())) => bail!("the first machine gave up waiting for them"),
             None => {}
         }
 
-        let wanted = state.wanted.get(&board.id).copied();
+        let wanted = lead_state.wanted.get(&board.id).copied();
         // This flag makes the board refresh faster.
         board.state.lock().is_transferring = wanted.is_some();
-        if let Some(at) = wanted {
+        if let Some(position) = wanted {
             let was_just_sent =
-                last_sent.is_some_and(|(position, time)| position == at && now().since(time) <= RESEND_INTERVAL);
+                last_sent.is_some_and(|sent| sent.position == position && now().since(sent.sent_at) <= RESEND_INTERVAL);
             if !was_just_sent {
-                let chunk = Chunk { from: board.id, at, base64: BASE64_STANDARD.encode(read_chunk(directory, at)?) };
-                let result = board.send(lead, &chunk).await;
-                last_sent = if result.is_ok() { Some((at, now())) } else { None };
+                let base64 = BASE64_STANDARD.encode(read_chunk(directory, position)?);
+                let chunk = Chunk { from: board.id, at: position, base64 };
+                last_sent = match board.send_chunk(lead, &chunk).await {
+                    Ok(()) => Some(SentChunk { position, sent_at: now() }),
+                    // The next iteration tries again.
+                    Err(_) => None,
+                };
             }
         }
         tick().await;
     }
 }
 
-fn read_chunk(directory: &Path, at: RecordPosition) -> io::Result<Vec<u8>> {
-    let name = FILES.get(at.file).ok_or(io::ErrorKind::InvalidInput)?;
+fn read_chunk(directory: &Path, position: RecordPosition) -> io::Result<Vec<u8>> {
+    let name = FILES.get(position.file).ok_or(io::ErrorKind::InvalidInput)?;
     let mut file = File::open(directory.join(name))?;
-    file.seek(SeekFrom::Start(at.offset))?;
+    file.seek(SeekFrom::Start(position.offset))?;
     let mut bytes = Vec::new();
     file.take(CHUNK_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -71,32 +81,33 @@ fn read_chunk(directory: &Path, at: RecordPosition) -> io::Result<Vec<u8>> {
 /// Fetches the record of `assistant` into `directory`.
 pub async fn collect(board: &Board, assistant: MachineId, directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)?;
-    for (file, name) in FILES.iter().enumerate() {
-        let mut at = RecordPosition { file, offset: 0 };
+    for (file_index, name) in FILES.iter().enumerate() {
+        let mut position = RecordPosition { file: file_index, offset: 0 };
         let mut out = File::create(directory.join(name))?;
         loop {
-            let chunk = fetch_chunk(board, assistant, at).await?;
+            let chunk = fetch_chunk(board, assistant, position).await?;
             let bytes = BASE64_STANDARD.decode(chunk.base64)?;
             if bytes.is_empty() {
                 break;
             }
             out.write_all(&bytes)?;
-            at.offset += bytes.len() as u64;
+            position.offset += bytes.len() as u64;
         }
     }
     Ok(())
 }
 
-async fn fetch_chunk(board: &Board, assistant: MachineId, at: RecordPosition) -> Result<Chunk> {
+/// Asks `assistant` for the chunk at `position`, and waits until it arrives, the assistant is lost, or the time is up.
+async fn fetch_chunk(board: &Board, assistant: MachineId, position: RecordPosition) -> Result<Chunk> {
     if let Role::Lead(lead) = &mut board.state.lock().role {
-        lead.wanted.insert(assistant, at);
+        lead.wanted.insert(assistant, position);
     }
     let deadline = now() + STALL_TIMEOUT;
     while now() < deadline && board.find(assistant).is_some() {
         let received = board.state.lock().chunks.remove(&assistant);
         // A chunk from another position is a late duplicate, and is discarded.
         if let Some(chunk) = received
-            && chunk.at == at
+            && chunk.at == position
         {
             return Ok(chunk);
         }

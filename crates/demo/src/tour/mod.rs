@@ -70,22 +70,22 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut narrator = TourNarrator::new(&directory);
     let simulated_loads = [];
-    // Dropping the tour stops the cluster on every exit path.
+    // The cluster stops when it is dropped, so no early return leaves nodes running.
     let nodes = ScriptedCluster::start(NODES, &simulated_loads, arguments.seed, &run_id, &directory)?;
     let keys = KeyStore::open(&nodes.local.directory().join(KEYS_DIRECTORY))?;
     let mut tour = DemoTourContext { nodes, keys, narrator: &mut narrator };
-    let result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {
+    let tour_result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {
         Ok(result) => result.with_context(|| tour.narrator.describe_current_step()),
         Err(signal) => return Ok(signal.exit_code()),
     };
 
     // The page is written even if a step failed, and then shows the error.
-    let failure = result.as_ref().err().map(|error| format!("{error:#}"));
+    let failure = tour_result.as_ref().err().map(|error| format!("{error:#}"));
     let page = tour.narrator.finish(failure.as_deref())?;
-    let alice = result?;
+    let alice_session = tour_result?;
     print_result(&format!("\nAll checks passed. Illustrated report: {}\n", page.display()));
     if terminal::is_terminal() {
-        match signals.run_until_interrupted(tour.serve_gallery(alice)).await {
+        match signals.run_until_interrupted(tour.serve_gallery(alice_session)).await {
             Ok(gallery_result) => gallery_result?,
             // Ctrl-C is the normal way to stop the gallery.
             Err(_signal) => {}

@@ -1,8 +1,7 @@
 //! The user-to-user steps of the tour: Bob downloads the file from Alice's machine, and an unauthorized user requests
 //! views from Alice.
 //!
-//! Offers and requests are numbered items in a user's inbox on the cluster. In a response, `letter` is the item itself
-//! and `picture` is its image's name. The *sealed* photo is the encrypted file.
+//! Offers and requests are numbered items in a user's inbox on the cluster. The *sealed* photo is the encrypted file.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -32,12 +31,12 @@ impl DemoTourContext<'_> {
         fs::write(&file, &photo.sealed.bytes).with_context(|| format!("cannot write {}", file.display()))?;
         let catalog_entry = photo.sealed.to_catalog_entry(photo.original.name.clone(), Some(file));
         users.alice.identity.save_catalog_entry(&catalog_entry)?;
-        let bob = users.bob.identity.user();
-        let item_number = users.alice.offer(&photo.sealed, bob).await?.number.context("the offer has no number")?;
+        let bob_id = users.bob.identity.user();
+        let item_number = users.alice.offer(&photo.sealed, bob_id).await?.number.context("the offer has no number")?;
         let server = P2pServer::open(users.alice.clone(), ANY_PORT).await?;
 
         // The first attempt is stopped halfway by its progress callback.
-        let offer = IncomingOffer::from_inbox_item(&users.bob.inbox_item(item_number).await?, bob)?;
+        let offer = IncomingOffer::from_inbox_item(&users.bob.inbox_item(item_number).await?, bob_id)?;
         let stop_at_half = |bytes_received| {
             if bytes_received < offer.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
@@ -49,18 +48,20 @@ impl DemoTourContext<'_> {
                 Ok(_) => bail!("the transfer completed despite being interrupted"),
             };
 
-        // The second attempt must resume, so even its first (lowest) progress report must exceed `first_attempt_bytes`.
-        let first_progress = AtomicU64::new(u64::MAX);
+        // The second attempt must resume where the first one stopped. Progress includes the bytes of earlier attempts,
+        // so even the lowest progress that it reports must exceed `first_attempt_bytes`.
+        let lowest_progress = AtomicU64::new(u64::MAX);
         let record_progress = |bytes_received| {
-            first_progress.fetch_min(bytes_received, Ordering::Relaxed);
+            lowest_progress.fetch_min(bytes_received, Ordering::Relaxed);
             ControlFlow::Continue(())
         };
         let download_path = p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &record_progress).await?;
         server.close().await;
-        ensure!(first_progress.into_inner() > first_attempt_bytes, "the second attempt restarted instead of resuming");
+        ensure!(lowest_progress.into_inner() > first_attempt_bytes, "the second attempt restarted instead of resuming");
 
         ensure!(fs::read(&download_path)? == photo.sealed.bytes, "Bob's file differs from Alice's");
-        let state = users.alice.inbox_item(item_number).await?.letter.state;
+        let offer_item = users.alice.inbox_item(item_number).await?.letter;
+        let state = offer_item.state;
         ensure!(state == InboxItemState::Fetched, "unexpected offer state: {state:?}");
         self.narrator.add_paragraph(format!(
             "Both peers authenticated with the keys registered in the cluster. The transfer was interrupted after \
@@ -82,8 +83,9 @@ impl DemoTourContext<'_> {
         self.narrator.start_step("Mallory requests access, and Alice grants one view");
         let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
         let item_number = request.number.context("the request has no number")?;
-        let item = users.alice.inbox_item(item_number).await?;
-        let image_name = item.picture.context("the request has no image name")?;
+        let response = users.alice.inbox_item(item_number).await?;
+        let request_item = &response.letter;
+        let image_name = response.picture.context("the request has no image name")?;
         ensure!(image_name == photo.original.name, "the request is for the wrong image: {image_name}");
 
         let approval = InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) };
@@ -94,7 +96,7 @@ impl DemoTourContext<'_> {
         self.narrator.add_paragraph(format!(
             "Alice's inbox shows a request from user {} for {} of {image_name}. She grants {}, and Mallory can now \
              open the file.",
-            item.letter.from.name,
+            request_item.from.name,
             pluralize(REQUESTED_VIEWS, "view", "views"),
             pluralize(GRANTED_VIEWS, "view", "views")
         ));

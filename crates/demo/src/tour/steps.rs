@@ -144,11 +144,11 @@ impl DemoTourContext<'_> {
         let mut sessions = Vec::new();
         for name in ["alice", "bob", "carol", "mallory"] {
             let session = self.register(&cluster_identity, name).await?;
-            let user = session.identity.user().to_string();
+            let user_id = session.identity.user().to_string();
             // The narration introduces Mallory in a later step.
             if name != "mallory" {
                 self.narrator
-                    .add_paragraph(format!("User {name} is registered with ID {}…", &user[..SHOWN_HEX_DIGITS]));
+                    .add_paragraph(format!("User {name} is registered with ID {}…", &user_id[..SHOWN_HEX_DIGITS]));
             }
             sessions.push(Arc::new(session));
         }
@@ -297,7 +297,8 @@ impl DemoTourContext<'_> {
             report.entries
         );
         for entry in &report.audit {
-            let left = entry.right.context("an audit entry for a view has no permissions")?.left;
+            let balance = entry.right.context("an audit entry for a view has no permissions")?;
+            let left = balance.left;
             let timestamp = format_local(entry.at.0);
             let user_name = users.name_of(entry.by);
             self.narrator.add_paragraph(format!(
@@ -345,7 +346,7 @@ impl DemoTourContext<'_> {
         let plaintext = self.expect_view(&users.bob, photo, balance).await?;
         let elapsed_ms = now().since(start).as_secs_f64() * 1000.0;
         let after = self.nodes.cluster.coordinator().await?;
-        // Coordinators are ordered by their terms.
+        // This compares the terms: a newly elected coordinator has a higher term than the killed one.
         ensure!(after > before, "node {} is still the coordinator in term {}", after.node, after.term);
         self.narrator.add_paragraph(format!(
             "Node {}, the coordinator in term {}, was killed (kill -9). Bob opened the image {elapsed_ms:.0} ms later: \
@@ -385,10 +386,11 @@ impl DemoTourContext<'_> {
         self.narrator.start_step("One byte of the header is tampered with");
         let tampered = flip_header_bit(&photo.sealed)?;
         let file = SealedImageFile::parse(tampered.clone(), ImageSizeLimits::default())?;
-        let old = photo.sealed.header.as_bytes();
-        let new = file.header.as_bytes();
+        let old_header = photo.sealed.header.as_bytes();
+        let new_header = file.header.as_bytes();
+        let longer_len = old_header.len().max(new_header.len());
         let differing: Vec<usize> =
-            (0..old.len().max(new.len())).filter(|offset| old.get(*offset) != new.get(*offset)).collect();
+            (0..longer_len).filter(|offset| old_header.get(*offset) != new_header.get(*offset)).collect();
         ensure!(differing == [TAMPERED_BYTE_OFFSET], "unexpected header differences at offsets {differing:?}");
         let result = users.bob.act(&file, ImageRightsAction::View, new_request_id()).await;
         let error = match result {
@@ -402,9 +404,9 @@ impl DemoTourContext<'_> {
         self.narrator.add_paragraph(format!(
             "Byte {TAMPERED_BYTE_OFFSET} of {} was changed from {} to {}; the image looks the same. Bob, who has a \
              view left, submits the modified file, and the cluster responds: “{}”.",
-            old.len(),
-            old[TAMPERED_BYTE_OFFSET],
-            new[TAMPERED_BYTE_OFFSET],
+            old_header.len(),
+            old_header[TAMPERED_BYTE_OFFSET],
+            new_header[TAMPERED_BYTE_OFFSET],
             error_reason(error.reason())
         ));
         self.narrator.add_image("changed.png", &tampered, "The same cover, with one header byte changed")
@@ -492,14 +494,14 @@ impl DemoTourContext<'_> {
         self.narrator.start_step("All nodes are stopped, and Bob opens the photo with the leased view");
         self.nodes.local.stop_nodes();
         let store = ViewLeaseStore::open(&users.bob.identity)?;
-        let spend =
+        let spend_leased_view =
             || store.spend(photo.sealed.image, UnixMillis(unix_millis()), |view_key| open_original(photo, view_key));
-        let (plaintext, left) = spend()?;
+        let (plaintext, left) = spend_leased_view()?;
         self.narrator.add_paragraph(format!(
             "No nodes are running. Bob's machine decrypted the image with the key stored in his lease. He has {} left.",
             format_count(left, "leased view")
         ));
-        let retry_error = spend().err().context("a spent lease was accepted again")?;
+        let retry_error = spend_leased_view().err().context("a spent lease was accepted again")?;
         let is_spent = matches!(retry_error.downcast_ref(), Some(ViewLeaseError::Spent));
         ensure!(is_spent, "the lease was rejected for an unexpected reason: {retry_error:#}");
         self.narrator.add_paragraph(format!("A second attempt fails: “{}”.", error_reason(&retry_error)));

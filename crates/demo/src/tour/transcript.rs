@@ -85,23 +85,23 @@ impl TourNarrator {
     }
 
     fn render_page(&self, failure: Option<&str>) -> String {
-        let mut steps = String::new();
+        let mut steps_html = String::new();
         for step in &self.steps {
             // Writing to a String never fails.
-            let _ = write!(steps, "<li>\n<h2>{}</h2>\n", escape(&step.title));
+            let _ = write!(steps_html, "<li>\n<h2>{}</h2>\n", escape(&step.title));
             for paragraph in &step.paragraphs {
-                let _ = writeln!(steps, "<p>{}</p>", escape(paragraph));
+                let _ = writeln!(steps_html, "<p>{}</p>", escape(paragraph));
             }
             for CaptionedImage { file, caption } in &step.images {
                 let file = escape(file);
                 let caption = escape(caption);
                 let _ = writeln!(
-                    steps,
+                    steps_html,
                     "<figure><a href=\"{file}\"><img src=\"{file}\" alt=\"{caption}\"></a>\
                      <figcaption>{caption} <code>{file}</code></figcaption></figure>"
                 );
             }
-            steps.push_str("</li>\n");
+            steps_html.push_str("</li>\n");
         }
         let failure_html = match failure {
             Some(reason) => format!("<p class=\"broke\">The tour failed here: {}</p>\n", escape(reason)),
@@ -111,7 +111,8 @@ impl TourNarrator {
             "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
              content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
              <title>Image Cloud: the tour</title>\n<style>\n{STYLE}</style>\n</head>\n<body>\n<main>\n<h1>One photo, \
-             three recipients and a node failure</h1>\n<ol>\n{steps}</ol>\n{failure_html}</main>\n</body>\n</html>\n"
+             three recipients and a node failure</h1>\n<ol>\n{steps_html}</ol>\n{failure_html}\
+             </main>\n</body>\n</html>\n"
         )
     }
 }

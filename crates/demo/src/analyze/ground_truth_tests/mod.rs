@@ -3,8 +3,11 @@
 
 mod world;
 
+use std::ops::Range;
+
 use self::world::{Fault, TrueFailure, World};
 use super::failure::NodeRole;
+use super::report::LoadTestReport;
 use super::run_analysis::analyze;
 use crate::format::seconds_since;
 use crate::render::text::render_text;
@@ -16,16 +19,33 @@ fn seconds(at_ms: u64) -> f64 {
 
 /// Whether the run observed enough of a failure to be sure of it.
 fn has_evidence(world: &World, failure: &TrueFailure) -> bool {
-    let observed_ms = failure.down.end.min(world.end).saturating_sub(failure.down.start.max(START_UNIX_MS - 1800));
-    let is_reported = failure.fault != Fault::Unplugged && failure.down.end + 3000 < world.end;
-    failure.down.end > START_UNIX_MS && (is_reported || observed_ms > 3000 + 9 * world.latency)
+    let observed_from_ms = failure.down.start.max(START_UNIX_MS - 1800);
+    let observed_until_ms = failure.down.end.min(world.end);
+    let observed_ms = observed_until_ms.saturating_sub(observed_from_ms);
+    let is_reported_by_node = failure.fault != Fault::Unplugged && failure.down.end + 3000 < world.end;
+    failure.down.end > START_UNIX_MS && (is_reported_by_node || observed_ms > 3000 + 9 * world.latency)
 }
 
+/// Checks the report of one generated history, and returns its number of failures.
 fn check(seed: u64) -> usize {
     let world = World::generate(seed, 6);
     let (manifest, events, records) = world.observe(seed);
     let report = analyze(&manifest, &events, &records);
     let context = format!("seed {seed}: {:?}\n{:?}\n{:?}", world.failures, report.failures, report.connection_losses);
+    check_failures(&world, &report, &context);
+    check_connection_losses(&world, &report, &context);
+    for clock in &report.clocks {
+        let skew = world.skews[usize::from(clock.node.0) - 1];
+        assert!(clock.offset_ms.abs_diff(skew) <= clock.error_ms, "{clock:?} should be {skew}; seed {seed}");
+    }
+    let text = render_text(&report);
+    let has_negative_number =
+        text.split(" -").skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_digit()));
+    assert!(!has_negative_number, "seed {seed}: {text}");
+    report.failures.len()
+}
+
+fn check_failures(world: &World, report: &LoadTestReport, context: &str) {
     let mut reported = report.failures.iter().peekable();
     for truth in &world.failures {
         let (from_s, until_s) = (seconds(truth.down.start), seconds(truth.down.end));
@@ -33,7 +53,7 @@ fn check(seed: u64) -> usize {
         let tolerance_s = if from_s < 0.0 { 3.0 } else { 0.3 + 0.004 * world.latency as f64 };
         let found = reported.next_if(|found| found.node.0 == truth.node && (found.from_s - from_s).abs() < tolerance_s);
         let Some(found) = found else {
-            assert!(!has_evidence(&world, truth), "{truth:?} is missing or out of order; {context}");
+            assert!(!has_evidence(world, truth), "{truth:?} is missing or out of order; {context}");
             continue;
         };
         let is_end_right = match found.until_s {
@@ -58,7 +78,9 @@ fn check(seed: u64) -> usize {
         assert!(found.failover.is_some() || !is_failover_known, "{truth:?} has no failover; {context}");
     }
     assert_eq!(reported.next(), None, "a failure was invented; {context}");
+}
 
+fn check_connection_losses(world: &World, report: &LoadTestReport, context: &str) {
     for (node, period) in world.link_outages.iter().filter(|(_, period)| period.end + 3000 < world.end) {
         let mut losses =
             report.connection_losses.iter().filter(|loss| (loss.from_s - seconds(period.start)).abs() < 1.5);
@@ -67,26 +89,18 @@ fn check(seed: u64) -> usize {
         assert!(is_right, "the lost connection to {node:?} at {period:?} is wrong; {context}");
     }
     for loss in &report.connection_losses {
-        let periods =
-            world.link_outages.iter().chain(&world.refusals).map(|(_, period)| period).chain(&world.congestion);
-        let periods = periods.chain(world.masked.iter().chain(&world.islands).map(|(_, period)| period));
-        let mut periods =
-            periods.chain(world.failures.iter().filter(|_| !loss.was_running).map(|failure| &failure.down));
-        let overlaps = periods.any(|period| {
+        let mut possible_causes: Vec<&Range<u64>> = Vec::new();
+        possible_causes.extend(world.link_outages.iter().chain(&world.refusals).map(|(_, period)| period));
+        possible_causes.extend(&world.congestion);
+        possible_causes.extend(world.outages_around_failures.iter().chain(&world.islands).map(|(_, period)| period));
+        if !loss.was_running {
+            possible_causes.extend(world.failures.iter().map(|failure| &failure.down));
+        }
+        let overlaps = possible_causes.iter().any(|period| {
             seconds(period.start) < loss.until_s.unwrap_or(f64::MAX) && loss.from_s < seconds(period.end)
         });
         assert!(overlaps, "{loss:?} was invented; {context}");
     }
-    for clock in &report.clocks {
-        let skew = world.skews[usize::from(clock.node.0) - 1];
-        assert!(clock.offset_ms.abs_diff(skew) <= clock.error_ms, "{clock:?} should be {skew}; seed {seed}");
-    }
-    let text = render_text(&report);
-    assert!(
-        !text.split(" -").skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_digit())),
-        "seed {seed}: {text}"
-    );
-    report.failures.len()
 }
 
 #[test]

@@ -257,7 +257,11 @@ async fn requests_without_a_slot_are_counted_and_dropped_when_a_timed_run_ends()
 fn timed_run_spreads_its_verification_sample_over_time() {
     let limits = SharedClientLimits::new(Some(Duration::from_secs(10)), 1);
     let is_selected = |at_ms: &u64| {
-        limits.selects(ResponseVerifyMode::Sample(4), &crate::test_fixtures::success_record(0, 1, 0, *at_ms), u64::MAX)
+        limits.try_select_for_verification(
+            ResponseVerifyMode::Sample(4),
+            &crate::test_fixtures::success_record(0, 1, 0, *at_ms),
+            u64::MAX,
+        )
     };
     let selected: Vec<u64> = (1..=150).map(|tick| tick * 100).filter(is_selected).collect();
     assert_eq!(selected, [100, 2600, 5100, 7600]);

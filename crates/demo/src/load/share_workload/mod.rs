@@ -2,8 +2,13 @@
 //! recipients race for those views while nodes fail. The cluster grants a view by releasing the image's key.
 //!
 //! Every client is a user. A recipient keeps several requests in flight, as if from several devices, and requests more
-//! views than its quota allows, so a denial can be the correct response. [`plan`] assigns quotas to users, and
-//! [`reconcile`] verifies the result.
+//! views than its quota allows, so a denial can be the correct response. [`plan`] assigns quotas to users.
+//!
+//! A run uses [`ShareWorkload`] in three phases:
+//!
+//! 1. `setup` registers the users.
+//! 2. For each request, `next` chooses an operation and `send` performs it.
+//! 3. `prove` uses [`reconcile`] to check that the cluster counted exactly the views that the recipients received.
 
 pub mod plan;
 pub mod reconcile;
@@ -43,9 +48,9 @@ const INVITATION_TTL_MS: u64 = 60_000;
 /// How long a recipient waits for another client to seal the first image.
 const FIRST_IMAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request with an unknown outcome is retried after the run.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between those retries.
-const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// State shared by all clients in an `--op share` run.
 pub struct ShareWorkload {
@@ -53,6 +58,7 @@ pub struct ShareWorkload {
     cluster: Cluster,
     /// One user per client.
     users: Vec<Arc<UserRequestSigner>>,
+    /// The input images. Each one can be sealed many times, and every sealed image has its own `image_index`.
     originals: Vec<InputImage>,
     state: Mutex<ShareWorkloadState>,
     /// Number of images sealed so far. Recipients with no image to open wait for it to change.
@@ -61,9 +67,9 @@ pub struct ShareWorkload {
 
 struct ShareWorkloadState {
     selector: ViewTargetSelector,
-    /// Sealed images by index.
+    /// The images sealed so far, keyed by `image_index`.
     images: BTreeMap<u32, Arc<SharedImage>>,
-    /// Outcomes of view requests, keyed by image and then by client.
+    /// Outcomes of view requests, keyed by `image_index` and then by client.
     outcomes: BTreeMap<u32, BTreeMap<u32, ViewOutcomes>>,
 }
 
@@ -72,8 +78,18 @@ struct SharedImage {
     original: InputImage,
 }
 
-/// A view request that got no valid response, so it may or may not have spent a view.
-struct UnresolvedView {
+/// The operation that a request performs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShareOperation {
+    /// Seals the image with this index.
+    Seal(u32),
+    /// Requests a view of the image with this index.
+    View(u32),
+}
+
+/// One client's request to view an image. A retry repeats the same request, including its ID.
+#[derive(Clone, Copy)]
+struct ViewRequest {
     image_index: u32,
     client: u32,
     id: RequestId,
@@ -81,7 +97,7 @@ struct UnresolvedView {
 
 /// The response to one workload request.
 pub struct WorkloadResponse {
-    /// The request kind. For a view, also indicates whether it was denied.
+    /// The request kind. A granted view is a `View`, and a denied one is a `Refusal`.
     pub kind: LoadRequestKind,
     pub node: NodeId,
     /// Processing time reported by the node, or zero if it reported none.
@@ -98,7 +114,9 @@ pub struct WorkloadResponse {
 /// A sealed image and the original that it must contain.
 pub struct SealedImageCheck {
     pub sealed: Bytes,
+    /// The original image.
     pub picture: InputImage,
+    /// The job that produced `sealed` from the original.
     pub work: JobSpec,
     /// The key released to the recipient. `None` for a newly sealed image, which is verified with the cluster key.
     pub key: Option<DataKey>,
@@ -116,12 +134,13 @@ impl ShareWorkload {
         let registrations = (0..plan.clients).map(async |client| {
             let signer = UserRequestSigner::generate(identity.cluster_id)?;
             let name = format!("demo-{run_id}-{}", client + 1);
-            let result = register(&cluster, &signer, &name, identity.needs_invitation).await;
-            result.with_context(|| format!("cannot register user {name}"))?;
+            register(&cluster, &signer, &name, identity.needs_invitation)
+                .await
+                .with_context(|| format!("cannot register user {name}"))?;
             anyhow::Ok(Arc::new(signer))
         });
-        let users: Vec<_> = futures::stream::iter(registrations).buffered(MAX_CONCURRENT_CALLS).collect().await;
-        let users = users.into_iter().collect::<Result<Vec<_>>>()?;
+        let results: Vec<_> = futures::stream::iter(registrations).buffered(MAX_CONCURRENT_CALLS).collect().await;
+        let users = results.into_iter().collect::<Result<Vec<_>>>()?;
         let state = ShareWorkloadState {
             selector: ViewTargetSelector::new(plan),
             images: BTreeMap::new(),
@@ -147,22 +166,23 @@ impl ShareWorkload {
     /// # Errors
     /// Fails if no image is sealed before the timeout.
     pub async fn next(&self, client: u32, sequence: u32) -> Result<ShareOperation, FailedRequestError> {
-        if let Some(image) = self.plan.sealed_by(client, sequence) {
-            return Ok(ShareOperation::Seal(image));
+        if let Some(image_index) = self.plan.sealed_by(client, sequence) {
+            return Ok(ShareOperation::Seal(image_index));
         }
         let mut sealed_count = self.sealed_count.subscribe();
         let wait_for_image = async {
             loop {
+                // Mark the count as seen before asking the selector, so that any later image ends the wait below.
                 sealed_count.mark_unchanged();
-                if let Some(image) = self.lock_state().selector.next(client, sequence) {
-                    return image;
+                if let Some(image_index) = self.lock_state().selector.next(client, sequence) {
+                    return image_index;
                 }
-                // `self` owns the sender, so the channel stays open.
+                // `self` owns the sender, so the channel stays open and the wait cannot fail.
                 let _ = sealed_count.changed().await;
             }
         };
         match tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await {
-            Ok(image) => Ok(ShareOperation::View(image)),
+            Ok(image_index) => Ok(ShareOperation::View(image_index)),
             Err(_) => Err(FailedRequestError {
                 reason: "no_picture".to_owned(),
                 detail: format!("no encrypted image became available within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
@@ -181,21 +201,21 @@ impl ShareWorkload {
         planned: &PlannedRequest,
     ) -> Result<WorkloadResponse, FailedRequestError> {
         match operation {
-            ShareOperation::Seal(image) => self.seal(image, planned).await,
-            ShareOperation::View(image) => self.view(image, planned).await,
+            ShareOperation::Seal(image_index) => self.seal(image_index, planned).await,
+            ShareOperation::View(image_index) => self.view(image_index, planned).await,
         }
     }
 
     async fn seal(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
         let original = &self.originals[planned.picture];
         let owner = &self.users[self.plan.owner(image_index) as usize];
-        let quotas = self.plan.rights(image_index);
-        let recipients: Vec<(String, u64)> =
-            quotas.iter().map(|(recipient, views)| (self.user(*recipient).to_string(), *views)).collect();
-        let input = (original.name.as_str(), original.bytes.clone());
-        let options = ShareOptions { to: recipients, ..ShareOptions::default() };
+        let quotas_by_client = self.plan.rights(image_index);
+        let quotas_by_user: Vec<(String, u64)> =
+            quotas_by_client.iter().map(|(client, quota)| (self.user_id(*client).to_string(), *quota)).collect();
+        let name_and_bytes = (original.name.as_str(), original.bytes.clone());
+        let options = ShareOptions { to: quotas_by_user, ..ShareOptions::default() };
 
-        let response = sharing::seal_on_node(&self.cluster, owner, input, &options, planned.id)
+        let response = sharing::seal_on_node(&self.cluster, owner, name_and_bytes, &options, planned.id)
             .await
             .map_err(FailedRequestError::from)?;
         let file = SealedImageFile::parse(response.image.clone(), ImageSizeLimits::default()).map_err(|error| {
@@ -236,142 +256,156 @@ impl ShareWorkload {
         let Some(image) = self.lock_state().images.get(&image_index).cloned() else {
             unreachable!("the selector only returns stored images")
         };
-        // The outcome is unknown until a response arrives.
-        self.update_outcomes(image_index, planned.client, |outcome| {
-            outcome.unknown.insert(planned.id);
-        });
+        let request = ViewRequest { image_index, client: planned.client, id: planned.id };
+        self.record_unknown_outcome(request);
 
         let recipient = &self.users[planned.client as usize];
         let start = now();
-        // `request_view` accepts several secrets. Pass only the recipient's current one.
-        let secret = std::iter::once(recipient.secret());
+        let private_keys = std::iter::once(recipient.secret());
         let (tried_nodes, result) =
-            sharing::request_view(&self.cluster, recipient, secret, &image.file, planned.id).await;
+            sharing::request_view(&self.cluster, recipient, private_keys, &image.file, planned.id).await;
         let elapsed = now().since(start);
         let attempts = to_attempts(&tried_nodes, elapsed);
 
-        let kind;
-        let bytes_out;
-        let check;
-        match result {
+        let (kind, response_bytes, check) = match result {
             Ok(ImageViewOutcome::Released(response, view_key)) => {
                 // The view is spent even if the response turns out to be wrong.
-                self.record_release(image_index, planned.client, planned.id);
+                self.record_release(request);
                 if view_key.name != image.original.name {
                     return Err(failure("wrong_answer", "the key was released with the wrong image name", attempts));
                 }
-                kind = LoadRequestKind::View;
-                bytes_out = response.key.map_or(0, |key| key.len() as u64);
-                check = Some(verification_input(&image, &view_key));
+                let response_bytes = response.key.map_or(0, |key| key.len() as u64);
+                (LoadRequestKind::View, response_bytes, Some(sealed_image_check(&image, &view_key)))
             }
             Ok(ImageViewOutcome::Denied(denial)) => {
-                self.record_denial(image_index, planned.client, planned.id);
-                kind = LoadRequestKind::Refusal;
-                bytes_out = denial.reason().len() as u64;
-                check = None;
+                self.record_denial(request);
+                let response_bytes = denial.reason().len() as u64;
+                (LoadRequestKind::Refusal, response_bytes, None)
             }
             // The outcome stays unknown, so the request is retried after the run.
             Err(error) => return Err(FailedRequestError { reason: error.code(), detail: error.to_string(), attempts }),
-        }
+        };
 
-        let Some(node) = tried_nodes.last().copied().flatten() else {
+        // The last node tried is the one that responded. Its entry is `None` if its ID is unknown.
+        let responding_node = tried_nodes.last().copied().flatten();
+        let Some(node) = responding_node else {
             return Err(failure("bad_answer", "the response came from an unknown node address", attempts));
         };
-        let bytes_in = image.file.header.as_bytes().len() as u64;
-        Ok(WorkloadResponse { kind, node, job_time: Duration::ZERO, bytes_in, bytes_out, attempts, check })
+        // A view request sends the image's header instead of the whole image.
+        let request_bytes = image.file.header.as_bytes().len() as u64;
+        Ok(WorkloadResponse {
+            kind,
+            node,
+            job_time: Duration::ZERO,
+            bytes_in: request_bytes,
+            bytes_out: response_bytes,
+            attempts,
+            check,
+        })
     }
 
-    fn user(&self, client: u32) -> UserId {
+    fn user_id(&self, client: u32) -> UserId {
         self.users[client as usize].user
     }
 
-    fn update_outcomes(&self, image: u32, client: u32, update: impl FnOnce(&mut ViewOutcomes)) {
+    fn update_outcomes(&self, request: ViewRequest, update: impl FnOnce(&mut ViewOutcomes)) {
         let mut state = self.lock_state();
-        let by_client = state.outcomes.entry(image).or_default();
-        update(by_client.entry(client).or_default());
+        let by_client = state.outcomes.entry(request.image_index).or_default();
+        let outcomes = by_client.entry(request.client).or_default();
+        update(outcomes);
     }
 
-    fn record_release(&self, image: u32, client: u32, id: RequestId) {
-        self.update_outcomes(image, client, |outcome| {
-            outcome.unknown.remove(&id);
-            outcome.released.insert(id);
+    /// Records a request that is about to be sent. Until a response arrives, it may or may not have spent a view.
+    fn record_unknown_outcome(&self, request: ViewRequest) {
+        self.update_outcomes(request, |outcomes| {
+            outcomes.unknown.insert(request.id);
         });
     }
 
-    fn record_denial(&self, image: u32, client: u32, id: RequestId) {
-        self.update_outcomes(image, client, |outcome| {
-            outcome.unknown.remove(&id);
-            outcome.denied += 1;
+    fn record_release(&self, request: ViewRequest) {
+        self.update_outcomes(request, |outcomes| {
+            outcomes.unknown.remove(&request.id);
+            outcomes.released.insert(request.id);
+        });
+    }
+
+    fn record_denial(&self, request: ViewRequest) {
+        self.update_outcomes(request, |outcomes| {
+            outcomes.unknown.remove(&request.id);
+            outcomes.denied += 1;
         });
     }
 
     /// Retries requests with unknown outcomes under their original IDs. The cluster deduplicates by ID, so no view is
     /// spent twice.
-    async fn resolve_unknown_outcomes(&self) {
-        let unresolved = self.unresolved_views();
-        let deadline = now() + RESOLVE_TIMEOUT;
-        let retries = unresolved.into_iter().map(|view| self.retry_view(view, deadline));
+    async fn retry_unknown_outcomes(&self) {
+        let requests = self.requests_with_unknown_outcome();
+        let deadline = now() + RETRY_TIMEOUT;
+        let retries = requests.into_iter().map(|request| self.retry_view(request, deadline));
         futures::stream::iter(retries).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<()>().await;
     }
 
-    fn unresolved_views(&self) -> Vec<UnresolvedView> {
+    fn requests_with_unknown_outcome(&self) -> Vec<ViewRequest> {
         let state = self.lock_state();
-        let mut unresolved = Vec::new();
+        let mut requests = Vec::new();
         for (&image_index, by_client) in &state.outcomes {
             for (&client, outcomes) in by_client {
                 for &id in &outcomes.unknown {
-                    unresolved.push(UnresolvedView { image_index, client, id });
+                    requests.push(ViewRequest { image_index, client, id });
                 }
             }
         }
-        unresolved
+        requests
     }
 
     /// Repeats a view request until the cluster responds or `deadline` passes, and records the outcome.
-    async fn retry_view(&self, view: UnresolvedView, deadline: MonotonicTime) {
-        let UnresolvedView { image_index, client, id } = view;
+    async fn retry_view(&self, request: ViewRequest, deadline: MonotonicTime) {
+        let ViewRequest { image_index, client, id } = request;
         let Some(image) = self.lock_state().images.get(&image_index).cloned() else { return };
         let recipient = &self.users[client as usize];
         let outcome = loop {
-            let secret = std::iter::once(recipient.secret());
-            let (_tried_nodes, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await;
+            let private_keys = std::iter::once(recipient.secret());
+            let (_tried_nodes, result) =
+                sharing::request_view(&self.cluster, recipient, private_keys, &image.file, id).await;
             if let Ok(outcome) = result {
                 break outcome;
             }
             if now() >= deadline {
                 return;
             }
-            tokio::time::sleep(RESOLVE_RETRY_DELAY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         };
 
         match outcome {
             ImageViewOutcome::Released(_, view_key) => {
-                // Unlike in `view`, this response does not go to the verification workers, so it is checked here.
-                // If the key does not unseal the image, the outcome stays unknown, which fails the run.
-                let verification = spawn_blocking(move || unseals_to_original(&image, &view_key)).await;
-                if let Ok(true) = verification {
-                    self.record_release(image_index, client, id);
+                // During the run, the caller of `send` verifies each key. A retry has to verify the key itself.
+                let verification = spawn_blocking(move || unseals_to_original(&image, &view_key));
+                let is_correct_key = verification.await.unwrap_or(false);
+                // With a wrong key, the outcome stays unknown, which fails the run.
+                if is_correct_key {
+                    self.record_release(request);
                 }
             }
-            ImageViewOutcome::Denied(_) => self.record_denial(image_index, client, id),
+            ImageViewOutcome::Denied(_) => self.record_denial(request),
         }
     }
 
-    /// Fetches each image's audit report as its owner and reconciles it with the recipients' outcomes.
+    /// Reconciles the recipients' outcomes with each image's audit report, which is the cluster's record of its views.
+    /// This consumes the outcomes, so call it once, after the run.
     pub async fn prove(&self) -> ViewReconciliationTotals {
-        self.resolve_unknown_outcomes().await;
-        let images;
-        let mut outcomes;
-        {
+        self.retry_unknown_outcomes().await;
+        let (images, mut outcomes_by_image) = {
             let mut state = self.lock_state();
-            images = state.images.clone();
-            outcomes = std::mem::take(&mut state.outcomes);
-        }
+            let images = state.images.clone();
+            let outcomes_by_image = std::mem::take(&mut state.outcomes);
+            (images, outcomes_by_image)
+        };
 
         let fetches = images.into_iter().map(async |(image_index, image)| {
             let owner = &self.users[self.plan.owner(image_index) as usize];
             let report = match self.cluster.audit_report(owner, &image.file).await {
-                Ok(report) => report.ok_or_else(|| "the cluster does not recognize the signer as the owner".to_owned()),
+                Ok(Some(report)) => Ok(report),
+                Ok(None) => Err("the cluster does not recognize the signer as the owner".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
             (image_index, report)
@@ -379,29 +413,22 @@ impl ShareWorkload {
         let reports: Vec<_> = futures::stream::iter(fetches).buffered(MAX_CONCURRENT_CALLS).collect().await;
 
         let mut accounts = Vec::new();
-        for (image_index, report) in reports {
-            let quotas = self.plan.rights(image_index);
-            let observed = outcomes.remove(&image_index).unwrap_or_default();
-            // `given` is what the owner granted, `asked` what the recipients observed, and `told` what the cluster
-            // recorded.
+        for (image_index, audit_report) in reports {
+            let quotas_by_client = self.plan.rights(image_index);
+            let outcomes_by_client = outcomes_by_image.remove(&image_index).unwrap_or_default();
+            let granted_quotas =
+                quotas_by_client.into_iter().map(|(client, quota)| (self.user_id(client), quota)).collect();
+            let observed_outcomes =
+                outcomes_by_client.into_iter().map(|(client, outcomes)| (self.user_id(client), outcomes)).collect();
             accounts.push(ImageViewAccounting {
                 number: image_index,
-                given: quotas.into_iter().map(|(client, views)| (self.user(client), views)).collect(),
-                asked: observed.into_iter().map(|(client, outcome)| (self.user(client), outcome)).collect(),
-                told: report,
+                given: granted_quotas,
+                asked: observed_outcomes,
+                told: audit_report,
             });
         }
         ViewReconciliationTotals::from_accounts(&accounts)
     }
-}
-
-/// The operation that a request performs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShareOperation {
-    /// Seals the image with this index.
-    Seal(u32),
-    /// Requests a view of the image with this index.
-    View(u32),
 }
 
 fn failure(reason: &str, detail: &str, attempts: Vec<JobAttempt>) -> FailedRequestError {
@@ -413,7 +440,7 @@ fn unseals_to_original(image: &SharedImage, view_key: &ViewKey) -> bool {
     compare_bytes(&plaintext, &image.original.bytes).is_ok()
 }
 
-fn verification_input(image: &SharedImage, view_key: &ViewKey) -> SealedImageCheck {
+fn sealed_image_check(image: &SharedImage, view_key: &ViewKey) -> SealedImageCheck {
     SealedImageCheck {
         sealed: image.file.bytes.clone(),
         picture: image.original.clone(),

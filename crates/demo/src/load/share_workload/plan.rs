@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+const MIN_OWNERS: u32 = 2;
+const MAX_OWNERS: u32 = 20;
 const MAX_IMAGES_PER_OWNER: u32 = 20;
 const MAX_RECIPIENTS: u32 = 16;
 /// Each recipient gets between one and this many views of an image.
@@ -36,7 +38,8 @@ impl ShareWorkloadPlan {
     /// Number of clients that own images: a tenth of all clients, clamped to between 2 and 20. Two owners guarantee
     /// that every client can request another user's image.
     pub fn owners(&self) -> u32 {
-        (self.clients / 10).clamp(2, 20).min(self.clients)
+        let desired_owners = (self.clients / 10).clamp(MIN_OWNERS, MAX_OWNERS);
+        desired_owners.min(self.clients)
     }
 
     /// An owner seals one image for every ten requests, within limits.
@@ -71,9 +74,11 @@ impl ShareWorkloadPlan {
 
     /// Returns the view quota of each recipient of `image`.
     pub fn rights(&self, image: u32) -> BTreeMap<u32, u64> {
+        // The images of one round together reach about every client, unless `MAX_RECIPIENTS` prevents that.
         let clients_per_owner = self.clients.div_ceil(self.owners());
         let clients_except_owner = self.clients - 1;
-        let recipient_count = clients_per_owner.clamp(1, MAX_RECIPIENTS).min(clients_except_owner);
+        let desired_recipients = clients_per_owner.clamp(1, MAX_RECIPIENTS);
+        let recipient_count = desired_recipients.min(clients_except_owner);
 
         // Successive images go to successive blocks of clients, wrapping around. Each round shifts the blocks by one.
         let round = image / self.owners();
@@ -109,8 +114,8 @@ pub struct ViewTargetSelector {
     plan: ShareWorkloadPlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
-    /// Number of view requests so far, by image and client. Only `pick_authorized` reads the counts, so
-    /// unauthorized requests need not be counted.
+    /// Number of view requests so far, by image and client. A count matters only if the client is a recipient of the
+    /// image, so the other counts may be incomplete.
     attempts: BTreeMap<(u32, u32), u64>,
 }
 
@@ -124,7 +129,7 @@ impl ViewTargetSelector {
         self.sealed.push((image, self.plan.rights(image)));
     }
 
-    /// Returns the client's next image to request, or `None` until another client has sealed one.
+    /// Chooses the client's next image and counts the attempt. Returns `None` until another client has sealed an image.
     pub fn next(&mut self, client: u32, request_index: u32) -> Option<u32> {
         // Split one hash into two independent choices: the kind of image, and which image of that kind.
         let hash = self.plan.hash_seeded(&[HASH_FOR_VIEW_TARGET, client, request_index]);
@@ -144,9 +149,9 @@ impl ViewTargetSelector {
     fn pick_authorized(&self, client: u32, random: u64) -> Option<u32> {
         let mut exhausted = Vec::new();
         for (image, quotas) in &self.sealed {
-            let Some(views) = quotas.get(&client) else { continue };
+            let Some(quota) = quotas.get(&client) else { continue };
             let attempts = self.attempts.get(&(*image, client)).copied().unwrap_or(0);
-            if attempts < views * ATTEMPTS_PER_VIEW {
+            if attempts < quota * ATTEMPTS_PER_VIEW {
                 return Some(*image);
             }
             exhausted.push(*image);

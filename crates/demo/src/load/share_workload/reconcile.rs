@@ -100,8 +100,9 @@ impl ViewReconciliationTotals {
     }
 
     fn add_image(&mut self, account: &ImageViewAccounting) {
-        let ImageViewAccounting { given: granted_quotas, asked: outcomes_by_recipient, told: fetched_report, .. } =
-            account;
+        let granted_quotas = &account.given;
+        let outcomes_by_recipient = &account.asked;
+        let fetched_report = &account.told;
         let image = account.number;
         self.images += 1;
         for outcomes in outcomes_by_recipient.values() {
@@ -121,14 +122,17 @@ impl ViewReconciliationTotals {
                 return;
             }
         };
+        let initial_quotas = &report.terms.rights;
         if let Err(error) = audit::verify(report) {
             self.broken_chains += 1;
             self.record_fault(image, &error.to_string());
-        } else if report.terms.rights != *granted_quotas {
+        } else if initial_quotas != granted_quotas {
             self.broken_chains += 1;
             self.record_fault(image, "the initial permissions differ from those granted by the owner");
         }
-        let recipients: BTreeSet<UserId> = report.rights.keys().chain(outcomes_by_recipient.keys()).copied().collect();
+
+        let balances = &report.rights;
+        let recipients: BTreeSet<UserId> = balances.keys().chain(outcomes_by_recipient.keys()).copied().collect();
         for recipient in recipients {
             self.add_recipient(account, report, recipient);
         }
@@ -136,8 +140,9 @@ impl ViewReconciliationTotals {
 
     fn add_recipient(&mut self, account: &ImageViewAccounting, report: &ImageAuditReport, recipient: UserId) {
         let balance = report.rights.get(&recipient).copied().unwrap_or_default();
-        let empty = ViewOutcomes::default();
-        let outcomes = account.asked.get(&recipient).unwrap_or(&empty);
+        let outcomes_by_recipient = &account.asked;
+        let no_outcomes = ViewOutcomes::default();
+        let outcomes = outcomes_by_recipient.get(&recipient).unwrap_or(&no_outcomes);
         self.granted += balance.granted;
         self.left += balance.left;
         self.spent += balance.spent;
@@ -145,28 +150,30 @@ impl ViewReconciliationTotals {
         self.burnt += balance.burnt;
         self.leased += balance.leased;
 
-        let balance_total = balance.left + balance.spent + balance.revoked + balance.burnt + balance.leased;
+        let accounted_views = balance.left + balance.spent + balance.revoked + balance.burnt + balance.leased;
         let audited_requests = audited_views(report, recipient);
-        let entries = audited_requests.len() as u64;
-        let keys = outcomes.released.len() as u64;
+        let entry_count = audited_requests.len() as u64;
+        let key_count = outcomes.released.len() as u64;
 
         // One faulty view can show up in several comparisons, so take the largest discrepancy instead of the sum.
         let keys_without_entry = outcomes.released.difference(&audited_requests).count() as u64;
-        let keys_over_quota = keys.saturating_sub(balance.granted);
-        let surplus_views = balance_total.saturating_sub(balance.granted);
+        let keys_over_quota = key_count.saturating_sub(balance.granted);
+        let surplus_views = accounted_views.saturating_sub(balance.granted);
         let overspent = keys_without_entry.max(keys_over_quota).max(surplus_views);
         self.overspent += overspent;
 
         let entries_without_key = audited_requests.difference(&outcomes.released).count() as u64;
-        let miscounted_views = balance.spent.abs_diff(entries);
-        let missing_views = balance.granted.saturating_sub(balance_total);
+        let miscounted_views = balance.spent.abs_diff(entry_count);
+        let missing_views = balance.granted.saturating_sub(accounted_views);
         let lost = entries_without_key.max(miscounted_views).max(missing_views);
         self.lost += lost;
 
         if overspent > 0 || lost > 0 {
             self.record_fault(
                 account.number,
-                &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {balance:?}"),
+                &format!(
+                    "recipient {recipient} received {key_count} keys and has {entry_count} audit entries: {balance:?}"
+                ),
             );
         }
         // The workload never adds views, so any that are left now were also left at the time of the denial.
@@ -180,7 +187,7 @@ impl ViewReconciliationTotals {
     }
 }
 
-/// Returns the requests for which the audit log records a view by `recipient`.
+/// Returns the requests for which the audit chain records a view by `recipient`.
 fn audited_views(report: &ImageAuditReport, recipient: UserId) -> BTreeSet<RequestId> {
     let views = report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageRightsAction::View);
     views.map(|entry| entry.id).collect()
