@@ -94,7 +94,7 @@ pub struct SimDisk {
     pub write_count: u64,
     /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
     epoch: u64,
-    /// While set, no sync completes.
+    /// While set, no sync completes. The time is that of the stall's start, or of the first write that waits for it.
     stalled_since: Option<MonotonicTime>,
     /// While set, syncs run one at a time and each takes a random time in this range.
     slow_latency: Option<RangeInclusive<Duration>>,
@@ -143,7 +143,8 @@ impl SimDisk {
         let has_queued_sync = self.slow_syncs.len() >= 2;
         if !has_queued_sync {
             let start = self.slow_syncs.back().map_or(now, |sync| sync.end);
-            self.slow_syncs.push_back(start..start + self.rng.random_range(latency));
+            let end = start + self.rng.random_range(latency);
+            self.slow_syncs.push_back(start..end);
         }
         self.slow_syncs.back().map(|sync| sync.end.since(now))
     }
@@ -256,6 +257,12 @@ struct BufferedWrite {
     latency: Duration,
 }
 
+#[derive(PartialEq, Eq)]
+enum SyncOutcome {
+    Completed,
+    Crashed,
+}
+
 impl SimRaftLog {
     /// Buffers a write. Returns `None` if the node has crashed.
     fn buffer(&self, write: RaftLogWrite) -> Option<BufferedWrite> {
@@ -280,16 +287,16 @@ impl SimRaftLog {
 
     /// Writes and syncs. Never completes if the node has crashed.
     async fn write_synced(&self, write: RaftLogWrite) -> Result<(), io::Error> {
-        if let Some(buffered) = self.buffer(write)
-            && self.sync(buffered).await
-        {
-            return Ok(());
+        let Some(buffered) = self.buffer(write) else { return std::future::pending().await };
+        let outcome = self.sync(buffered).await;
+        match outcome {
+            SyncOutcome::Completed => Ok(()),
+            SyncOutcome::Crashed => std::future::pending().await,
         }
-        std::future::pending().await
     }
 
-    /// Syncs all writes up to and including this one. Returns `false` if the node crashes first.
-    async fn sync(&self, buffered: BufferedWrite) -> bool {
+    /// Syncs all writes up to and including this one.
+    async fn sync(&self, buffered: BufferedWrite) -> SyncOutcome {
         let slow_latency = self.disk.lock().schedule_slow_sync();
         SimRuntime::sleep(slow_latency.unwrap_or(buffered.latency)).await;
         while self.disk.lock().stalled_since.is_some() {
@@ -297,16 +304,16 @@ impl SimRaftLog {
         }
         let mut disk = self.disk.lock();
         if disk.epoch != self.epoch {
-            return false;
+            return SyncOutcome::Crashed;
         }
         // A lossy disk reports success too, but leaves the writes pending.
         if disk.fsync_mode == FsyncMode::Lossy {
-            return true;
+            return SyncOutcome::Completed;
         }
         while disk.synced_sequence() < buffered.sequence {
             disk.persist_oldest_write();
         }
-        true
+        SyncOutcome::Completed
     }
 }
 
@@ -358,7 +365,7 @@ impl RaftLogStorage<TypeConfig<SimRuntime>> for SimRaftLog {
         if let Some(write) = self.buffer(RaftLogWrite::Append(entries.into_iter().collect())) {
             let log = self.clone();
             SimRuntime::spawn(async move {
-                if log.sync(write).await {
+                if log.sync(write).await == SyncOutcome::Completed {
                     callback.io_completed(Ok(()));
                 }
             });

@@ -99,7 +99,7 @@ impl RaftNodeObservation {
 /// Number of applied states retained for comparison.
 const MAX_RETAINED_STATES: usize = 256;
 
-/// The upper bound on the commit term of an entry that is only known to be committed because it was purged.
+/// A purged entry was committed, but in an unknown term. As a `max_commit_term`, this value sets no bound.
 const UNKNOWN_COMMIT_TERM: u64 = u64::MAX;
 
 /// Checks invariants across successive observations.
@@ -123,7 +123,8 @@ struct LeaderLog {
 
 struct CommittedEntry {
     entry: Entry,
-    /// An upper bound on the commit term: the lowest vote term of any node that knew that the entry was committed.
+    /// The entry was committed in this term or earlier. A node cannot know of a commit in a term after its own, so this
+    /// is the lowest term in which any node knew of the commit.
     max_commit_term: u64,
 }
 
@@ -155,12 +156,13 @@ impl InvariantChecker {
         &mut self,
         nodes: &[(MemberId, RaftNodeObservation)],
     ) -> Result<(), InvariantViolation> {
-        for (index, (member, node)) in nodes.iter().enumerate() {
+        for (node_index, (member, node)) in nodes.iter().enumerate() {
             let Some(term) = node.leader_term else {
-                self.leader_logs.remove(&index);
+                self.leader_logs.remove(&node_index);
                 continue;
             };
-            let previous = self.leader_logs.insert(index, LeaderLog { epoch: node.epoch, term, log: node.log.clone() });
+            let previous =
+                self.leader_logs.insert(node_index, LeaderLog { epoch: node.epoch, term, log: node.log.clone() });
             let Some(previous) = previous else { continue };
             let is_same_leadership = previous.epoch == node.epoch && previous.term == term;
             if !is_same_leadership {

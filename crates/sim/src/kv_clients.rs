@@ -4,6 +4,8 @@
 //! A *call* is one read or write. It consists of *attempts*, each on one node. A node is identified by the `index` of
 //! its slot, which stands for one computer. The slot's `epoch` changes whenever its process exits, so an epoch
 //! identifies one process.
+//!
+//! Besides the random calls, a *probe* ([`SimClients::write_and_read`]) tests whether the cluster makes progress.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -39,19 +41,19 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Timeout for one attempt against one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Timeout for an attempt of [`SimClients::write_and_read`], which may have to wait for slow disks and links.
-const PATIENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for an attempt of a probe, which may have to wait for slow disks and links.
+const PROBE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval at which [`SimClients::write_and_read`] tries the next node, without abandoning its earlier attempts.
+/// Interval at which a probe tries the next node, without abandoning its earlier attempts.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The share of attempts that go to a random node instead of the leader.
 const MISDIRECTED_SHARE: f64 = 0.25;
 
-/// The request IDs of [`SimClients::write_and_read`] start here, above those of the random calls.
+/// The request IDs of a probe start here, above those of the random calls.
 const FIRST_PROBE_ID: u64 = 1 << 62;
 
-/// The client number of [`SimClients::write_and_read`] in the history. It follows those of the random clients.
+/// The client number of a probe in the history. It follows those of the random clients.
 const PROBE_CLIENT: usize = CLIENT_COUNT;
 
 /// Only writes use their request ID.
@@ -105,7 +107,8 @@ impl SimClients {
     async fn run_client(self, client: usize) {
         let world = &self.cluster.world;
         for round in 0..CALLS_PER_CLIENT {
-            SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..250_000)))).await;
+            let delay = Duration::from_micros(world.random(|rng| rng.random_range(0..250_000)));
+            SimRuntime::sleep(delay).await;
             // The calls of all clients are numbered from 1. The number serves as the request ID.
             let number = (client * CALLS_PER_CLIENT + round) as u64 + 1;
             let start = now();
@@ -160,13 +163,16 @@ impl SimClients {
         let mut attempts = 0;
         while now().since(start) <= CALL_TIMEOUT {
             attempts += 1;
+            // With the call's number in the high half and the attempt's in the low half, this ID is unique.
             let fresh_id = (number << 32) | attempts;
             let id = if self.bug == InjectedClientBug::FreshIdOnRetry { fresh_id } else { number };
             let index = self.choose_target();
-            if let Ok(Some(response)) = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, id, request)).await {
+            let attempt = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, id, request)).await;
+            if let Ok(Some(response)) = attempt {
                 return Some(response);
             }
-            SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(5_000..30_000)))).await;
+            let delay = Duration::from_micros(world.random(|rng| rng.random_range(5_000..30_000)));
+            SimRuntime::sleep(delay).await;
         }
         None
     }
@@ -199,7 +205,7 @@ impl SimClients {
         let mut targets = nodes.iter().cycle();
         loop {
             let attempt = self.attempt(*targets.next().unwrap(), number, request);
-            attempts.push(SimRuntime::timeout(PATIENT_ATTEMPT_TIMEOUT, attempt));
+            attempts.push(SimRuntime::timeout(PROBE_ATTEMPT_TIMEOUT, attempt));
             let first_response = async {
                 while let Some(result) = attempts.next().await {
                     let Ok(Some(response)) = result else { continue };
@@ -238,7 +244,7 @@ impl SimClients {
 
     /// Waits while the node is paused. Returns `false` if its process has exited or is in a simulated failure.
     async fn wait_until_serving(&self, index: usize, epoch: u64) -> bool {
-        let is_alive = self.cluster.world.wait_until_scheduled(index, epoch).await;
+        let is_alive = self.cluster.world.wait_while_paused(index, epoch).await;
         is_alive && self.cluster.inspect(index, |core| core.has_failed()) == Some(false)
     }
 
@@ -303,7 +309,8 @@ async fn wait_for_next_instant() -> MonotonicTime {
 }
 
 async fn network_delay(world: &SimWorld) {
-    SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(50..1_000)))).await;
+    let delay = Duration::from_micros(world.random(|rng| rng.random_range(50..1_000)));
+    SimRuntime::sleep(delay).await;
 }
 
 fn random_request(rng: &mut SmallRng, number: u64) -> KvRequest {

@@ -8,6 +8,9 @@
 //! The checker replays the completed calls on a sequential store, the *model*. At each gap, it *places* one
 //! indeterminate write, the *candidate*, and continues. If the model later contradicts a response, the search is at a
 //! *dead end* and backtracks. The *conflict keys* of a dead end are the keys whose state caused it.
+//!
+//! Trying every combination of candidates would take too long. Only a write to a conflict key can avoid a dead end, so
+//! the search skips the other candidates. It also remembers each dead end, and gives up early if it gets there again.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -57,78 +60,96 @@ impl IndeterminateWrite<'_> {
     }
 }
 
-/// A dead end in the search, given the writes chosen so far.
-struct LinearizationDeadEnd {
-    /// The position reached in the completed calls.
+/// The keys whose state caused a dead end. Any choice of candidates that leaves the history of these keys unchanged
+/// reaches the same dead end.
+type ConflictKeys = BTreeSet<Bytes>;
+
+/// A replay that did not reach the end of the history.
+struct ReplayFailure {
+    /// The furthest call that the replay reached.
+    furthest: UnexplainedCall,
+    cause: FailureCause,
+}
+
+enum FailureCause {
+    DeadEnd(ConflictKeys),
+    /// The search has used up [`MAX_ATTEMPTS`], so it stops without a verdict.
+    OutOfAttempts,
+}
+
+/// A call whose response the model could not reproduce.
+struct UnexplainedCall {
+    /// The index among the completed calls.
     position: usize,
-    error: LinearizabilityError,
-    /// The keys that caused the conflict. Any choice that leaves their history unchanged reaches the same conflict.
-    conflict_keys: BTreeSet<Bytes>,
-}
-
-impl LinearizationDeadEnd {
-    /// The dead end of a candidate that fails right at its gap. It has no message, because `fill_gap` reports a
-    /// candidate's message only if the replay got past the gap.
-    fn at_gap(position: usize, conflict_keys: BTreeSet<Bytes>) -> LinearizationDeadEnd {
-        LinearizationDeadEnd { position, error: LinearizabilityError(String::new()), conflict_keys }
-    }
-}
-
-/// A conflict that depends on which candidate was chosen.
-struct DependentConflict {
-    candidate_keys: BTreeSet<Bytes>,
-    /// The candidate's keys, plus the conflict keys of its dead end.
-    blamed_keys: BTreeSet<Bytes>,
+    message: String,
 }
 
 /// The conflicts of the candidates that failed to fill one gap.
+///
+/// For example, a later read found `x = 2`, but the model has `x = 1`. The conflict key is `x`.
+///
+/// - If the candidate was `put y`, it had no effect on `x`: the conflict is *independent* of the candidate. `put z`
+///   would fail in the same way, so every write that does not touch `x` is ruled out.
+/// - If the candidate was `put x = 1`, it may have caused the conflict: the conflict is *dependent*, and rules out no
+///   other write.
 #[derive(Default)]
 struct GapConflicts {
-    /// The conflict keys of each dead end whose candidate touched none of those keys. The candidate made no difference,
-    /// so any other write that leaves those keys alone reaches the same dead end.
-    independent: Vec<BTreeSet<Bytes>>,
-    /// The candidates that touched a conflict key of their dead end, or that are placed in an earlier gap.
+    independent: Vec<ConflictKeys>,
     dependent: Vec<DependentConflict>,
 }
 
+struct DependentConflict {
+    candidate_keys: BTreeSet<Bytes>,
+    conflict_keys: ConflictKeys,
+}
+
 impl GapConflicts {
-    /// Records that a write to `keys` led to a conflict on `conflict_keys`.
-    fn record(&mut self, keys: BTreeSet<Bytes>, conflict_keys: BTreeSet<Bytes>) {
-        if conflict_keys.is_disjoint(&keys) {
+    /// Records that a write to `candidate_keys` led to a dead end.
+    fn record(&mut self, candidate_keys: BTreeSet<Bytes>, conflict_keys: ConflictKeys) {
+        if conflict_keys.is_disjoint(&candidate_keys) {
             self.independent.push(conflict_keys);
         } else {
-            let blamed_keys = conflict_keys.union(&keys).cloned().collect();
-            self.dependent.push(DependentConflict { candidate_keys: keys, blamed_keys });
+            self.dependent.push(DependentConflict { candidate_keys, conflict_keys });
         }
     }
 
-    /// Whether a write to `keys` is certain to hit one of the independent conflicts.
-    fn rules_out(&self, keys: &BTreeSet<Bytes>) -> bool {
-        self.independent.iter().any(|conflict_keys| conflict_keys.is_disjoint(keys))
+    /// Records a write that could have filled this gap, had it not been placed in an earlier one. Its own keys count as
+    /// the conflict keys, so that the search reconsiders that earlier choice.
+    fn record_already_placed(&mut self, candidate_keys: BTreeSet<Bytes>) {
+        let conflict_keys = candidate_keys.clone();
+        self.dependent.push(DependentConflict { candidate_keys, conflict_keys });
     }
 
-    /// Returns the keys that explain why every candidate failed: those of the independent conflicts, and those of each
-    /// dependent conflict whose candidate the independent conflicts do not already rule out.
-    fn responsible_keys(&self) -> BTreeSet<Bytes> {
-        let mut keys = BTreeSet::new();
-        for conflict in &self.dependent {
-            if !self.rules_out(&conflict.candidate_keys) {
-                keys.extend(conflict.blamed_keys.iter().cloned());
+    /// Whether a write is certain to hit an independent conflict, because it touches none of that conflict's keys.
+    fn rules_out(&self, candidate_keys: &BTreeSet<Bytes>) -> bool {
+        self.independent.iter().any(|conflict_keys| conflict_keys.is_disjoint(candidate_keys))
+    }
+
+    /// Returns the conflict keys of the whole gap, which explain why every candidate failed. A dependent conflict is
+    /// left out if its candidate would have hit an independent conflict anyway.
+    fn combined(&self) -> ConflictKeys {
+        let mut combined = ConflictKeys::new();
+        for DependentConflict { candidate_keys, conflict_keys } in &self.dependent {
+            if !self.rules_out(candidate_keys) {
+                combined.extend(conflict_keys.union(candidate_keys).cloned());
             }
         }
-        keys.extend(self.independent.iter().flatten().cloned());
-        keys
+        combined.extend(self.independent.iter().flatten().cloned());
+        combined
     }
 }
 
-/// Replays the completed calls on the reference store, and backtracks over the writes that could fill each gap.
+/// For each set of conflict keys, the hashes of those keys' states that have led to a dead end.
+type DeadEndStates = BTreeMap<ConflictKeys, HashSet<u64>>;
+
+/// Replays the completed calls on the model, and backtracks over the writes that could fill each gap.
 struct HistoryReplaySearch<'a> {
     constraints: InferredWriteConstraints,
     completed: Vec<CompletedKvCall<'a>>,
     indeterminate: Vec<IndeterminateWrite<'a>>,
     attempts: usize,
-    /// Hashes of known dead-end states ("nogoods"), indexed by revision and key set.
-    nogoods: BTreeMap<u64, BTreeMap<BTreeSet<Bytes>, HashSet<u64>>>,
+    /// The dead ends found so far, by the revision of their gap.
+    known_dead_ends: BTreeMap<u64, DeadEndStates>,
 }
 
 /// Checks whether a history is linearizable.
@@ -141,12 +162,13 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
     // Sort by log entry. Within an entry, writes precede reads, because a read observes the whole entry. The writes are
     // sorted by revision, and the change that created a revision precedes the no-op writes that observed it.
     completed.sort_by_key(|CompletedKvCall { call, response }| {
-        (response.commit, call.request.is_read(), response.revision, !response.payload.is_change())
+        let is_no_op = !response.payload.is_change();
+        (response.commit, call.request.is_read(), response.revision, is_no_op)
     });
     check_one_revision_per_commit(&completed)?;
 
     let mut indeterminate = find_indeterminate_writes(history, lower_bounds);
-    let mut summary = CallHistoryStats { unknown: indeterminate.len(), ..count_completed_calls(&completed) };
+    let mut stats = CallHistoryStats { unknown: indeterminate.len(), ..count_completed_calls(&completed) };
 
     let writes: Vec<_> = indeterminate.iter().map(|write| write.operations).collect();
     let constraints = InferredWriteConstraints::from_history(
@@ -158,31 +180,30 @@ pub fn check(history: &[RecordedKvCall]) -> Result<CallHistoryStats, Linearizabi
     }
 
     let mut replay =
-        HistoryReplaySearch { constraints, completed, indeterminate, attempts: 0, nogoods: BTreeMap::new() };
-    match replay.replay_from(0, ReferenceKvStore::default()) {
-        Ok(()) => {
-            summary.unknown_applied = replay.indeterminate.iter().filter(|write| write.is_placed).count();
-            Ok(summary)
-        }
-        Err(LinearizationDeadEnd { error, .. }) if replay.attempts <= MAX_ATTEMPTS => Err(error),
-        Err(LinearizationDeadEnd { error, .. }) => {
-            Err(LinearizabilityError(format!("undecided after {MAX_ATTEMPTS} attempts: {}", error.0)))
-        }
+        HistoryReplaySearch { constraints, completed, indeterminate, attempts: 0, known_dead_ends: BTreeMap::new() };
+    if let Err(ReplayFailure { furthest, cause }) = replay.replay_from(0, ReferenceKvStore::default()) {
+        let message = match cause {
+            FailureCause::DeadEnd(_) => furthest.message,
+            FailureCause::OutOfAttempts => format!("undecided after {MAX_ATTEMPTS} attempts: {}", furthest.message),
+        };
+        return Err(LinearizabilityError(message));
     }
+    stats.unknown_applied = replay.indeterminate.iter().filter(|write| write.is_placed).count();
+    Ok(stats)
 }
 
 fn count_completed_calls(completed: &[CompletedKvCall<'_>]) -> CallHistoryStats {
-    let mut summary = CallHistoryStats::default();
+    let mut stats = CallHistoryStats::default();
     for CompletedKvCall { call, response } in completed {
         if call.request.is_read() {
-            summary.reads += 1;
+            stats.reads += 1;
         } else if response.payload.is_change() {
-            summary.changes += 1;
+            stats.changes += 1;
         } else {
-            summary.rejections += 1;
+            stats.rejections += 1;
         }
     }
-    summary
+    stats
 }
 
 /// Returns the writes without a response. `lower_bounds` has the lower bound on each call's commit index.
@@ -251,24 +272,25 @@ fn check_real_time_order(history: &[RecordedKvCall]) -> Result<Vec<u64>, Lineari
 
 impl HistoryReplaySearch<'_> {
     /// Replays the completed calls, starting at index `position`.
-    fn replay_from(&mut self, mut position: usize, mut model: ReferenceKvStore) -> Result<(), LinearizationDeadEnd> {
+    fn replay_from(&mut self, mut position: usize, mut model: ReferenceKvStore) -> Result<(), ReplayFailure> {
         while let Some(CompletedKvCall { call, response }) = self.completed.get(position) {
             let revision_before = if response.payload.is_change() { response.revision - 1 } else { response.revision };
             if model.revision < revision_before {
                 return self.fill_gap(position, &model);
             }
             let is_model_ahead = model.revision > revision_before;
-            let actual = model.execute(&call.request);
-            if is_model_ahead || actual != response.payload {
+            let replayed = model.execute(&call.request);
+            if is_model_ahead || replayed != response.payload {
                 // The model's revision does not depend on which writes were placed, so no key can explain a wrong one.
                 let conflict_keys = if is_model_ahead {
-                    BTreeSet::new()
+                    ConflictKeys::new()
                 } else {
-                    find_conflict_keys(&call.request, &actual, &response.payload)
+                    find_conflict_keys(&call.request, &replayed, &response.payload)
                 };
                 let message =
-                    format!("{call:?}: at this position the model returns {actual:?} at revision {}", model.revision);
-                return Err(LinearizationDeadEnd { position, error: LinearizabilityError(message), conflict_keys });
+                    format!("{call:?}: at this position the model returns {replayed:?} at revision {}", model.revision);
+                let furthest = UnexplainedCall { position, message };
+                return Err(ReplayFailure { furthest, cause: FailureCause::DeadEnd(conflict_keys) });
             }
             position += 1;
         }
@@ -281,16 +303,14 @@ impl HistoryReplaySearch<'_> {
     /// never revisits a dead end whose state differs only in other keys. These techniques are conflict-directed
     /// backjumping (Prosser, "Hybrid Algorithms for the Constraint Satisfaction Problem", 1993) and nogood learning
     /// (Dechter, "Enhancement Schemes for Constraint Processing", 1990).
-    fn fill_gap(&mut self, position: usize, model: &ReferenceKvStore) -> Result<(), LinearizationDeadEnd> {
+    fn fill_gap(&mut self, position: usize, model: &ReferenceKvStore) -> Result<(), ReplayFailure> {
         let CompletedKvCall { call, response } = &self.completed[position];
         let commit = response.commit;
         let revision = model.revision + 1;
         let message = format!("{call:?}: no call in this history created the preceding revision {revision}");
-        let mut dead_end =
-            LinearizationDeadEnd { position, error: LinearizabilityError(message), conflict_keys: BTreeSet::new() };
-        if let Some(keys) = self.find_nogood(revision, model) {
-            dead_end.conflict_keys.clone_from(keys);
-            return Err(dead_end);
+        let mut furthest = UnexplainedCall { position, message };
+        if let Some(conflict_keys) = self.find_known_dead_end(revision, model) {
+            return Err(ReplayFailure { furthest, cause: FailureCause::DeadEnd(conflict_keys.clone()) });
         }
 
         let mut tried: Vec<&[KvOperation]> = Vec::new();
@@ -304,76 +324,74 @@ impl HistoryReplaySearch<'_> {
             if is_known_to_fail {
                 continue;
             }
-            let keys = write.keys.clone();
+            let candidate_keys = write.keys.clone();
             if write.is_placed {
-                // This write could have filled the gap if it had not been placed earlier. Blame its keys, so that the
-                // search reconsiders that earlier choice.
-                conflicts.dependent.push(DependentConflict { blamed_keys: keys.clone(), candidate_keys: keys });
+                conflicts.record_already_placed(candidate_keys);
                 continue;
             }
 
             tried.push(write.operations);
             self.attempts += 1;
             if self.attempts > MAX_ATTEMPTS {
-                // Abort the search. This dead end has no keys, so it rules out every other candidate in earlier gaps.
-                return Err(dead_end);
+                return Err(ReplayFailure { furthest, cause: FailureCause::OutOfAttempts });
             }
             self.indeterminate[index].is_placed = true;
-            let candidate_dead_end = match self.try_candidate(position, model, index) {
-                Ok(()) => return Ok(()),
-                Err(candidate_dead_end) => candidate_dead_end,
+            let cause = match self.model_after_candidate(model, index) {
+                Err(conflict_keys) => FailureCause::DeadEnd(conflict_keys),
+                Ok(next_model) => {
+                    let Err(failure) = self.replay_from(position, next_model) else { return Ok(()) };
+                    if failure.furthest.position > furthest.position {
+                        furthest = failure.furthest;
+                    }
+                    failure.cause
+                }
             };
-            self.indeterminate[index].is_placed = false;
 
-            conflicts.record(keys, candidate_dead_end.conflict_keys);
-            // Report the error of the candidate that got furthest.
-            if candidate_dead_end.position > dead_end.position {
-                dead_end.position = candidate_dead_end.position;
-                dead_end.error = candidate_dead_end.error;
+            // The candidate has failed, so backtrack.
+            self.indeterminate[index].is_placed = false;
+            match cause {
+                FailureCause::DeadEnd(conflict_keys) => conflicts.record(candidate_keys, conflict_keys),
+                FailureCause::OutOfAttempts => return Err(ReplayFailure { furthest, cause }),
             }
         }
 
-        dead_end.conflict_keys = conflicts.responsible_keys();
-        self.record_nogood(revision, model, &dead_end.conflict_keys);
-        Err(dead_end)
+        let conflict_keys = conflicts.combined();
+        self.record_dead_end(revision, model, &conflict_keys);
+        Err(ReplayFailure { furthest, cause: FailureCause::DeadEnd(conflict_keys) })
     }
 
-    /// Returns the keys of a known dead end at this revision, if `model` has those keys in the same state again.
-    fn find_nogood(&self, revision: u64, model: &ReferenceKvStore) -> Option<&BTreeSet<Bytes>> {
-        for (keys, hashes) in self.nogoods.get(&revision)? {
-            if hashes.contains(&self.hash_state(model, keys)) {
-                return Some(keys);
+    /// Returns a copy of `model` with write `index` applied. Fails if the write creates no revision, or if a later read
+    /// can no longer be satisfied.
+    fn model_after_candidate(&self, model: &ReferenceKvStore, index: usize) -> Result<ReferenceKvStore, ConflictKeys> {
+        let candidate = &self.indeterminate[index];
+        let mut next_model = model.clone();
+        let outcome = next_model.write(candidate.operations);
+        let has_created_revision = outcome.is_ok() && next_model.revision != model.revision;
+        if !has_created_revision {
+            return Err(candidate.keys.clone());
+        }
+
+        let remaining = self.indeterminate.iter().filter(|write| !write.is_placed).map(|write| write.operations);
+        if let Some(key) = self.constraints.find_unsatisfiable_key(&next_model, remaining) {
+            return Err(ConflictKeys::from([key.clone()]));
+        }
+        Ok(next_model)
+    }
+
+    /// Returns the conflict keys of a known dead end at this revision, if `model` has them in the same state again.
+    fn find_known_dead_end(&self, revision: u64, model: &ReferenceKvStore) -> Option<&ConflictKeys> {
+        for (conflict_keys, hashes) in self.known_dead_ends.get(&revision)? {
+            if hashes.contains(&self.hash_state(model, conflict_keys)) {
+                return Some(conflict_keys);
             }
         }
         None
     }
 
-    fn record_nogood(&mut self, revision: u64, model: &ReferenceKvStore, keys: &BTreeSet<Bytes>) {
-        let state_hash = self.hash_state(model, keys);
-        let hashes_by_keys = self.nogoods.entry(revision).or_default();
-        hashes_by_keys.entry(keys.clone()).or_default().insert(state_hash);
-    }
-
-    /// Continues the replay, assuming that write `index` created the next revision.
-    fn try_candidate(
-        &mut self,
-        position: usize,
-        model: &ReferenceKvStore,
-        index: usize,
-    ) -> Result<(), LinearizationDeadEnd> {
-        let IndeterminateWrite { operations, ref keys, .. } = self.indeterminate[index];
-        let mut next = model.clone();
-        let outcome = next.write(operations);
-        let has_created_revision = outcome.is_ok() && next.revision != model.revision;
-        if !has_created_revision {
-            return Err(LinearizationDeadEnd::at_gap(position, keys.clone()));
-        }
-
-        let remaining = self.indeterminate.iter().filter(|write| !write.is_placed).map(|write| write.operations);
-        if let Some(key) = self.constraints.find_unsatisfiable_key(&next, remaining) {
-            return Err(LinearizationDeadEnd::at_gap(position, BTreeSet::from([key.clone()])));
-        }
-        self.replay_from(position, next)
+    fn record_dead_end(&mut self, revision: u64, model: &ReferenceKvStore, conflict_keys: &ConflictKeys) {
+        let state_hash = self.hash_state(model, conflict_keys);
+        let states = self.known_dead_ends.entry(revision).or_default();
+        states.entry(conflict_keys.clone()).or_default().insert(state_hash);
     }
 
     /// Hashes the state of `keys` and the set of already placed writes that touch them.
@@ -391,18 +409,17 @@ impl HistoryReplaySearch<'_> {
     }
 }
 
-/// Returns the keys responsible for a mismatched response. For a read, one differing key is enough.
-fn find_conflict_keys(
-    request: &KvRequest,
-    actual: &KvResponsePayload,
-    expected: &KvResponsePayload,
-) -> BTreeSet<Bytes> {
-    match (request, actual, expected) {
+/// Returns the keys that make the model's response differ from the recorded one. For a read, one key is enough.
+fn find_conflict_keys(request: &KvRequest, replayed: &KvResponsePayload, recorded: &KvResponsePayload) -> ConflictKeys {
+    match (request, replayed, recorded) {
         (KvRequest::Write(operations), ..) => operations.iter().map(|operation| operation.key().clone()).collect(),
-        (_, KvResponsePayload::Found(actual), KvResponsePayload::Found(expected)) => {
-            first_missing_key(actual, expected).or_else(|| first_missing_key(expected, actual)).into_iter().collect()
+        (_, KvResponsePayload::Found(replayed), KvResponsePayload::Found(recorded)) => {
+            first_missing_key(replayed, recorded)
+                .or_else(|| first_missing_key(recorded, replayed))
+                .into_iter()
+                .collect()
         }
-        _ => BTreeSet::new(),
+        _ => ConflictKeys::new(),
     }
 }
 

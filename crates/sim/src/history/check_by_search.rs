@@ -3,8 +3,9 @@
 //! "Testing and Verifying Concurrent Objects", 1993, with the memoization from G. Lowe, "Testing for Linearizability",
 //! 2017).
 //!
-//! Linearizability is a local property, so keys are checked independently unless a call spans several. The search
-//! ignores revisions and commit indexes, so it does not trust the order that the ledger reports.
+//! Calls on unrelated keys cannot affect each other, so the history is split into *partitions* that share no key, and
+//! each is checked alone. The search ignores revisions and commit indexes, so it does not trust the order that the
+//! ledger reports.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -20,9 +21,6 @@ pub const MAX_CALLS: usize = 128;
 /// Maximum number of states that one search may visit.
 const MAX_STATES: usize = 2_000_000;
 
-/// The partition of the calls that touch no key, such as a list call in a history without keys.
-const KEYLESS_PARTITION: usize = usize::MAX;
-
 /// Checks a history with at most [`MAX_CALLS`] calls per partition of related keys.
 pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
     for partition in partition_by_key(history) {
@@ -35,15 +33,25 @@ pub fn check(history: &[RecordedKvCall]) -> Result<(), LinearizabilityError> {
 fn partition_by_key(history: &[RecordedKvCall]) -> Vec<Vec<&RecordedKvCall>> {
     let partition_of = group_related_keys(history);
     let mut partitions: BTreeMap<usize, Vec<&RecordedKvCall>> = BTreeMap::new();
+    // The calls that touch no key, such as a list call in a history without keys, form a partition of their own.
+    let mut keyless_calls = Vec::new();
     for call in history {
         // All keys of a call are in the same partition, so its first key identifies that partition.
         let partition = match keys_of(&call.request) {
             TouchedKeys::Only(keys) => keys.first().map(|key| partition_of[*key]),
+            // This call relates all keys, so there is only one partition.
             TouchedKeys::All => partition_of.values().next().copied(),
         };
-        partitions.entry(partition.unwrap_or(KEYLESS_PARTITION)).or_default().push(call);
+        match partition {
+            Some(partition) => partitions.entry(partition).or_default().push(call),
+            None => keyless_calls.push(call),
+        }
     }
-    partitions.into_values().collect()
+    let mut partitions: Vec<_> = partitions.into_values().collect();
+    if !keyless_calls.is_empty() {
+        partitions.push(keyless_calls);
+    }
+    partitions
 }
 
 /// Gives each key a partition number. Keys that appear in the same call get the same number.
@@ -95,6 +103,14 @@ type CallSet = u128;
 
 const NO_CALLS: CallSet = 0;
 
+fn with_call(calls: CallSet, index: usize) -> CallSet {
+    calls | (1 << index)
+}
+
+fn has_call(calls: CallSet, index: usize) -> bool {
+    calls & (1 << index) != 0
+}
+
 /// A depth-first search that appends ("linearizes") one call at a time to the order.
 struct LinearizationSearch<'a> {
     calls: Vec<&'a RecordedKvCall>,
@@ -121,14 +137,15 @@ impl<'a> LinearizationSearch<'a> {
         let mut required = NO_CALLS;
         for (index, call) in self.calls.iter().enumerate() {
             if call.response.is_some() {
-                required |= 1 << index;
+                required = with_call(required, index);
             }
         }
         let count_required = |calls: CallSet| (calls & required).count_ones();
 
         let mut stack: Vec<(CallSet, ReferenceKvStore)> = vec![(NO_CALLS, ReferenceKvStore::default())];
         while let Some((linearized, store)) = stack.pop() {
-            if linearized & required == required {
+            let has_all_required = (linearized & required) == required;
+            if has_all_required {
                 return Ok(());
             }
             if count_required(linearized) > count_required(self.best_prefix) {
@@ -143,13 +160,13 @@ impl<'a> LinearizationSearch<'a> {
             for index in self.next_candidates(linearized) {
                 let call = self.calls[index];
                 let mut next_store = store.clone();
-                let payload = next_store.execute(&call.request);
+                let replayed = next_store.execute(&call.request);
                 let is_match =
-                    call.response.as_ref().is_none_or(|response| eq_ignoring_revisions(&payload, &response.payload));
+                    call.response.as_ref().is_none_or(|response| eq_ignoring_revisions(&replayed, &response.payload));
                 if !is_match {
                     continue;
                 }
-                let next_linearized = linearized | (1 << index);
+                let next_linearized = with_call(linearized, index);
                 let is_new_state = self.visited.insert((next_linearized, next_store.without_revisions()));
                 if is_new_state {
                     stack.push((next_linearized, next_store));
@@ -161,7 +178,7 @@ impl<'a> LinearizationSearch<'a> {
 
     /// Returns the indexes of the calls that are not in `linearized`.
     fn pending(&self, linearized: CallSet) -> impl Iterator<Item = usize> {
-        (0..self.calls.len()).filter(move |index| linearized & (1 << index) == 0)
+        (0..self.calls.len()).filter(move |index| !has_call(linearized, *index))
     }
 
     /// Returns the indexes of the calls that real time allows to come next, latest end first.
@@ -170,7 +187,8 @@ impl<'a> LinearizationSearch<'a> {
         let first_end = self.pending(linearized).map(|index| self.calls[index].end).min().unwrap_or(NEVER);
         let mut candidates: Vec<usize> =
             self.pending(linearized).filter(|index| self.calls[*index].start <= first_end).collect();
-        // The stack pops the earliest-finishing call first. Calls that never finished are tried only if no other fits.
+        // `run` pushes the candidates on a stack, so it explores the last one first: the call that finished earliest.
+        // Calls that never finished are tried only if no other fits.
         candidates.sort_by_key(|index| std::cmp::Reverse(self.calls[*index].end));
         candidates
     }

@@ -46,9 +46,12 @@ impl InferredWriteConstraints {
         let mut last_revision = 0;
         for (call, response) in completed {
             let revision = response.revision;
-            // A change created its own revision. Any other call only observed it, so that revision can be a gap too.
+            // The revisions between the previous call's and this call's are gaps. If this call changed nothing, it only
+            // observed its revision, so the range includes that revision too. For example, after revision 3, a change
+            // at revision 6 leaves the gaps 4 and 5, while a read at revision 6 leaves 4, 5 and 6.
             let gaps_end = if response.payload.is_change() { revision } else { revision + 1 };
-            constraints.gaps.extend(last_revision + 1..gaps_end);
+            let gaps_start = last_revision + 1;
+            constraints.gaps.extend(gaps_start..gaps_end);
             last_revision = last_revision.max(revision);
             constraints.record_in_key_histories(call, response);
         }
@@ -100,7 +103,7 @@ impl InferredWriteConstraints {
     }
 
     /// Finds a key that can no longer reach the state observed by its next read, even if the remaining indeterminate
-    /// writes are applied before that read.
+    /// writes are applied before that read. `model` is the store as far as the search has replayed the history.
     pub fn find_unsatisfiable_key<'a>(
         &self,
         model: &ReferenceKvStore,
@@ -126,13 +129,11 @@ impl InferredWriteConstraints {
                         None => *read_revision,
                     };
                     let has_completed_delete = count_between(&history.deletes, model_revision, delete_deadline) > 0;
-                    if has_completed_delete {
-                        true
-                    } else {
-                        // Only an indeterminate write can have deleted the key, and that write needs a gap.
-                        let has_gap = count_between(&self.gaps, model_revision, delete_deadline) > 0;
-                        has_gap && remaining.clone().flat_map(deleted_keys).any(|deleted| deleted == key)
-                    }
+                    // An indeterminate write can also delete the key, but only in a gap.
+                    let has_gap = || count_between(&self.gaps, model_revision, delete_deadline) > 0;
+                    let has_remaining_delete =
+                        || remaining.clone().flat_map(deleted_keys).any(|deleted| deleted == key);
+                    has_completed_delete || (has_gap() && has_remaining_delete())
                 }
             };
             if !is_satisfiable {
@@ -143,6 +144,9 @@ impl InferredWriteConstraints {
     }
 
     /// Whether puts after `model_revision` can turn `current` into `next`. Each put increments the version.
+    ///
+    /// For example, going from version 2 to version 5 takes 3 puts. With 1 completed put and 2 gaps in between, and at
+    /// most 1 put per write, the key gets 1 to 3 puts, so version 5 is reachable.
     fn can_reach_by_puts(
         &self,
         history: &KeyHistory,
@@ -155,7 +159,8 @@ impl InferredWriteConstraints {
         let min_puts = count_between(&history.puts, model_revision, next.mod_revision);
         let max_puts =
             min_puts + self.max_puts_per_write * count_between(&self.gaps, model_revision, next.mod_revision);
-        current.create_revision == next.create_revision && (min_puts..=max_puts).contains(&(needed_puts as usize))
+        let is_recreated = current.create_revision != next.create_revision;
+        !is_recreated && (min_puts..=max_puts).contains(&(needed_puts as usize))
     }
 }
 

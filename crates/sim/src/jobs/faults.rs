@@ -54,7 +54,7 @@ pub struct FaultyJobs {
     /// Indexed by node.
     fault_states: Vec<FaultState>,
     /// When a fault was last injected or healed.
-    changed_at: MonotonicTime,
+    faults_changed_at: MonotonicTime,
 }
 
 impl FaultyJobs {
@@ -78,7 +78,7 @@ impl FaultyJobs {
             job_time,
             healthy_link,
             fault_states: vec![FaultState::NeverFaulty; nodes],
-            changed_at: now,
+            faults_changed_at: now,
         }
     }
 
@@ -108,7 +108,7 @@ impl FaultyJobs {
         }
         self.world.network.links[node] = link;
         self.world.nodes[node].is_stalled = fault == JobFault::StalledWorkers;
-        self.changed_at = now;
+        self.faults_changed_at = now;
         self.fault_states[node] = match fault {
             JobFault::None => match self.fault_states[node] {
                 FaultState::Active => FaultState::EndedAt(now),
@@ -137,10 +137,10 @@ impl FaultyJobs {
                 continue;
             }
             let limit = self.time_limit(job, load);
-            let measured_from = job.started_at.max(self.changed_at);
+            let measured_from = job.started_at.max(self.faults_changed_at);
             let took = job.ended_at.unwrap_or(self.world.now).since(measured_from);
             let has_failed = job.node.is_none() && job.ended_at.is_some();
-            let must_succeed = job.started_at >= self.changed_at;
+            let must_succeed = job.started_at >= self.faults_changed_at;
             if took > limit || (has_failed && must_succeed) {
                 return Err(format!("a job took {took:.1?} of the allowed {limit:.1?}: {job:?}"));
             }
@@ -161,14 +161,14 @@ impl FaultyJobs {
                 faulty_nodes.insert(node);
             }
         }
-        let mut tried_nodes = faulty_nodes.len() as u32;
+        let mut excused_attempts = faulty_nodes.len() as u32;
         if job.ended_at.is_none() {
-            // An unfinished job is about to try another node.
-            tried_nodes += 1;
+            // An unfinished job is about to try another node, so it gets the time for one more attempt.
+            excused_attempts += 1;
         }
         let time_on_usable_node = self.job_time.mul_f64(MAX_SLOWDOWN * (1.0 + load));
         let link_wait = job.link_wait.min(TIME_PER_FAULTY_NODE);
-        TIME_PER_FAULTY_NODE * tried_nodes + time_on_usable_node + link_wait
+        TIME_PER_FAULTY_NODE * excused_attempts + time_on_usable_node + link_wait
     }
 
     /// The time within which a healed node must get its share of the jobs again.
@@ -186,15 +186,16 @@ impl FaultyJobs {
     /// Checks that each of these nodes has completed at least a third of an equal share. A job counts only if it
     /// started at least the recovery time after the last change of faults.
     pub fn check_shares(&self, nodes: &[usize]) -> Result<(), String> {
-        let jobs = self.world.jobs.iter().filter(|job| job.started_at >= self.changed_at + self.recovery_time());
+        let jobs = self.world.jobs.iter().filter(|job| job.started_at >= self.faults_changed_at + self.recovery_time());
         let shares: Vec<usize> =
             nodes.iter().map(|node| jobs.clone().filter(|job| job.node == Some(*node)).count()).collect();
         // The minimum of 1 makes the result unfair if no job has completed at all.
         let total = shares.iter().sum::<usize>().max(1);
-        let is_fair = shares.iter().all(|share| *share >= total.div_ceil(3 * nodes.len()));
+        let has_third_of_equal_share = |share: &usize| *share >= total.div_ceil(3 * nodes.len());
+        let is_fair = shares.iter().all(has_third_of_equal_share);
         // Unfair shares are excused if a client could not afford the trials that would show that the nodes have
         // recovered.
-        let ran_out_of_trials = self.world.out_of_trials_at.is_some_and(|time| time >= self.changed_at);
+        let ran_out_of_trials = self.world.out_of_trials_at.is_some_and(|time| time >= self.faults_changed_at);
         if is_fair || ran_out_of_trials {
             return Ok(());
         }

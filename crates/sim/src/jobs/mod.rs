@@ -4,8 +4,9 @@
 //!
 //! A client runs one job at a time, as a *call* on the `ClientCore` of its process. The core opens *exchanges* (HTTP
 //! requests) to announce the job, to upload it and to probe the upload. It may then ask for a *trial*: a copy of the
-//! job that only measures a node again. Nodes, processes, clients and jobs are identified by index, and a node's URL is
-//! its index as text.
+//! job that only measures whether a slow node has recovered.
+//!
+//! Nodes, processes, clients and jobs are identified by index, and a node's URL is its index as text.
 
 pub mod faults;
 pub mod hosts;
@@ -52,7 +53,7 @@ pub enum Balancer {
     LeastConnections,
 }
 
-/// Closed-loop clients. Times are in seconds.
+/// Clients that each wait for a result before they send their next job. Times are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     pub balancer: Balancer,
@@ -111,8 +112,15 @@ pub struct JobRecord {
 #[derive(Clone, Copy)]
 struct OpenCall {
     job: usize,
-    /// `None` for a trial, which no client waits for.
-    client: Option<usize>,
+    origin: CallOrigin,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallOrigin {
+    /// This client waits for the result.
+    Client(usize),
+    /// The core asked for a trial, which no client waits for.
+    Trial,
 }
 
 enum Request {
@@ -214,12 +222,7 @@ impl JobWorld {
                 self.deliver(id, direction, delivery, hosts);
             }
             self.expire_timeouts();
-            while let Some(&(time, client)) = self.next_job_times.first()
-                && time <= now
-            {
-                self.next_job_times.pop_first();
-                self.start_job(client, hosts);
-            }
+            self.start_due_jobs(hosts);
             for process in 0..self.cores.len() {
                 if self.cores[process].wake_at().is_some_and(|time| time <= now) {
                     self.step(process, ClientInput::Time);
@@ -240,8 +243,9 @@ impl JobWorld {
             self.nodes.iter().filter_map(JobNode::next_event).min(),
         ];
         let earliest = events.into_iter().flatten().fold(end, MonotonicTime::min);
-        // The clock always advances by at least a microsecond.
-        earliest.max(MonotonicTime(self.now.0 + 1))
+        // The clock must advance even if an event is already due.
+        let next_microsecond = MonotonicTime(self.now.0 + 1);
+        earliest.max(next_microsecond)
     }
 
     /// Fails the exchanges that have timed out, and discards the timeouts of closed ones along the way.
@@ -307,16 +311,26 @@ impl JobWorld {
         EncryptionRequest { request_id, operation: ImageJobKind::Seal, size_bytes: self.jobs[job].bytes }
     }
 
+    fn start_due_jobs(&mut self, hosts: &mut dyn Hosts) {
+        while let Some(&(due, client)) = self.next_job_times.first() {
+            if due > self.now {
+                break;
+            }
+            self.next_job_times.pop_first();
+            self.start_job(client, hosts);
+        }
+    }
+
     fn start_job(&mut self, client: usize, hosts: &mut dyn Hosts) {
         let job = self.jobs.len();
-        let (size, base_cost) = (self.workload.job)(&mut self.job_rng);
-        let bytes = (size * self.workload.bytes) as u64;
+        let (size_factor, base_cost) = (self.workload.job)(&mut self.job_rng);
+        let bytes = (size_factor * self.workload.bytes) as u64;
         let cost_noise: f64 = self.job_rng.random_range(1.0..1.04);
         let cost = base_cost * cost_noise;
         let process = client % self.cores.len();
         self.jobs.push(JobRecord { process, started_at: self.now, bytes, cost, ..JobRecord::default() });
         let preferred = self.preselect_node(job, hosts).map(|node| node.to_string().into());
-        self.start_call(process, OpenCall { job, client: Some(client) }, preferred);
+        self.start_call(process, OpenCall { job, origin: CallOrigin::Client(client) }, preferred);
     }
 
     /// Returns the node that the balancer chooses for a job, or `None` to leave the choice to the client core.
@@ -346,7 +360,8 @@ impl JobWorld {
     fn start_call(&mut self, process: usize, call: OpenCall, preferred: Option<NodeUrl>) {
         let id = self.cores[process].next_id();
         let announced = AnnouncedJob { request: self.encryption_request(call.job), signer: None };
-        // Balancers other than ours also send their jobs as `CallKind::Trial`, to bypass the core's choice of a node.
+        // `CallKind::Trial` bypasses the core's choice of a node. So it serves both for real trials and for jobs whose
+        // node the balancer has preselected.
         let kind = if preferred.is_some() {
             CallKind::Trial(announced)
         } else {
@@ -401,10 +416,9 @@ impl JobWorld {
                 (id, url)
             }
             Request::Job(call, Attempt { id, url, .. }) => {
-                let OpenCall { job, client } = self.calls[call];
+                let OpenCall { job, origin } = self.calls[call];
                 self.uploads[process] += 1;
-                let is_trial = client.is_none();
-                if !is_trial {
+                if origin != CallOrigin::Trial {
                     self.jobs[job].uploads.push((url.parse().unwrap(), self.now));
                 }
                 body_bytes = self.jobs[job].bytes;
@@ -474,7 +488,7 @@ impl JobWorld {
         while let Some((&id, _)) = self.exchanges.iter().find(|(_, open)| open.is_upload_of(call)) {
             self.close_exchange(id);
         }
-        let Some(OpenCall { job, client: Some(client) }) = self.calls.remove(&call) else { return };
+        let Some(OpenCall { job, origin: CallOrigin::Client(client) }) = self.calls.remove(&call) else { return };
         let record = &mut self.jobs[job];
         record.ended_at = Some(self.now);
         record.link_wait = outcome.link_wait;
@@ -488,8 +502,8 @@ impl JobWorld {
             pause = pause.max(MIN_PAUSE_AFTER_FAILURE);
         }
         self.next_job_times.insert((self.now + pause, client));
-        if outcome.trial.is_some() {
-            self.start_call(process, OpenCall { job, client: None }, outcome.trial);
+        if let Some(trial_node) = outcome.trial {
+            self.start_call(process, OpenCall { job, origin: CallOrigin::Trial }, Some(trial_node));
         }
     }
 }

@@ -22,7 +22,10 @@ pub(super) const UP: usize = 0;
 pub(super) const DOWN: usize = 1;
 
 /// Linux's minimum retransmission timeout.
-const RETRANSMISSION: Duration = Duration::from_millis(200);
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How often a moving message is checked for packet loss.
+const CHECK_INTERVAL: Duration = RETRANSMISSION_TIMEOUT;
 
 /// Mathis's formula gives the rate of a lossy TCP connection as `segment size * C / (round trip * sqrt(loss))`. This is
 /// its numerator, with the value of `C` for delayed acknowledgments.
@@ -61,8 +64,7 @@ struct Message {
     node: usize,
     direction: usize,
     bytes: u64,
-    /// How many of the bytes have arrived.
-    arrived: f64,
+    arrived_bytes: f64,
     /// `false` until the latency has passed, and while the message waits for a retransmission.
     is_moving: bool,
     /// The time of the next *check*, which decides whether the message moves, and with what weight.
@@ -129,10 +131,10 @@ impl Network {
             node,
             direction,
             bytes,
-            arrived: 0.0,
+            arrived_bytes: 0.0,
             is_moving: false,
             next_check_at,
-            backoff: RETRANSMISSION,
+            backoff: RETRANSMISSION_TIMEOUT,
             weight: 1.0,
             rate: 0.0,
             delivered: None,
@@ -141,17 +143,18 @@ impl Network {
 
     /// Returns how long a small message waits behind the transfers in its direction.
     fn queue_wait(&self, link: NodeLink, direction: usize) -> f64 {
-        let mut wait: f64 = 0.0;
+        let mut longest_wait: f64 = 0.0;
         for other in self.messages.iter().filter(|other| other.direction == direction) {
             // A transfer that runs below the rate that packet loss allows is limited by the link, so it fills the
             // link's queue. The wait behind that transfer is at most the time for its remaining bytes.
-            let fills_queue = other.rate > 0.0 && other.rate < link.connection_rate() * other.weight;
+            let rate_allowed_by_loss = link.connection_rate() * other.weight;
+            let fills_queue = other.rate > 0.0 && other.rate < rate_allowed_by_loss;
             if fills_queue {
-                wait = wait.max(other.remaining_bytes() / other.rate);
+                longest_wait = longest_wait.max(other.remaining_bytes() / other.rate);
             }
         }
         let max_one_way_wait = self.queue_delay / 2.0;
-        wait.min(max_one_way_wait)
+        longest_wait.min(max_one_way_wait)
     }
 
     pub(super) fn close(&mut self, id: ExchangeId) {
@@ -205,7 +208,7 @@ impl Network {
         let mut deliveries = Vec::new();
         // A message is removed once it is refused or complete.
         self.messages.retain_mut(|message| {
-            message.arrived += message.rate * elapsed;
+            message.arrived_bytes += message.rate * elapsed;
             if now >= message.next_check_at {
                 let link = &self.links[message.node];
                 let reach = link.reach.max(self.hosts[message.node]);
@@ -227,11 +230,11 @@ impl Network {
 
 impl Message {
     fn remaining_bytes(&self) -> f64 {
-        self.bytes as f64 - self.arrived
+        self.bytes as f64 - self.arrived_bytes
     }
 
     fn is_complete(&self) -> bool {
-        self.arrived >= self.bytes as f64
+        self.arrived_bytes >= self.bytes as f64
     }
 
     /// Returns the time of the next check, or of the completion at the current rate if that is earlier.
@@ -247,8 +250,8 @@ impl Message {
     fn run_check(&mut self, now: MonotonicTime, reach: Reach, loss: f64, rng: &mut SmallRng) {
         self.is_moving = reach == Reach::Open && !rng.random_bool(loss);
         if self.is_moving {
-            self.next_check_at = now + RETRANSMISSION;
-            self.backoff = RETRANSMISSION;
+            self.next_check_at = now + CHECK_INTERVAL;
+            self.backoff = RETRANSMISSION_TIMEOUT;
         } else {
             self.next_check_at = now + self.backoff;
             self.backoff *= 2;
@@ -267,7 +270,7 @@ impl Message {
         if self.delivered.is_none() {
             deliveries.push((self.id, self.direction, Delivery::Head));
         }
-        let whole_records = self.arrived as u64 / RECORD_BYTES;
+        let whole_records = self.arrived_bytes as u64 / RECORD_BYTES;
         let visible_bytes = if self.is_complete() { self.bytes } else { whole_records * RECORD_BYTES };
         let new_bytes = visible_bytes - self.delivered.unwrap_or(0);
         self.delivered = Some(visible_bytes);

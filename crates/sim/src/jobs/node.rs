@@ -135,17 +135,18 @@ impl JobNode {
     }
 
     fn start_ready_jobs(&mut self, now: MonotonicTime) {
-        while self.has_free_worker()
-            && let Some(&(ready_at, ticket)) = self.mailbox.front()
-            && ready_at <= now
-        {
+        while self.has_free_worker() {
+            let Some(&(ready_at, ticket)) = self.mailbox.front() else { break };
+            if ready_at > now {
+                break;
+            }
             self.mailbox.pop_front();
             // The job may have been canceled while it was in the mailbox.
             let Some(job) = self.jobs.get(&ticket) else { continue };
             self.queue.start(now, ticket);
             let delay = self.delays.pop_front().unwrap_or(0.0);
-            let time = Duration::from_secs_f64(self.job_time * job.cost + delay);
-            self.running.insert(ticket, RunningJob { started_at: now, ends_at: now + time });
+            let work_time = Duration::from_secs_f64(self.job_time * job.cost + delay);
+            self.running.insert(ticket, RunningJob { started_at: now, ends_at: now + work_time });
         }
     }
 }

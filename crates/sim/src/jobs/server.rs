@@ -19,7 +19,7 @@ use super::network::{DOWN, Delivery, UP};
 use super::node::AdmittedJob;
 use super::{Exchange, JobWorld, Request};
 
-/// The nodes' `http.connection_s`, in milliseconds.
+/// The nodes' time limit for a connection (the setting `http.connection_s`).
 const CONNECTION_LIMIT_MS: u64 = 300_000;
 
 /// How often a duplicate upload checks whether the original request has ended.

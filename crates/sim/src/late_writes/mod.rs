@@ -66,6 +66,12 @@ pub(crate) struct LateWrites {
 }
 
 #[derive(Clone, Copy)]
+pub(crate) enum ProcessId {
+    Client,
+    Node(usize),
+}
+
+#[derive(Clone, Copy)]
 struct FinishedWrite {
     id: u64,
     is_acknowledged: bool,
@@ -92,18 +98,20 @@ impl LateWrites {
         writes
     }
 
-    /// Pauses a node, or the client if `node` is `None`.
-    pub fn pause(&self, node: Option<usize>) {
-        self.process(node).pause();
+    pub fn pause(&self, id: ProcessId) {
+        self.process(id).pause();
     }
 
     /// Ends the pause of a node or of the client. `skipped` is the part of the pause that was not simulated.
-    pub fn resume(&self, node: Option<usize>, kind: PauseKind, skipped: Duration) {
-        self.process(node).resume(kind, skipped);
+    pub fn resume(&self, id: ProcessId, kind: PauseKind, skipped: Duration) {
+        self.process(id).resume(kind, skipped);
     }
 
-    fn process(&self, node: Option<usize>) -> &SimProcess {
-        node.map_or(&self.client, |node| &self.nodes.processes[node])
+    fn process(&self, id: ProcessId) -> &SimProcess {
+        match id {
+            ProcessId::Client => &self.client,
+            ProcessId::Node(index) => &self.nodes.processes[index],
+        }
     }
 
     pub fn are_finished(&self) -> bool {

@@ -55,7 +55,7 @@ pub(super) struct SimNodes {
     world: SimWorld,
     checks_pauses: bool,
     pub processes: Vec<SimProcess>,
-    /// `detectors[a][b]` is what node `a` knows of the pauses of node `b`, which may be itself.
+    /// `detectors[observer][observed]` is what one node knows of another's pauses. Each node also observes itself.
     detectors: Vec<Vec<Mutex<PauseDetector>>>,
 }
 
@@ -227,8 +227,9 @@ impl RaftTransport for PausableHost {
         let exchange = SimRuntime::spawn(self.nodes.clone().forward(self.node, leader, connection_arrival, request));
         let process = self.nodes.processes[self.node].clone();
         Box::pin(async move {
-            let outcome = process.timeout(FORWARD_TIMEOUT, exchange).await.ok_or(TransportError::Timeout)?;
-            outcome.unwrap().ok_or_else(|| TransportError::Unreachable("the connection was closed".to_owned()))
+            let join_result = process.timeout(FORWARD_TIMEOUT, exchange).await.ok_or(TransportError::Timeout)?;
+            let response = join_result.unwrap();
+            response.ok_or_else(|| TransportError::Unreachable("the connection was closed".to_owned()))
         })
     }
 }

@@ -48,7 +48,8 @@ impl SimProcess {
         if kind == PauseKind::Lid {
             state.suspended += now().since(paused_at) + skipped;
         }
-        // Wake the newest task first. A request is then often read before a timer fires and reveals the pause.
+        // Wake the newest task first, to test the harder case: the process often reads a waiting request before an
+        // expired timer can reveal that there was a pause.
         while let Some(waker) = state.waiting.pop() {
             waker.wake();
         }

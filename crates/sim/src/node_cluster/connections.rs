@@ -22,7 +22,7 @@ impl SimCluster {
         body: SimMessageBody,
     ) -> bool {
         let from = index_of(sender.node);
-        let Some(hello) = self.handshake(sender, to, purpose) else { return false };
+        let Some(handshake) = self.build_handshake(sender, to, purpose) else { return false };
         if !self.world.transmit(from, to, body).await {
             return false;
         }
@@ -31,15 +31,15 @@ impl SimCluster {
             let me = self.world.member(to);
             let nodes = self.nodes.lock().unwrap();
             let Some(core) = &nodes[to].core else { return false };
-            let receiver = AdmissionContext {
+            let admission = AdmissionContext {
                 me,
-                nodes: &nodes[to].configured,
+                nodes: &nodes[to].configured_nodes,
                 membership: core.peers.membership(),
                 // These two fields serve to detect stale copies of disks, which the simulator does not have.
                 confirmed: &AckedLogPositions::default(),
                 old_copy: None,
             };
-            receiver.check_handshake(&hello, sender.node)
+            admission.check_handshake(&handshake, sender.node)
         };
         match rejection {
             None => true,
@@ -66,26 +66,27 @@ impl SimCluster {
     }
 
     /// Builds the sender's handshake. Returns `None` if the sender is not running or has no route to slot `to`.
-    fn handshake(&self, sender: MemberId, to: usize, purpose: PeerTrafficClass) -> Option<PeerHandshakeRequest> {
-        let listener = self.world.member(to);
+    fn build_handshake(&self, sender: MemberId, to: usize, purpose: PeerTrafficClass) -> Option<PeerHandshakeRequest> {
+        let receiver = self.world.member(to);
         let nodes = self.nodes.lock().unwrap();
         let node = &nodes[index_of(sender.node)];
-        // Heartbeats go to every known incarnation of a node, so they use the route to the listening one if it exists.
-        // Other messages go to the incarnation that the sender considers current.
-        let listener_route = node.routes.to_member(listener);
-        let route = if purpose == PeerTrafficClass::Heartbeat && node.routes.contains(listener_route) {
-            listener_route
+        // A route names a node and its incarnation. The sender may know several incarnations of the receiver's node.
+        // Heartbeats go to all of them, so they take the route to the actual receiver if the sender has that route.
+        // Other messages go only to the incarnation that the sender considers current.
+        let receiver_route = node.routes.to_member(receiver);
+        let route = if purpose == PeerTrafficClass::Heartbeat && node.routes.contains(receiver_route) {
+            receiver_route
         } else {
-            node.routes.to_node(listener.node)
+            node.routes.to_node(receiver.node)
         };
         if node.core.is_none() || !node.routes.contains(route) {
             return None;
         }
-        let (receiver, incarnation) = route;
+        let (addressed_node, incarnation) = route;
         // The term and the log position only serve to detect stale copies of disks, which the simulator does not have.
         Some(PeerHandshakeRequest {
             member: sender,
-            to: receiver,
+            to: addressed_node,
             incarnation,
             purpose,
             term: Term::default(),

@@ -42,9 +42,9 @@ impl NodeHost for SimHost<'_> {
         let index = self.index;
         let epoch = self.epoch;
         SimRuntime::spawn(async move {
-            if let Some(input) = task.await
-                && cluster.world.wait_until_scheduled(index, epoch).await
-            {
+            let Some(input) = task.await else { return };
+            let is_alive = cluster.world.wait_while_paused(index, epoch).await;
+            if is_alive {
                 cluster.send_input(index, input);
             }
         });
@@ -56,8 +56,8 @@ impl NodeHost for SimHost<'_> {
         let to = index_of(to);
         // Record each announced election win for the later checks.
         if let ElectionMessage::Coordinator { leadership, .. } = &message {
-            cluster.nodes.lock().unwrap()[from].announced = Some(*leadership);
-            cluster.winners.lock().unwrap().insert(*leadership);
+            cluster.nodes.lock().unwrap()[from].own_leadership = Some(*leadership);
+            cluster.all_leaderships.lock().unwrap().insert(*leadership);
         }
         let sender = self.group.me();
         SimRuntime::spawn(async move {

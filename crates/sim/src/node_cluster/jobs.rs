@@ -88,7 +88,8 @@ impl SimCluster {
         for index in 0..jobs.world.nodes.len() {
             let change = self.take_process_change(index);
             let reach = self.reach_for_clients(index);
-            jobs.world.set_host(index, reach, change == ProcessChange::Exited);
+            let has_exited = change == ProcessChange::Exited;
+            jobs.world.set_host(index, reach, has_exited);
             let has_kept_serving = reach == Reach::Open && change == ProcessChange::Unchanged && hosts.is_active(index);
             if !has_kept_serving {
                 jobs.record_outage(index);
@@ -106,11 +107,11 @@ impl SimCluster {
     fn take_process_change(&self, index: usize) -> ProcessChange {
         let running_epoch = if self.is_running(index) { Some(self.world.epoch(index)) } else { None };
         let node = &mut self.nodes.lock().unwrap()[index];
-        if node.job_epoch == running_epoch {
+        if node.job_queue_epoch == running_epoch {
             return ProcessChange::Unchanged;
         }
-        let was_running = node.job_epoch.is_some();
-        node.job_epoch = running_epoch;
+        let was_running = node.job_queue_epoch.is_some();
+        node.job_queue_epoch = running_epoch;
         if was_running { ProcessChange::Exited } else { ProcessChange::Started }
     }
 
@@ -143,7 +144,7 @@ impl SimCluster {
 
     /// Sets extra load that counts towards the node's instantaneous load, but not towards its average.
     pub(crate) fn set_burst(&self, index: usize, load: f64) {
-        self.nodes.lock().unwrap()[index].burst = load;
+        self.nodes.lock().unwrap()[index].burst_load = load;
     }
 
     /// Tells the node's job queue, if any, how much load comes from sources other than jobs.

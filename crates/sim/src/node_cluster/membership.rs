@@ -31,7 +31,8 @@ enum SlotChange {
 }
 
 impl SimCluster {
-    /// Whether the slot has held a node, and no node has applied the removal of its current incarnation.
+    /// Whether the slot should have a running node. Unused spare slots and removed members should not. A member counts
+    /// as removed once any running node has applied its removal.
     pub(crate) fn should_run(&self, index: usize) -> bool {
         let member = self.world.member(index);
         // A spare slot keeps its initial incarnation until a node is added there.
@@ -58,7 +59,7 @@ impl SimCluster {
 
     /// Makes the node start as with `--join`: it has no configured peers, and waits to be added to the cluster.
     fn use_join_flag(&self, index: usize) {
-        self.nodes.lock().unwrap()[index].configured.clear();
+        self.nodes.lock().unwrap()[index].configured_nodes.clear();
     }
 
     /// Makes the slot's node a voter, in the background. In a free slot, it first starts a new node with `--join`.

@@ -1,13 +1,16 @@
-//! Complete nodes in virtual time: the production cores, their executor and Raft on a simulated network, clock and
-//! disk. This module feeds the cores, as the node actor does.
+//! A cluster of complete nodes in virtual time.
 //!
-//! A node is identified by the `index` of its slot in the [`SimWorld`]. The slot's `epoch` changes whenever its process
-//! exits, which stops the tasks of that process.
+//! A [`SimWorld`] has the network, the disks and each node's Raft instance, called its *group*. [`SimCluster`] adds
+//! each node's production *core*: the logic without I/O, which takes inputs and returns effects. Like a real node, this
+//! module feeds inputs to the core, and passes the effects to the production `executor`, which carries them out.
 //!
-//! A *core* is a node's logic without I/O: it takes inputs and returns effects, which the executor carries out. The
-//! *coordinator* is the elected leader, and a *leadership* is a coordinator together with its term.
+//! A node is identified by the `index` of its *slot*, which stands for one computer. The slot's `epoch` changes when
+//! its process exits. A background task remembers the epoch of its process, and stops once that epoch is over.
+//!
+//! The *coordinator* is the elected leader, and a *leadership* is a coordinator together with its term.
 
 mod connections;
+mod heartbeats;
 mod host;
 mod jobs;
 mod membership;
@@ -20,23 +23,22 @@ use crate::runtime::SimRuntime;
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
-use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
-use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
-use image_cloud_node::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings};
-use image_cloud_node::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
+use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings};
 use image_cloud_node::jobs::LoadSample;
 use image_cloud_node::raft::RaftCommand;
+use image_cloud_node::raft::handle::RaftGroup;
 use image_cloud_node::transport::{HeartbeatThrottle, PeerRoutes};
 use openraft::AsyncRuntime;
+use openraft::async_runtime::watch::WatchReceiver;
 use rand::RngExt;
 
 use self::host::SimHost;
 use crate::jobs::faults::FaultyJobs;
-use crate::raft_cluster::{SimMessageBody, SimWorld, addresses_of, index_of, member};
+use crate::raft_cluster::{SimWorld, addresses_of, index_of, member};
 pub use crate::runtime::now;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
@@ -49,68 +51,74 @@ pub struct SimCluster {
     pub world: SimWorld,
     nodes: Arc<Mutex<Vec<SimNode>>>,
     /// The election settings of every node, apart from its identity and its configured peers.
-    settings: Arc<ElectionSettings>,
+    election_template: Arc<ElectionSettings>,
     observer: Option<EffectObserver>,
-    /// Every leadership that a node has announced.
-    winners: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
+    /// Every leadership that a node has announced during the run.
+    all_leaderships: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
+    /// Whether coordinators write the election results to the log.
     records_elections: bool,
-    /// The clients and the job queues, if the run has jobs. It is locked before `nodes`.
+    /// The clients and the job queues, if the run has jobs. To hold both locks, take this one before `nodes`.
     pub(crate) jobs: Arc<Mutex<Option<FaultyJobs>>>,
-    /// The cluster version until the log raises it.
-    pub(crate) version: ClusterVersion,
+    /// A node uses this version until it has applied an upgrade to a higher one.
+    pub(crate) initial_version: ClusterVersion,
 }
 
 #[derive(Default)]
 struct SimNode {
     /// `None` while the node is not running.
     core: Option<NodeCore>,
-    /// The nodes in its configuration file. Empty if it starts with `--join`.
-    configured: Vec<NodeId>,
-    /// The log positions of Raft's effective, committed and applied memberships when the core was last updated.
-    membership_positions: [u64; 3],
-    load: f64,
-    /// Maximum random deviation from the base load on each tick.
+    /// The nodes in its configuration file. Empty if it starts with `--join`, to be added to an existing cluster.
+    configured_nodes: Vec<NodeId>,
+    /// The value of [`RaftGroup::membership_positions`] when the core last received the membership. The membership can
+    /// only change together with these log positions, so comparing them detects a change.
+    synced_membership_positions: [u64; 3],
+    /// The load from sources other than jobs.
+    base_load: f64,
+    /// Maximum random deviation from the base load in each sample.
     load_jitter: f64,
-    /// Load that is too recent to show in the average.
-    burst: f64,
+    /// Extra load that counts towards the instantaneous load, but not towards the average.
+    burst_load: f64,
     /// The state in the last heartbeat from each peer.
     peer_states: BTreeMap<MemberId, NodeState>,
     /// The epoch of the process that owns the job queue.
-    job_epoch: Option<u64>,
-    /// Holds back heartbeats while the election has muted the node.
+    job_queue_epoch: Option<u64>,
+    /// Holds back most heartbeats of a coordinator that has lost its majority, so that its peers elect a new one.
     throttle: HeartbeatThrottle,
+    /// The peers that the node can send to.
     routes: PeerRoutes,
     /// The leadership that the node last announced for itself.
-    announced: Option<ElectedCoordinator>,
+    own_leadership: Option<ElectedCoordinator>,
 }
 
 impl SimCluster {
+    /// Creates a cluster whose nodes are not running yet. Its elections ignore the `disabled_rules`.
     pub fn new(
         world: SimWorld,
         disabled_rules: Vec<election::ElectionRule>,
         observer: Option<EffectObserver>,
     ) -> SimCluster {
-        let configured: Vec<NodeId> = (0..world.size).map(|index| member(index).node).collect();
-        let nodes = world.slots().map(|_| SimNode { configured: configured.clone(), ..SimNode::default() }).collect();
+        let initial_nodes: Vec<NodeId> = (0..world.size).map(|index| member(index).node).collect();
+        let nodes =
+            world.slots().map(|_| SimNode { configured_nodes: initial_nodes.clone(), ..SimNode::default() }).collect();
 
-        // `core_settings` replaces the first member's identity with that of each node.
-        let settings =
-            Arc::new(ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(member(0), configured) });
+        let placeholder_member = member(0);
+        let election_template =
+            ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(placeholder_member, initial_nodes) };
         SimCluster {
             world,
             nodes: Arc::new(Mutex::new(nodes)),
-            settings,
+            election_template: Arc::new(election_template),
             observer,
-            winners: Arc::default(),
+            all_leaderships: Arc::default(),
             jobs: Arc::default(),
             records_elections: true,
-            version: ClusterVersion::NEWEST,
+            initial_version: ClusterVersion::NEWEST,
         }
     }
 
     /// Changes the election settings of the nodes that start later.
     pub(crate) fn configure(&mut self, change: impl FnOnce(&mut ElectionSettings)) {
-        change(Arc::make_mut(&mut self.settings));
+        change(Arc::make_mut(&mut self.election_template));
     }
 
     /// Keeps election records out of the log, so that a trace shows only the election itself.
@@ -129,93 +137,116 @@ impl SimCluster {
         let Some((group, epoch)) = self.world.running_group(index) else { return };
         let has_stored_state = self.world.vote(index).is_some();
         if has_stored_state {
-            // Wait until Raft has published the state from its disk. Any query does that, so the result is not needed.
+            // The core must see the state that Raft loads from the disk. Raft responds to queries only after it has
+            // published that state, so wait for the response to an arbitrary query.
             let _ = group.log_end().await;
         }
 
-        let local_id = group.me();
-        let configured = self.nodes.lock().unwrap()[index].configured.clone();
-        let routes = PeerRoutes::configured(configured.iter().copied().filter(|node| *node != local_id.node));
-        let seed = self.world.random(|rng| rng.random());
-        // Stagger the nodes' timers, as with real processes.
-        let phase =
-            self.world.random(|rng| Duration::from_micros(rng.random_range(0..HEARTBEAT_INTERVAL.as_micros() as u64)));
-        let settings = self.core_settings(local_id, configured);
-        {
-            let node = &mut self.nodes.lock().unwrap()[index];
-            node.routes = routes;
-            node.core = Some(NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, phase));
-            node.membership_positions = Default::default();
-        }
+        let core_seed = self.world.random(|rng| rng.random());
+        // Real processes do not send their heartbeats at the same instant, so each node gets a random offset.
+        let interval_micros = HEARTBEAT_INTERVAL.as_micros() as u64;
+        let heartbeat_offset = Duration::from_micros(self.world.random(|rng| rng.random_range(0..interval_micros)));
+        self.create_core(index, group.me(), core_seed, heartbeat_offset);
 
         // A real node knows its log and its load before it handles the first message.
         self.sync_raft_view(index, epoch);
         self.report_load(index);
-        SimRuntime::spawn(self.clone().send_heartbeats(index, epoch, phase));
+        SimRuntime::spawn(self.clone().send_heartbeats(index, epoch, heartbeat_offset));
+        self.spawn_raft_watcher(index, epoch, &group);
+    }
+
+    /// Gives a starting node a new core, and routes to its configured peers.
+    fn create_core(&self, index: usize, me: MemberId, seed: u64, heartbeat_offset: Duration) {
+        let node = &mut self.nodes.lock().unwrap()[index];
+        let peers = node.configured_nodes.iter().copied().filter(|id| *id != me.node);
+        node.routes = PeerRoutes::configured(peers);
+        let settings = self.core_settings(me, node.configured_nodes.clone());
+        let core = NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, heartbeat_offset);
+        node.core = Some(core);
+        node.synced_membership_positions = Default::default();
+    }
+
+    fn core_settings(&self, me: MemberId, configured_nodes: Vec<NodeId>) -> NodeCoreSettings {
+        let peers = configured_nodes.iter().copied().filter(|id| *id != me.node).collect();
+        let http_addresses = configured_nodes.iter().map(|id| (*id, addresses_of(index_of(*id)).http)).collect();
+        let joins_existing_cluster = configured_nodes.is_empty();
+        let bootstrap_mode = if joins_existing_cluster { BootstrapMode::Never } else { BootstrapMode::Everybody };
+        let no_random_failures = failure_injection::FailureInjectorSettings {
+            random: false,
+            every: Duration::from_secs(30),
+            probability: 0.0,
+            shortest: Duration::ZERO,
+            longest: Duration::ZERO,
+        };
+        NodeCoreSettings {
+            election: ElectionSettings {
+                me,
+                nodes: configured_nodes,
+                first_start: bootstrap_mode,
+                ..ElectionSettings::clone(&self.election_template)
+            },
+            liveness: failure_detector::FailureDetectorSettings::new(peers),
+            recovery: node_lifecycle::NodeRecoverySettings::new(me.node),
+            failures: no_random_failures,
+            configured: http_addresses,
+        }
+    }
+
+    /// Spawns a task that updates the core whenever Raft's state changes, until the process exits.
+    fn spawn_raft_watcher(&self, index: usize, epoch: u64, group: &RaftGroup<SimRuntime>) {
         let cluster = self.clone();
         let mut metrics = group.raft().server_metrics();
         SimRuntime::spawn(async move {
-            use openraft::async_runtime::watch::WatchReceiver;
-            // `wait_until_scheduled` waits while the process is paused, and returns whether it is still alive.
-            while metrics.changed().await.is_ok() && cluster.world.wait_until_scheduled(index, epoch).await {
+            while metrics.changed().await.is_ok() {
+                let is_alive = cluster.world.wait_while_paused(index, epoch).await;
+                if !is_alive {
+                    return;
+                }
                 cluster.sync_raft_view(index, epoch);
             }
         });
     }
 
-    /// Returns the settings of a node whose configuration file lists `nodes`.
-    fn core_settings(&self, local_id: MemberId, nodes: Vec<NodeId>) -> NodeCoreSettings {
-        let peers = nodes.iter().copied().filter(|node| *node != local_id.node).collect();
-        let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
-        let first_start = if nodes.is_empty() { BootstrapMode::Never } else { BootstrapMode::Everybody };
-        NodeCoreSettings {
-            election: ElectionSettings { me: local_id, nodes, first_start, ..ElectionSettings::clone(&self.settings) },
-            liveness: failure_detector::FailureDetectorSettings::new(peers),
-            recovery: node_lifecycle::NodeRecoverySettings::new(local_id.node),
-            failures: failure_injection::FailureInjectorSettings {
-                random: false,
-                every: Duration::from_secs(30),
-                probability: 0.0,
-                shortest: Duration::ZERO,
-                longest: Duration::ZERO,
-            },
-            configured,
-        }
-    }
-
     /// Kills the process. Connected peers see the connection close after a short delay.
     pub fn kill(&self, index: usize) {
-        let was_running = self.end_process(index);
+        let was_running = self.drop_core(index);
         if !was_running {
             return;
         }
         self.world.crash(index);
-        let is_connected =
-            |other: &usize| self.world.running_group(*other).is_some() && !self.world.is_cut(index, *other);
-        for other in self.world.slots().filter(is_connected) {
-            let cluster = self.clone();
-            let micros = self.world.random(|rng| rng.random_range(200..1_500));
-            let member = self.world.member(index);
-            let epoch = self.world.epoch(other);
-            SimRuntime::spawn(async move {
-                SimRuntime::sleep(Duration::from_micros(micros) + cluster.world.round_trip_delay(index, other)).await;
-                if cluster.world.wait_until_scheduled(other, epoch).await {
-                    cluster.drive(other, |core| core.on_disconnect(now(), member));
-                }
-            });
+        for peer in self.world.slots() {
+            let is_connected = self.world.running_group(peer).is_some() && !self.world.is_cut(index, peer);
+            if is_connected {
+                self.schedule_disconnect(index, peer);
+            }
         }
+    }
+
+    /// Lets `peer` notice, after a short delay, that its connection to the `killed` node has closed.
+    fn schedule_disconnect(&self, killed: usize, peer: usize) {
+        let cluster = self.clone();
+        let latency = Duration::from_micros(self.world.random(|rng| rng.random_range(200..1_500)));
+        let killed_member = self.world.member(killed);
+        let peer_epoch = self.world.epoch(peer);
+        SimRuntime::spawn(async move {
+            SimRuntime::sleep(latency + cluster.world.round_trip_delay(killed, peer)).await;
+            let is_peer_alive = cluster.world.wait_while_paused(peer, peer_epoch).await;
+            if is_peer_alive {
+                cluster.drive(peer, |core| core.on_disconnect(now(), killed_member));
+            }
+        });
     }
 
     /// Cuts the power of the node's computer. Its peers see nothing.
     pub fn power_off(&self, index: usize) {
-        self.end_process(index);
+        self.drop_core(index);
         self.world.power_off(index);
     }
 
-    /// Drops the node's core. Returns whether it was running.
-    fn end_process(&self, index: usize) -> bool {
+    /// Drops the core of an exiting process. Returns whether the node was running.
+    fn drop_core(&self, index: usize) -> bool {
         let node = &mut self.nodes.lock().unwrap()[index];
-        node.announced = None;
+        node.own_leadership = None;
         node.throttle = HeartbeatThrottle::default();
         node.core.take().is_some()
     }
@@ -231,7 +262,7 @@ impl SimCluster {
         self.world.set_paused(index, is_paused);
     }
 
-    /// Delivers an input to a node, as a command to its actor does.
+    /// Delivers an input to the node's core, and executes the resulting effects.
     pub fn send_input(&self, index: usize, input: impl Into<NodeCoreInput>) {
         self.drive(index, |core| core.step(now(), input));
     }
@@ -240,12 +271,13 @@ impl SimCluster {
     pub fn set_load(&self, index: usize, load: f64, load_jitter: f64) {
         {
             let mut nodes = self.nodes.lock().unwrap();
-            nodes[index].load = load;
+            nodes[index].base_load = load;
             nodes[index].load_jitter = load_jitter;
         }
         self.report_load(index);
     }
 
+    /// Passes the node's own load and state to the election logic in its core.
     fn report_load(&self, index: usize) {
         let load = NodeLoad::from(self.load(index));
         self.drive(index, |core| {
@@ -254,8 +286,9 @@ impl SimCluster {
         });
     }
 
+    /// Returns the node's base load.
     pub fn load(&self, index: usize) -> f64 {
-        self.nodes.lock().unwrap()[index].load
+        self.nodes.lock().unwrap()[index].base_load
     }
 
     /// Calls the closure with the node's core, or returns `None` if the node is not running.
@@ -275,10 +308,13 @@ impl SimCluster {
     /// Returns the leadership that a running node announced for itself, unless the node has seen it superseded.
     pub fn leadership(&self, index: usize) -> Option<ElectedCoordinator> {
         let nodes = self.nodes.lock().unwrap();
-        let known = nodes[index].core.as_ref()?.election.coordinator();
-        let announced = nodes[index].announced?;
-        let is_superseded = known.is_some_and(|known| known != announced && known.term >= announced.term);
-        if is_superseded { None } else { Some(announced) }
+        let core = nodes[index].core.as_ref()?;
+        let own = nodes[index].own_leadership?;
+        let is_superseded = match core.election.coordinator() {
+            Some(current) => current != own && current.term >= own.term,
+            None => false,
+        };
+        if is_superseded { None } else { Some(own) }
     }
 
     /// Returns the coordinator reported by a majority, provided that the coordinator is running. The size of a
@@ -295,30 +331,32 @@ impl SimCluster {
         None
     }
 
-    /// Checks that the history in a settled cluster lists every announced election once, in order (rule E7 in
-    /// `image_cloud_core::election`). Returns that history.
+    /// Checks that the replicated election history lists every announced leadership once, in order, and returns that
+    /// history. This is rule E7 in `image_cloud_core::election`. Call it once the cluster has a stable coordinator.
     pub fn check_election_history(&self) -> Result<Vec<ElectionResult>, String> {
-        let coordinator = self.coordinator().and_then(|leader| self.world.running_group(index_of(leader.node)));
-        let (group, _) = coordinator.ok_or("there is no coordinator")?;
+        let coordinator_group =
+            self.coordinator().and_then(|coordinator| self.world.running_group(index_of(coordinator.node)));
+        let (group, _) = coordinator_group.ok_or("there is no coordinator")?;
         let history: Vec<ElectionResult> = group.machine().applied().state.elections().cloned().collect();
         let recorded: Vec<ElectedCoordinator> = history.iter().map(|result| result.coordinator).collect();
-        let winners = self.winners.lock().unwrap();
-        if !recorded.iter().eq(winners.iter()) {
-            return Err(format!("E7 is violated: {winners:?} were elected, but the history has {recorded:?}"));
+        let announced = self.all_leaderships.lock().unwrap();
+        if !recorded.iter().eq(announced.iter()) {
+            return Err(format!("E7 is violated: {announced:?} were elected, but the history has {recorded:?}"));
         }
         Ok(history)
     }
 
-    /// Feeds an input to a running node's core and executes the resulting effects.
-    fn drive(&self, index: usize, input: impl FnOnce(&mut NodeCore) -> Vec<NodeCoreEffect>) {
+    /// Calls `step` on the node's core, and executes the effects that it returns. Does nothing if the node is paused or
+    /// not running.
+    fn drive(&self, index: usize, step: impl FnOnce(&mut NodeCore) -> Vec<NodeCoreEffect>) {
         let Some((group, epoch)) = self.world.running_group(index) else { return };
         if self.world.is_paused(index) {
             return;
         }
-        let Some(effects) = self.with_core(index, input) else { return };
+        let Some(effects) = self.with_core(index, step) else { return };
         let host = SimHost { cluster: self, index, epoch, group };
         for effect in effects {
-            if !self.skips_vote(&effect) {
+            if !self.is_skipped_campaign(&effect) {
                 executor::execute(&host, &effect);
             }
             if let Some(observer) = &self.observer {
@@ -346,128 +384,86 @@ impl SimCluster {
         let cluster = self.clone();
         SimRuntime::spawn(async move {
             SimRuntime::sleep(due.since(now())).await;
-            if !cluster.world.wait_until_scheduled(index, epoch).await {
+            let is_alive = cluster.world.wait_while_paused(index, epoch).await;
+            if !is_alive {
                 return;
             }
             // The core may have rescheduled the tick in the meantime.
-            if cluster.inspect(index, NodeCore::tick_due).flatten() == Some(due) {
+            let is_still_due = cluster.inspect(index, NodeCore::tick_due).flatten() == Some(due);
+            if is_still_due {
                 cluster.tick(index, epoch);
             }
         });
     }
 
-    /// Whether the effect is a campaign to skip. With voting disabled, a nomination alone wins the election.
-    fn skips_vote(&self, effect: &NodeCoreEffect) -> bool {
-        let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
-            return false;
-        };
-        // `broken` holds the disabled rules. `AnnounceConfirmed` is the rule that waits for Raft's vote.
-        let is_voting_disabled = self.settings.broken.contains(&election::ElectionRule::AnnounceConfirmed);
-        // The campaign that bootstraps the cluster always runs.
-        is_voting_disabled && *campaign != CampaignKind::Initialise
-    }
-
-    /// Sends heartbeats until the process exits, `phase` after each multiple of the interval.
-    async fn send_heartbeats(self, index: usize, epoch: u64, phase: Duration) {
-        let mut filter = HeartbeatFilter::new(HEARTBEAT_INTERVAL, self.settings.suspicion);
-        for sequence in 0.. {
-            if !self.world.wait_until_scheduled(index, epoch).await {
-                return;
-            }
-            self.broadcast_heartbeat(index, sequence, &mut filter);
-            let next_heartbeat_at = (now() - phase).next_multiple_of(HEARTBEAT_INTERVAL) + phase;
-            SimRuntime::sleep(next_heartbeat_at.since(now())).await;
-        }
-    }
-
+    /// Runs the core's timer step, with the current state of Raft, the load and the disk.
     fn tick(&self, index: usize, epoch: u64) {
         let Some((group, _)) = self.world.running_group(index) else { return };
         self.sync_raft_view(index, epoch);
-        let (workers, sample) = self.sample_load(index);
-        let timings = executor::raft_timings(&group, self.world.sample_disk(index));
+        let (workers, sample) = self.refresh_load(index);
+        let disk_wait = self.world.update_sync_timer(index);
+        let timings = executor::raft_timings(&group, disk_wait);
         self.drive(index, |core| core.on_tick(now(), workers, &sample, timings));
     }
 
-    /// Draws a new external load and passes it to the node's job queue, if any. Returns the number of workers and the
-    /// resulting load.
-    fn sample_load(&self, index: usize) -> (u32, LoadSample) {
-        let SimNode { load: base_load, load_jitter, burst, .. } = self.nodes.lock().unwrap()[index];
+    /// Whether the effect is a campaign (a request for Raft votes) that must not run.
+    ///
+    /// Under the rule `AnnounceConfirmed`, a node announces its leadership only after it has won a campaign. Disabling
+    /// that rule simulates elections without voting, so only the campaign that bootstraps the cluster still runs.
+    fn is_skipped_campaign(&self, effect: &NodeCoreEffect) -> bool {
+        let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
+            return false;
+        };
+        let disabled_rules = &self.election_template.broken;
+        let is_voting_disabled = disabled_rules.contains(&election::ElectionRule::AnnounceConfirmed);
+        let is_bootstrap = *campaign == CampaignKind::Initialise;
+        is_voting_disabled && !is_bootstrap
+    }
+
+    /// Draws a new *external* load, which is the base load plus jitter, and passes it to the node's job queue, if any.
+    /// Returns the number of workers and the total load, including that of jobs.
+    fn refresh_load(&self, index: usize) -> (u32, LoadSample) {
+        let SimNode { base_load, load_jitter, burst_load, .. } = self.nodes.lock().unwrap()[index];
         let jitter =
             if load_jitter > 0.0 { self.world.random(|rng| rng.random_range(-load_jitter..load_jitter)) } else { 0.0 };
-        let load = NodeLoad::from((base_load + jitter).max(0.0));
-        self.set_external_load(index, load);
+        let external_load = NodeLoad::from((base_load + jitter).max(0.0));
+        self.set_external_load(index, external_load);
+
+        // In a sample, `load` is the average and `pressure` is the instantaneous load.
         let (workers, mut sample) = match self.sample_job_queue(index) {
             Some(sampled) => sampled,
             // A node without a job queue reports one worker.
-            None => (1, LoadSample { load, pressure: load, ..LoadSample::default() }),
+            None => (1, LoadSample { load: external_load, pressure: external_load, ..LoadSample::default() }),
         };
-        // A burst only shows in the pressure, which is the instantaneous load.
-        sample.pressure = NodeLoad::from(f64::from(sample.pressure) + burst);
+        sample.pressure = NodeLoad::from(f64::from(sample.pressure) + burst_load);
         (workers, sample)
     }
 
-    fn broadcast_heartbeat(&self, index: usize, sequence: u64, filter: &mut HeartbeatFilter) {
-        let (workers, sample) = self.sample_load(index);
-        let Some((group, _)) = self.world.running_group(index) else { return };
-        let member = group.me();
-        let version = self.version.max(group.machine().applied().state.cluster_version());
-        let disk_wait = self.world.disk(index).pending_sync_time();
-        let inputs = self.inspect(index, |core| HeartbeatInputs {
-            member,
-            unix_ms: now().0 / 1000,
-            sequence,
-            version,
-            view: executor::leadership_view(core),
-            workers,
-            sample,
-            disk_wait,
-            last_log: core.raft.last_log,
-            acks: core.election.heartbeat_acks(now()),
-            agreeing_peers: core.agreeing_peers(),
-        });
-        let Some(inputs) = inputs else { return };
-        let Some(OutgoingHeartbeat { heartbeat, report, acks, plan }) = next_heartbeat(filter, inputs) else { return };
-        if !self.nodes.lock().unwrap()[index].throttle.admit(now()) {
-            return;
-        }
-        for to in self.world.slots().filter(|to| *to != index) {
-            // The plan says which peers get this heartbeat. Peers at the sparse rate get only some heartbeats, so the
-            // message tells them which interval to expect.
-            let Some(rate) = plan.rate(self.world.member(to).node) else { continue };
-            let cluster = self.clone();
-            let heartbeat = heartbeat.clone();
-            let acks = acks.clone();
-            let sparse_interval = (rate == HeartbeatRate::Sparse).then_some(plan.sparse_interval);
-            SimRuntime::spawn(async move {
-                let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
-                if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
-                    cluster.nodes.lock().unwrap()[to].peer_states.insert(member, heartbeat.state);
-                    let details = HeartbeatDetails { report, acks, sparse_interval };
-                    cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
-                }
-            });
-        }
-    }
-
-    /// Passes changes of Raft's membership and state to the core.
+    /// Updates the core's *view*, which is its copy of Raft's state, and its membership.
     fn sync_raft_view(&self, index: usize, epoch: u64) {
         let Some((group, current_epoch)) = self.world.running_group(index) else { return };
         if current_epoch != epoch {
             return;
         }
         let view = group.view();
+        self.sync_membership(index, &group);
+        let has_view_changed = self.inspect(index, |core| core.raft != view).unwrap_or(false);
+        if has_view_changed {
+            self.drive(index, |core| core.on_raft_state(now(), view, group.overwritten_entries()));
+        }
+    }
+
+    /// Updates the node's routes and its core if Raft's membership has changed.
+    fn sync_membership(&self, index: usize, group: &RaftGroup<SimRuntime>) {
         let positions = group.membership_positions();
-        let known_positions = self.nodes.lock().unwrap()[index].membership_positions;
-        if positions != known_positions {
-            self.nodes.lock().unwrap()[index].membership_positions = positions;
+        let synced_positions = self.nodes.lock().unwrap()[index].synced_membership_positions;
+        if positions != synced_positions {
+            self.nodes.lock().unwrap()[index].synced_membership_positions = positions;
             let membership = group.membership();
             if let Some(routes) = PeerRoutes::from_membership(group.me(), &membership) {
                 self.nodes.lock().unwrap()[index].routes = routes;
             }
             self.drive(index, |core| core.on_membership_change(now(), membership));
-        }
-        if self.inspect(index, |core| core.raft != view) == Some(true) {
-            self.drive(index, |core| core.on_raft_state(now(), view, group.overwritten_entries()));
         }
     }
 }

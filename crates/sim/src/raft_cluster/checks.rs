@@ -84,18 +84,20 @@ impl SimWorld {
     }
 
     /// Returns the voters of the last committed membership, and of each later one in any log. A joint membership
-    /// yields two sets. Requires a recent [`SimWorld::check`].
+    /// yields two sets: the old and the new voters. Call [`SimWorld::check`] first, because it collects the committed
+    /// entries.
     pub(crate) fn voter_sets(&self) -> BTreeSet<BTreeSet<MemberId>> {
         let invariants = self.invariants.lock().unwrap();
         let mut sets = BTreeSet::new();
-        let mut first_later_index = 0;
-        if let Some(committed) = invariants.committed_entries().rfind(|entry| !voter_sets_in(entry).is_empty()) {
+        let mut first_later_log_index = 0;
+        let last_committed_membership = invariants.committed_entries().rfind(|entry| !voter_sets_in(entry).is_empty());
+        if let Some(committed) = last_committed_membership {
             sets.extend(voter_sets_in(committed));
-            first_later_index = committed.log_id.index() + 1;
+            first_later_log_index = committed.log_id.index() + 1;
         }
         for index in self.slots() {
             let disk = self.disk(index);
-            for (_, entry) in disk.lock().visible.entries.range(first_later_index..) {
+            for (_, entry) in disk.lock().visible.entries.range(first_later_log_index..) {
                 sets.extend(voter_sets_in(entry));
             }
         }
@@ -118,7 +120,8 @@ impl SimWorld {
             ..RaftNodeObservation::default()
         };
         if let Some((group, _)) = running_group {
-            // Reported status lags behind the disk: a leader that has voted in a later term is no longer the leader.
+            // The status lags behind the disk, so it can still show a leader that has since voted in a later term.
+            // Count the node as a leader only if the two terms agree.
             let status = group.raft().server_metrics().borrow_watched().clone();
             let is_leader = status.state == ServerState::Leader && status.vote.is_committed();
             if is_leader && status.vote.leader_id().term == vote_term {

@@ -67,14 +67,19 @@ struct SimSlot {
     is_failed: bool,
     /// A computer without power does not even refuse connections.
     is_powered_off: bool,
-    /// `None` unless the process is paused. Holds a sender for each task that waits for the pause to end. Dropping the
-    /// senders wakes the tasks in order.
-    paused_tasks: Option<Vec<oneshot::Sender<()>>>,
+    pause: Option<Pause>,
     /// Tells Raft how long the current disk sync has been running.
     sync_timer: Arc<StallTimer>,
     write_queue: Arc<OnceLock<ProposalQueue>>,
     /// Held while a [`test_command`] is in flight, because `propose_timed` allows only one entry at a time.
     commit_lock: Arc<futures::lock::Mutex<()>>,
+}
+
+/// An ongoing pause of a process.
+#[derive(Default)]
+struct Pause {
+    /// One sender for each task that waits for the pause to end.
+    waiting_tasks: Vec<oneshot::Sender<()>>,
 }
 
 impl SimSlot {
@@ -86,10 +91,19 @@ impl SimSlot {
             epoch: 0,
             is_failed: false,
             is_powered_off: false,
-            paused_tasks: None,
+            pause: None,
             sync_timer: Arc::default(),
             write_queue: Arc::default(),
             commit_lock: Arc::default(),
+        }
+    }
+
+    /// Ends the pause, if any, and wakes the waiting tasks in order.
+    fn end_pause(&mut self) {
+        let Some(pause) = self.pause.take() else { return };
+        for task in pause.waiting_tasks {
+            // Sending fails if the task has stopped waiting.
+            let _ = task.send(());
         }
     }
 }
@@ -199,7 +213,7 @@ impl SimWorld {
     }
 
     /// Returns how long the node's current sync has been running, and reports it to the timer that Raft reads.
-    pub(crate) fn sample_disk(&self, index: usize) -> Duration {
+    pub(crate) fn update_sync_timer(&self, index: usize) -> Duration {
         let slot = &self.state().slots[index];
         let pending = slot.disk.pending_sync_time();
         if pending.is_zero() {
@@ -257,7 +271,7 @@ impl SimWorld {
             let slot = &mut state.slots[index];
             slot.epoch += 1;
             slot.is_failed = false;
-            slot.paused_tasks = None;
+            slot.end_pause();
             slot.write_queue = Arc::default();
             slot.group.take()
         };
@@ -285,18 +299,18 @@ impl SimWorld {
     pub(crate) fn set_paused(&self, index: usize, is_paused: bool) {
         let slot = &mut self.state().slots[index];
         if is_paused && slot.group.is_some() {
-            slot.paused_tasks.get_or_insert_default();
+            slot.pause.get_or_insert_default();
         } else {
-            slot.paused_tasks = None;
+            slot.end_pause();
         }
     }
 
     pub(crate) fn is_paused(&self, index: usize) -> bool {
-        self.state().slots[index].paused_tasks.is_some()
+        self.state().slots[index].pause.is_some()
     }
 
     /// Waits while the process is paused. Returns `false` if the process of this epoch has ended.
-    pub(crate) async fn wait_until_scheduled(&self, index: usize, epoch: u64) -> bool {
+    pub(crate) async fn wait_while_paused(&self, index: usize, epoch: u64) -> bool {
         loop {
             let resumed = {
                 let slot = &mut self.state().slots[index];
@@ -304,12 +318,11 @@ impl SimWorld {
                 if !is_alive {
                     return false;
                 }
-                let Some(paused_tasks) = &mut slot.paused_tasks else { return true };
+                let Some(pause) = &mut slot.pause else { return true };
                 let (sender, resumed) = oneshot::channel();
-                paused_tasks.push(sender);
+                pause.waiting_tasks.push(sender);
                 resumed
             };
-            // The sender is dropped when the pause ends.
             let _ = resumed.await;
         }
     }
@@ -368,15 +381,15 @@ impl SimWorld {
     /// failed, with its term.
     pub fn campaign(&self, index: usize, campaign: CampaignKind, vacancy: Option<ElectedCoordinator>) {
         // The core never campaigns unless the node is a voter according to its own log.
-        if let Some((group, _)) = self.running_group(index)
-            && self.is_voter(index)
-        {
-            let world = self.clone();
-            SimRuntime::spawn(async move {
-                // A campaign normally makes up to two calls to the local Raft instance.
-                world.await_bounded(2 * LOCAL_RAFT_TIMEOUT, group.campaign(campaign, vacancy)).await
-            });
+        if !self.is_voter(index) {
+            return;
         }
+        let Some((group, _)) = self.running_group(index) else { return };
+        let world = self.clone();
+        SimRuntime::spawn(async move {
+            // A campaign normally makes up to two calls to the local Raft instance.
+            world.await_bounded(2 * LOCAL_RAFT_TIMEOUT, group.campaign(campaign, vacancy)).await
+        });
     }
 
     /// Starts a leadership transfer in the background.
@@ -410,6 +423,7 @@ impl SimWorld {
         self.state().acknowledged_writes.clone()
     }
 
+    /// Returns the log position of each acknowledged [`test_command`], by its number.
     pub fn acknowledged(&self) -> BTreeMap<u64, LogPosition> {
         self.acknowledged_commands.lock().unwrap().clone()
     }
@@ -422,7 +436,8 @@ pub fn test_write(number: u64) -> LedgerWriteCommand {
     LedgerWriteCommand::kv(id, vec![KvOperation::Require { key: "unused".into(), expect: KvPrecondition::Absent }])
 }
 
-/// Builds a command that tests can identify by its number, which is stored in `took_micros`.
+/// Builds a command that tests can identify by its number. It is a dummy election record whose `took_micros` field
+/// carries the number.
 pub fn test_command(number: u64) -> RaftCommand {
     RaftCommand::RecordElection(ElectionResult {
         coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },

@@ -111,7 +111,7 @@ impl RaftTransport for SimTransport {
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let world = self.world.clone();
         let from = self.from;
-        let epoch = self.epoch;
+        let sender_epoch = self.epoch;
         let sender = world.member(from);
         let to = index_of(receiver.node);
         world.state().links[from][to].requests += 1;
@@ -122,25 +122,25 @@ impl RaftTransport for SimTransport {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
                 return RpcOutcome::Refused;
             }
-            let is_sender_alive = world.wait_until_scheduled(from, epoch).await;
+            let is_sender_alive = world.wait_while_paused(from, sender_epoch).await;
             if !is_sender_alive {
                 return RpcOutcome::Lost;
             }
             let is_delivered = world.transmit(from, to, SimMessageBody::Request(request.clone())).await;
-            if !is_delivered || world.epoch(from) != epoch {
+            if !is_delivered || world.epoch(from) != sender_epoch {
                 return RpcOutcome::Lost;
             }
 
-            let Some(target) = world.ledger(to).filter(|target| accepts_connection(target.raft(), sender, receiver))
-            else {
+            let Some(ledger) = world.ledger(to) else { return RpcOutcome::Refused };
+            if !accepts_connection(ledger.raft(), sender, receiver) {
                 return RpcOutcome::Refused;
-            };
-            let target_epoch = world.epoch(to);
-            let handle_write = |write| handle_forwarded_write(&target, write);
-            let response = target.raft().receive(sender, request.to_vec(), handle_write).await;
+            }
+            let receiver_epoch = world.epoch(to);
+            let handle_write = |write| handle_forwarded_write(&ledger, write);
+            let response = ledger.raft().receive(sender, request.to_vec(), handle_write).await;
             let body = SimMessageBody::Response(request, response.as_slice().into());
-            let is_target_alive = world.wait_until_scheduled(to, target_epoch).await;
-            if !is_target_alive {
+            let is_receiver_alive = world.wait_while_paused(to, receiver_epoch).await;
+            if !is_receiver_alive {
                 return RpcOutcome::Lost;
             }
             let is_response_delivered = world.transmit(to, from, body).await;
@@ -173,8 +173,8 @@ impl SimWorld {
     /// stayed up throughout.
     pub async fn transmit(&self, from: usize, to: usize, body: SimMessageBody) -> bool {
         let message = self.new_message(from, to, body);
-        let delay = self.state().links[from][to].delay_next_message(now());
-        let epoch = self.epoch(to);
+        let injected_delay = self.state().links[from][to].delay_next_message(now());
+        let receiver_epoch = self.epoch(to);
         // The model also sees the messages on a cut link, so that it can trace them.
         let latency = match &self.network {
             Some(network) => network.on_send(&message),
@@ -185,8 +185,9 @@ impl SimWorld {
             return false;
         }
 
-        SimRuntime::sleep(delay + latency).await;
-        let is_received = self.wait_until_scheduled(to, epoch).await && !self.state().slots[to].is_failed;
+        SimRuntime::sleep(injected_delay + latency).await;
+        let is_receiver_alive = self.wait_while_paused(to, receiver_epoch).await;
+        let is_received = is_receiver_alive && !self.state().slots[to].is_failed;
         if let Some(network) = &self.network {
             network.on_arrival(&message, is_received);
         }

@@ -131,13 +131,14 @@ impl Scenario {
         Scenario { faults: Vec::new(), has_busy_clients: false, steps: 0, ..Scenario::for_injected_bug() }
     }
 
-    pub fn gap(&self, rng: &mut SmallRng) -> Duration {
+    /// Draws the time until the next step.
+    pub fn draw_gap(&self, rng: &mut SmallRng) -> Duration {
         Duration::from_millis(rng.random_range(0..self.max_gap_ms))
     }
 
     /// Returns commands that break each link and disk independently. The steps affect one node at a time, so they
     /// rarely produce such an irregular pattern.
-    pub fn scramble(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
+    pub fn draw_scattered_faults(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
         let mut commands = Vec::new();
         for kind in [FaultKind::OneWayCut, FaultKind::TwoWayCut, FaultKind::Delay, FaultKind::SlowDisk] {
             let probability = if self.faults.contains(&kind) { pick(rng, &[0.0, 0.15, 0.3, 0.5]) } else { 0.0 };

@@ -21,9 +21,10 @@ use crate::runtime::now;
 /// Time within which a client of the majority must complete a write and a read.
 pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The term has settled after this long without a change. The window outlasts the timers that can still start a term:
-/// the fallback to Raft's own elections when no leader emerges, plus their timeout, and the longest cooldown between
-/// leadership transfers in a scenario with `transfers_quickly`.
+/// The term has settled after this long without a change. The window is longer than both waits that can end in a new
+/// term:
+/// - If no leader emerges, the nodes fall back to Raft's own elections, and then wait for Raft's election timeout.
+/// - A leader waits for a cooldown before the next transfer. This counts only in scenarios with `transfers_quickly`.
 const QUIET_WINDOW: Duration = Duration::from_secs(6);
 
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,9 +82,9 @@ impl Run {
         {
             voters.sort_by_key(|index| *index == leader);
         }
-        let count = (1..=voters.len()).find(|count| self.is_majority(&voters[..*count]))?;
+        let majority_size = (1..=voters.len()).find(|count| self.is_majority(&voters[..*count]))?;
         let has_extra_voter = self.rng.random_bool(0.1);
-        voters.truncate(if has_extra_voter { count + 1 } else { count });
+        voters.truncate(if has_extra_voter { majority_size + 1 } else { majority_size });
         voters.sort_unstable();
         Some(voters)
     }
@@ -122,7 +123,8 @@ impl Run {
         self.stats.recovery_time = now().since(healed_at);
 
         // Judge only the leadership transfers that start after the nodes have had time to notice the faults.
-        self.wait(DETECTION_DELAY.saturating_sub(now().since(healed_at))).await?;
+        let remaining_delay = DETECTION_DELAY.saturating_sub(now().since(healed_at));
+        self.wait(remaining_delay).await?;
         self.transfers.lock().unwrap().clear();
         let settled = self.wait_for_stable_term(majority).await;
         // A bad transfer is reported first, because it can be the reason why the term did not settle.
@@ -188,7 +190,7 @@ impl Run {
         // Without arguments, the command heals the links of all slots, including those outside `nodes`.
         self.execute("heal").await;
         self.heal_nodes(&nodes).await?;
-        *self.is_writing.lock().unwrap() = false;
+        *self.keep_writing.lock().unwrap() = false;
         self.wait_until(CONVERGENCE_TIMEOUT, |run| run.clients.is_finished()).await?;
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
         // If the wait times out, the repeated check reports what is still wrong.

@@ -81,16 +81,16 @@ impl Run {
     pub(super) async fn check_job_shares(&mut self) -> Checked {
         let slots: Vec<usize> = self.world.slots().collect();
         let voters = self.active_voters();
-        let Some(time) = self.with_jobs(|jobs| jobs.recovery_time() + jobs.sampling_time(voters.len())) else {
+        let Some(check_time) = self.with_jobs(|jobs| jobs.recovery_time() + jobs.sampling_time(voters.len())) else {
             return Ok(());
         };
-        if time <= MAX_SHARE_CHECK_TIME {
+        if check_time <= MAX_SHARE_CHECK_TIME {
             self.heal_jobs(&slots);
             for node in &slots {
                 self.nodes.cluster.set_load(*node, NO_LOAD, NO_JITTER);
             }
             self.add_to_transcript("# All job faults and loads end.");
-            self.wait(time).await?;
+            self.wait(check_time).await?;
             self.check_jobs(|jobs| jobs.check_shares(&voters))?;
         }
         let jobs = self.nodes.cluster.jobs.lock().unwrap().take().unwrap();
@@ -102,9 +102,9 @@ impl Run {
     /// instantaneous loads, and the next election the averaged ones.
     pub(super) async fn check_choices_by_load(&mut self) -> Checked {
         let mut nodes = self.active_voters();
-        // This check ends by killing the leader. The survivors' logs must then be equal, because a node with a shorter
-        // log can lose its rank. An idle leader eventually appends an entry of its own, which might reach only some of
-        // them. Writing now postpones that entry.
+        // This check ends by killing the leader, and expects the least loaded survivor to be nominated. That requires
+        // equal logs, because a node with a shorter log can be passed over. A leader that stays idle eventually appends
+        // an entry of its own, which might reach only some survivors. Writing now postpones that entry.
         self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
         nodes.shuffle(&mut self.rng);
         self.set_opposing_loads(&nodes);

@@ -16,7 +16,7 @@ use super::faults::{names, pick};
 use super::liveness::PROGRESS_TIMEOUT;
 use super::{Checked, Run};
 use crate::invariants::{InvariantViolation, RaftInvariant};
-use crate::late_writes::{LateWriteRules, LateWrites, PauseKind, START_WINDOW};
+use crate::late_writes::{LateWriteRules, LateWrites, PauseKind, ProcessId, START_WINDOW};
 use crate::runtime::now;
 
 const MIN_PAUSE_SECONDS: u64 = 15;
@@ -77,15 +77,16 @@ impl Run {
         }
         let targets = self.targets_with_sleeper_first(pause.sleeper);
         let first_target = targets[0];
-        let paused_node = if pause.sleeper == Sleeper::Client { None } else { Some(first_target) };
+        let paused_process =
+            if pause.sleeper == Sleeper::Client { ProcessId::Client } else { ProcessId::Node(first_target) };
         let writes = LateWrites::start(&self.world, pause.rules, &targets);
         self.wait(START_WINDOW / 2).await?;
 
         let paused_at = now();
         // A node is paused in two steps: `writes.pause` suspends its handling of these writes, and the script command
         // suspends the rest of its process. The client needs only the first step.
-        writes.pause(paused_node);
-        if let Some(node) = paused_node {
+        writes.pause(paused_process);
+        if let ProcessId::Node(node) = paused_process {
             self.execute(&format!("pause {}", names(&[node]))).await;
             // The client is still running, and retries its writes on the other nodes.
             self.wait_for_writes(&writes).await?;
@@ -97,8 +98,8 @@ impl Run {
         self.wait(idle_time - skipped).await?;
         self.world.skip_ledger_time(skipped);
 
-        writes.resume(paused_node, pause.kind, skipped);
-        if let Some(node) = paused_node {
+        writes.resume(paused_process, pause.kind, skipped);
+        if let ProcessId::Node(node) = paused_process {
             self.execute(&format!("resume {}", names(&[node]))).await;
         }
         self.wait_for_writes(&writes).await?;

@@ -141,7 +141,7 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
         rng,
         transfers,
         campaigns,
-        is_writing: Arc::default(),
+        keep_writing: Arc::default(),
         recovering_since: [None; MAX_NODES],
         traced_until: MonotonicTime::default(),
         stats: RunStats::default(),
@@ -174,7 +174,7 @@ fn observe_effects(level: TraceLevel, trace: Arc<Trace>, transfers: Transfers, c
 /// The source and target of each leadership transfer that the election has requested.
 type Transfers = Arc<Mutex<Vec<(usize, usize)>>>;
 
-/// Each node that has accepted a nomination.
+/// The nodes that have started a campaign to become leader, in order.
 type Campaigns = Arc<Mutex<Vec<usize>>>;
 
 /// The state of one run. The sibling files add their checks as further methods.
@@ -186,9 +186,9 @@ struct Run {
     clients: SimClients,
     transfers: Transfers,
     campaigns: Campaigns,
-    /// Cleared to stop [`write_continuously`].
-    is_writing: Arc<Mutex<bool>>,
-    /// Since when each node should have accepted jobs, but has not.
+    /// [`write_continuously`] runs while this is `true`.
+    keep_writing: Arc<Mutex<bool>>,
+    /// Since when each voter has been Recovering, and so has rejected jobs.
     recovering_since: [Option<MonotonicTime>; MAX_NODES],
     transcript: Vec<String>,
     traced_until: MonotonicTime,
@@ -257,15 +257,15 @@ impl Run {
             |run: &Run| initial.iter().all(|index| run.node_satisfies(*index, |core| core.raft.applied > 0));
         self.expect_within(BOOTSTRAP_TIMEOUT, RaftInvariant::Progress, "the cluster did not bootstrap", has_started)
             .await?;
-        let gap = self.scenario.gap(&mut self.rng);
+        let gap = self.scenario.draw_gap(&mut self.rng);
         self.wait(gap).await
     }
 
     async fn start_workload(&mut self) -> Checked {
         if self.scenario.has_busy_clients {
             self.clients.start();
-            *self.is_writing.lock().unwrap() = true;
-            SimRuntime::spawn(write_continuously(self.world.clone(), self.is_writing.clone()));
+            *self.keep_writing.lock().unwrap() = true;
+            SimRuntime::spawn(write_continuously(self.world.clone(), self.keep_writing.clone()));
         }
         if self.scenario.has_jobs {
             let jobs = FaultyJobs::random(now(), &mut self.rng, self.world.slots().len());
@@ -276,23 +276,26 @@ impl Run {
     }
 
     async fn inject_faults(&mut self) -> Checked {
-        for step in 0..self.scenario.steps + self.scenario.burst {
+        // Time passes after each of the first steps. The remaining steps form a burst, all at the same instant.
+        let spaced_steps = self.scenario.steps;
+        let burst_steps = self.scenario.burst;
+        for step in 0..spaced_steps + burst_steps {
             self.inject_job_fault();
             if let Some(command) = self.scenario.next_command(&mut self.rng, &self.nodes.cluster) {
                 self.execute(&command).await;
             }
-            // The final steps form the burst, in which no time passes.
-            let gap = if step < self.scenario.steps { self.scenario.gap(&mut self.rng) } else { Duration::ZERO };
+            let gap = if step < spaced_steps { self.scenario.draw_gap(&mut self.rng) } else { Duration::ZERO };
             self.wait(gap).await?;
         }
         // Finally, break random links and disks all over the cluster.
-        for command in self.scenario.scramble(&mut self.rng, &self.world) {
+        for command in self.scenario.draw_scattered_faults(&mut self.rng, &self.world) {
             self.execute(&command).await;
         }
         Ok(())
     }
 
-    /// Whether every node acknowledges heartbeats. Version 10 does not, so it may stall in a partial partition.
+    /// Whether every node acknowledges heartbeats. An upgrading cluster starts at version 10, which does not. Such a
+    /// cluster may stall in a partial partition, so a healed majority cannot be required to make progress.
     fn has_heartbeat_acks(&self) -> bool {
         if !self.scenario.is_upgrading {
             return true;
@@ -378,8 +381,8 @@ impl Run {
                 self.recovering_since[index] = None;
                 continue;
             }
-            let since = *self.recovering_since[index].get_or_insert(now());
-            if now().since(since) > JOBS_TIMEOUT {
+            let started_at = *self.recovering_since[index].get_or_insert(now());
+            if now().since(started_at) > JOBS_TIMEOUT {
                 let details = format!("n{} has been Recovering for {JOBS_TIMEOUT:?}", index + 1);
                 return Err(InvariantViolation::new(RaftInvariant::JobAvailability, details));
             }
@@ -389,15 +392,16 @@ impl Run {
 }
 
 /// Writes on whichever node is leader.
-async fn write_continuously(world: SimWorld, is_writing: Arc<Mutex<bool>>) {
+async fn write_continuously(world: SimWorld, keep_writing: Arc<Mutex<bool>>) {
     let mut number = 0;
-    while *is_writing.lock().unwrap() {
+    while *keep_writing.lock().unwrap() {
         number += 1;
         if let Some((leader, _)) = world.leader() {
             let write = world.write_and_record(leader, test_write(number));
             let _ = SimRuntime::timeout(Duration::from_micros(MAX_WRITE_GAP_MICROS), write).await;
         }
-        SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..MAX_WRITE_GAP_MICROS)))).await;
+        let gap_micros = world.random(|rng| rng.random_range(0..MAX_WRITE_GAP_MICROS));
+        SimRuntime::sleep(Duration::from_micros(gap_micros)).await;
     }
 }
 

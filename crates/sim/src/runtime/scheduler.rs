@@ -28,6 +28,7 @@ thread_local! {
 struct Scheduler {
     elapsed: Duration,
     rng: SmallRng,
+    /// Tasks and timers take their numbers from this one counter.
     last_id: u64,
     /// A task is absent while it is being polled.
     tasks: BTreeMap<u64, BoxFuture<'static, ()>>,

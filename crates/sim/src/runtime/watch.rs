@@ -13,7 +13,8 @@ pub struct SimWatch;
 
 pub struct Sender<T> {
     value: watch::Sender<T>,
-    /// Dropped after `value`, so that the receivers find the channel closed.
+    /// Fields are dropped in order. This one comes after `value`, so that the last sender closes the channel before it
+    /// wakes the receivers.
     waiters: NotifyOnDrop,
 }
 

@@ -59,9 +59,12 @@ impl ScriptedNodes {
             // Configuration.
             ["nodes", count] => *self = ScriptedNodes::with_size(count.parse().unwrap()),
             ["disable", ref rules @ ..] => {
-                cluster.configure(|settings| settings.broken = rules.iter().copied().map(parse_rule).collect());
+                cluster.configure(|settings| {
+                    let disabled_rules = rules.iter().copied().map(parse_rule).collect();
+                    settings.broken = disabled_rules;
+                });
             }
-            ["version", number] => cluster.version = ClusterVersion(number.parse().unwrap()),
+            ["version", number] => cluster.initial_version = ClusterVersion(number.parse().unwrap()),
             ["strategy", "raft"] => cluster.configure(|settings| settings.strategy = ElectionStrategy::Raft),
             ["hold", hold, "cooldown", cooldown] => cluster.configure(|settings| {
                 settings.hand_over_hold = parse_duration(hold);
@@ -212,7 +215,7 @@ impl ScriptedNodes {
     }
 }
 
-/// Parses a node name such as `n1` into its slot index.
+/// Parses a node name such as `n1` into its index, which starts at 0.
 fn parse_node(word: &str) -> usize {
     let number = word.strip_prefix('n').and_then(|number| number.parse::<usize>().ok());
     match number {

@@ -45,6 +45,13 @@ enum MessageFault {
     Delay(Duration),
 }
 
+/// What happens to a message. Each duration is the total latency.
+enum Delivery {
+    OnTime(Duration),
+    Delayed(Duration),
+    Lost,
+}
+
 /// A line of the trace. Repeats of the same text are only counted.
 struct TraceLine {
     first_time: Duration,
@@ -61,6 +68,26 @@ impl TraceLine {
 }
 
 impl TraceState {
+    /// Returns the latency before the script's faults apply, or `None` if the network has lost the message at random.
+    fn base_latency(&self, message: &SimMessage) -> Option<Duration> {
+        let random_latency = message.latency?;
+        // The numbers are arbitrary. They vary the latency by link and direction, to avoid simultaneous events.
+        let fixed_latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
+        Some(if self.keeps_random_latency { random_latency } else { fixed_latency })
+    }
+
+    fn delivery_of(&self, message: &SimMessage, kind: &str) -> Delivery {
+        if message.is_cut {
+            return Delivery::Lost;
+        }
+        let Some(latency) = self.base_latency(message) else { return Delivery::Lost };
+        match self.faults.get(&(kind.to_owned(), message.from, message.to)) {
+            Some(MessageFault::Drop) => Delivery::Lost,
+            Some(MessageFault::Delay(delay)) => Delivery::Delayed(latency + *delay),
+            None => Delivery::OnTime(latency),
+        }
+    }
+
     fn add_line(&mut self, text: String) {
         match self.lines.iter_mut().find(|line| line.text == text) {
             Some(line) => line.count += 1,
@@ -70,7 +97,7 @@ impl TraceState {
 }
 
 impl Trace {
-    /// Creates a trace that does not change the run.
+    /// Creates a trace that only observes: messages keep their random latency, so tracing does not change the run.
     pub fn passive() -> Trace {
         Trace(Mutex::new(TraceState { keeps_random_latency: true, ..TraceState::default() }))
     }
@@ -126,38 +153,25 @@ impl Trace {
 impl NetworkModel for Trace {
     /// Traces the message. Returns its latency, or `None` to drop it.
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
-        let SimMessage { from, to, body, is_cut, latency: random_latency, .. } = message;
         let mut state = self.state();
-        // The numbers are arbitrary. They vary the latency by link and direction, to avoid simultaneous events.
-        let fixed_latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
-        let latency = match *random_latency {
-            // The network has lost the message at random.
-            None => None,
-            Some(latency) if state.keeps_random_latency => Some(latency),
-            Some(_) => Some(fixed_latency),
+        let Some(TracedMessage { kind, details }) = describe_message(&message.body) else {
+            return state.base_latency(message);
         };
-        let Some(TracedMessage { kind, details }) = describe_message(body) else { return latency };
+        let (latency, suffix) = match state.delivery_of(message, kind) {
+            Delivery::OnTime(latency) => (Some(latency), ""),
+            Delivery::Delayed(latency) => (Some(latency), " [delayed]"),
+            Delivery::Lost => (None, " [lost]"),
+        };
 
-        let is_lost = *is_cut || latency.is_none();
-        let fault =
-            if is_lost { Some(MessageFault::Drop) } else { state.faults.get(&(kind.to_owned(), *from, *to)).copied() };
-        let is_shown = !state.hides_messages && state.running.contains(to);
+        let is_shown = !state.hides_messages && state.running.contains(&message.to);
         if is_shown && let Some(details) = details {
-            let fate = match fault {
-                Some(MessageFault::Drop) => " [lost]",
-                Some(MessageFault::Delay(_)) => " [delayed]",
-                None => "",
-            };
-            state.add_line(format!("n{} -> n{} {kind}{details}{fate}", from + 1, to + 1));
+            state.add_line(format!("n{} -> n{} {kind}{details}{suffix}", message.from + 1, message.to + 1));
         }
-        match fault {
-            Some(MessageFault::Drop) => None,
-            Some(MessageFault::Delay(delay)) => Some(latency? + delay),
-            None => latency,
-        }
+        latency
     }
 
-    fn on_arrival(&self, _: &SimMessage, _: bool) {}
+    /// Does nothing, because messages are traced when they are sent.
+    fn on_arrival(&self, _message: &SimMessage, _is_received: bool) {}
 }
 
 pub fn describe_leadership(ElectedCoordinator { node, term }: ElectedCoordinator) -> String {
@@ -220,16 +234,19 @@ fn describe_message(body: &SimMessageBody) -> Option<TracedMessage> {
             }
             _ => return None,
         },
-        SimMessageBody::Response(bytes, response) => match (decode_request(bytes)?, codec::decode(response).ok()?) {
-            (RaftRpcRequest::Vote(request), RaftRpcResponse::Vote(vote)) => {
-                TracedMessage::shown("Vote", describe_vote(&request, &vote))
-            }
-            (RaftRpcRequest::PreVote(request), RaftRpcResponse::Vote(vote)) => {
-                TracedMessage::shown("PreVote", describe_vote(&request, &vote))
-            }
-            _ => return None,
-        },
+        SimMessageBody::Response(request_bytes, response_bytes) => describe_response(request_bytes, response_bytes)?,
     })
+}
+
+/// Describes the response to a vote or pre-vote request. Other responses are not traced.
+fn describe_response(request_bytes: &[u8], response_bytes: &[u8]) -> Option<TracedMessage> {
+    let request = decode_request(request_bytes)?;
+    let Ok(RaftRpcResponse::Vote(response)) = codec::decode::<RaftRpcResponse>(response_bytes) else { return None };
+    match request {
+        RaftRpcRequest::Vote(request) => Some(TracedMessage::shown("Vote", describe_vote(&request, &response))),
+        RaftRpcRequest::PreVote(request) => Some(TracedMessage::shown("PreVote", describe_vote(&request, &response))),
+        _ => None,
+    }
 }
 
 fn decode_request(bytes: &[u8]) -> Option<RaftRpcRequest> {
@@ -241,12 +258,14 @@ fn describe_vote_request(request: &RequestVoteRequest) -> String {
 }
 
 fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -> String {
-    let term = request.vote.leader_id().term;
-    let voters_vote = response.vote.leader_id();
+    // In openraft, the `leader_id` of a vote is its term and its candidate.
+    let requested_vote = request.vote.leader_id();
+    let term = requested_vote.term;
+    let cast_vote = response.vote.leader_id();
     let decision = if response.is_granted {
         "granted".to_owned()
-    } else if voters_vote.term >= term && voters_vote != request.vote.leader_id() {
-        format!("rejected, already voted for n{} in term {}", voters_vote.voted_for.node, voters_vote.term)
+    } else if cast_vote.term >= term && cast_vote != requested_vote {
+        format!("rejected, already voted for n{} in term {}", cast_vote.voted_for.node, cast_vote.term)
     } else if response.last_log > request.last_log {
         format!("rejected, own {} is newer", describe_log(log_position(response.last_log)))
     } else {
@@ -257,12 +276,13 @@ fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -
 
 fn describe_election_message(message: &ElectionMessage) -> (&'static str, String) {
     match message {
-        ElectionMessage::LoadQuery { vacancy, .. } => {
-            let question = vacancy.map(|vacancy| format!(": is {} gone?", describe_leadership(vacancy)));
+        ElectionMessage::LoadQuery { vacancy: suspected_leader, .. } => {
+            let question = suspected_leader.map(|leader| format!(": is {} gone?", describe_leadership(leader)));
             ("LoadQuery", question.unwrap_or_default())
         }
-        ElectionMessage::LoadResponse { standing: CandidateStatus { load, last_log, state, finding, .. }, .. } => {
-            ("LoadResponse", format!(": load {load}, {}, {state:?}, verdict {finding:?}", describe_log(*last_log)))
+        ElectionMessage::LoadResponse { standing, .. } => {
+            let CandidateStatus { load, last_log, state, finding: verdict, .. } = standing;
+            ("LoadResponse", format!(": load {load}, {}, {state:?}, verdict {verdict:?}", describe_log(*last_log)))
         }
         ElectionMessage::Election { standings, .. } => ("Election", format!(": {}", describe_ranking(standings))),
         ElectionMessage::Ok { .. } => ("Ok", String::new()),
@@ -301,7 +321,7 @@ fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
             format!("sends StateSync to n{peer}: {applied} entries applied")
         }
         Recovery(NodeRecoveryEffect::Adopt(response)) => format!("must catch up to entry {}", response.commit),
-        Recovery(NodeRecoveryEffect::Recovered { from: Some(from), entries: entries @ 1.., .. }) => {
+        Recovery(NodeRecoveryEffect::Recovered { from: Some(from), entries, .. }) if *entries > 0 => {
             format!("has synced with n{from}; entries received: {entries}")
         }
         _ => return None,
