@@ -80,21 +80,18 @@ pub struct MessageDescription {
 
 /// Describes a message, or returns `None` for heartbeats and other background traffic that would clutter the trace.
 /// `freezes_loads` indicates whether a node reports the same load to every caller within an election.
-pub fn describe_message(
-    content: &SimMessageBody,
-    from: u16,
-    to: u16,
-    freezes_loads: bool,
-) -> Option<MessageDescription> {
-    match content {
+pub fn describe_message(body: &SimMessageBody, from: u16, to: u16, freezes_loads: bool) -> Option<MessageDescription> {
+    match body {
         SimMessageBody::Heartbeat(_) | SimMessageBody::StateSync | SimMessageBody::Forwarded => None,
         SimMessageBody::Election(message) => describe_election_message(message, to, freezes_loads),
-        SimMessageBody::Request(request) => {
-            describe_raft_request(&codec::decode::<RaftRequestEnvelope>(request).ok()?.request)
+        SimMessageBody::Request(request_bytes) => {
+            let envelope: RaftRequestEnvelope = codec::decode(request_bytes).ok()?;
+            describe_raft_request(&envelope.request)
         }
-        SimMessageBody::Response(request, response) => {
-            let RaftRequestEnvelope { request, .. } = codec::decode(request).ok()?;
-            describe_raft_response(&request, &codec::decode(response).ok()?, from, to)
+        SimMessageBody::Response(request_bytes, response_bytes) => {
+            let envelope: RaftRequestEnvelope = codec::decode(request_bytes).ok()?;
+            let response: RaftRpcResponse = codec::decode(response_bytes).ok()?;
+            describe_raft_response(&envelope.request, &response, from, to)
         }
     }
 }
@@ -142,15 +139,9 @@ fn describe_raft_request(request: &RaftRpcRequest) -> Option<MessageDescription>
              for it, so a node that cannot win does not disrupt the cluster.",
         ),
         RaftRpcRequest::Append(AppendRequest { entries, .. }) if !entries.is_empty() => {
-            let last = entries.last()?;
-            let range = match entries.len() {
-                1 => format!("entry {}", displayed_index(&last.log_id)),
-                _ => format!(
-                    "entries {} to {}",
-                    displayed_index(&entries.first()?.log_id),
-                    displayed_index(&last.log_id)
-                ),
-            };
+            let first = displayed_index(&entries.first()?.log_id);
+            let last = displayed_index(&entries.last()?.log_id);
+            let range = if entries.len() == 1 { format!("entry {last}") } else { format!("entries {first} to {last}") };
             MessageKind::AppendEntries.describe(
                 format!("AppendEntries: {range}"),
                 "The leader replicates its log to a follower. An entry from the leader's own term is committed once a \
@@ -308,8 +299,8 @@ fn explain_nomination(standings: &[CandidateStatus], campaign: CampaignKind, to:
         }
         _ => "Not all nodes confirmed that the previous leader failed.",
     };
-    let is_first = standings.first().is_none_or(|first| first.member.node.0 == to);
-    if is_first {
+    let is_ranked_first = standings.first().is_none_or(|first| first.member.node.0 == to);
+    if is_ranked_first {
         format!("The least-loaded node is nominated: {}. {failure_note}", format_list(loads))
     } else {
         "The first nominee did not win within one second, so the next node is nominated.".to_owned()

@@ -71,7 +71,8 @@ fn election_lesson() -> Lesson {
     let kill = SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS };
     let run = simulate_lesson(default_script(ELECTION_RUN_MS, &[kill]));
     let vote_step = find_arrival(&run, MessageKind::VoteGranted);
-    let lose_vote = SimulationAction::Lose { message: run.steps[vote_step].message.map_or(0, |(_, number)| number) };
+    let vote_number = run.steps[vote_step].message.map_or(0, |(_peer, number)| number);
+    let lose_vote = SimulationAction::Lose { message: vote_number };
     let questions = vec![
         QuizQuestion {
             at: find_action(&run, kill),
@@ -259,17 +260,21 @@ mod tests {
 
     #[test]
     fn least_loaded_node_wins_and_lost_vote_delays_election() {
-        let Lesson { run, questions, experiments: tries, .. } = election_lesson();
+        let Lesson { run, questions, experiments, .. } = election_lesson();
         assert!(run.outcome.text.starts_with("Node 2 elected after"), "{}", run.outcome.text);
         assert_eq!(questions.len(), 3);
-        assert!(tries[0].run.outcome.text.contains("elected only after 1"), "{}", tries[0].run.outcome.text);
+        assert!(
+            experiments[0].run.outcome.text.contains("elected only after 1"),
+            "{}",
+            experiments[0].run.outcome.text
+        );
     }
 
     #[test]
     fn voting_prevents_two_leaders_in_one_term() {
-        let Lesson { run, experiments: tries, .. } = voting_lesson();
+        let Lesson { run, experiments, .. } = voting_lesson();
         assert_eq!(run.outcome.text, "Two leaders in term 2");
-        let with_votes = &tries[0].run;
+        let with_votes = &experiments[0].run;
         assert!(with_votes.outcome.text.contains("elected only after"), "{}", with_votes.outcome.text);
         assert!(
             with_votes.steps.iter().any(|step| step.explanation.contains("already voted for itself")),
@@ -283,7 +288,7 @@ mod tests {
         let logs: Vec<_> = with_node_snapshots(&run.steps)
             .map(|(_, nodes)| nodes.iter().map(|node| node.log.clone()).collect::<Vec<_>>())
             .collect();
-        assert!(logs.iter().any(|logs| logs[0] == [0, 1, 1] && logs[1].len() == 2), "{logs:?}");
+        assert!(logs.iter().any(|by_node| by_node[0] == [0, 1, 1] && by_node[1].len() == 2), "{logs:?}");
         let last = logs.last().unwrap();
         assert!(last.iter().all(|log| *log == [0, 1, 2, 2]), "{last:?}");
     }

@@ -130,6 +130,12 @@ pub struct SimulatedNodeState {
     pub committed: u64,
 }
 
+impl SimulatedNodeState {
+    fn term_as_leader(&self) -> Option<u64> {
+        self.is_leader
+    }
+}
+
 /// Runs a script to completion.
 ///
 /// # Errors
@@ -154,6 +160,7 @@ fn run_cluster(recorder: &Arc<SimulationRecorder>) {
     let world = SimWorld::new(script.seed, FsyncMode::Durable).with_network(recorder.clone());
     let mut disabled_rules = Vec::new();
     if !script.votes {
+        // Without this rule, a nominee announces itself as the leader without waiting for Raft's vote.
         disabled_rules.push(ElectionRule::AnnounceConfirmed);
     }
     if !script.same_loads {
@@ -189,18 +196,18 @@ async fn run_script(recorder: &SimulationRecorder, cluster: &SimCluster) {
     let mut actions: Vec<SimulationAction> =
         recorder.script.actions.iter().copied().filter(SimulationAction::is_timed).collect();
     actions.sort_by_key(SimulationAction::at);
-    for (number, action) in actions.into_iter().enumerate() {
-        SimRuntime::sleep(Duration::from_micros((start_micros + action.at()).saturating_sub(now().0))).await;
-        apply_action(recorder, cluster, action, number as u64).await;
+    for (action_id, action) in actions.into_iter().enumerate() {
+        SimRuntime::sleep(time_until(start_micros + action.at())).await;
+        apply_action(recorder, cluster, action, action_id as u64).await;
     }
-    let end = start_micros + recorder.script.duration_ms * 1000;
-    SimRuntime::sleep(Duration::from_micros(end.saturating_sub(now().0))).await;
+    let end_micros = start_micros + recorder.script.duration_ms * 1000;
+    SimRuntime::sleep(time_until(end_micros)).await;
     if recorder.script.votes
         && let Some(leader) = cluster.coordinator()
     {
         let explanation = "The cluster is idle again. Only heartbeats are exchanged.";
         recorder.record_local_event(
-            usize::from(leader.node.0) - 1,
+            node_index(leader.node.0),
             format!("is still the leader in term {}", leader.term),
             explanation.to_owned(),
         );
@@ -225,32 +232,31 @@ async fn start_nodes(script: &SimulationScript, cluster: &SimCluster) {
     SimRuntime::sleep(Duration::from_millis(10)).await;
 }
 
-/// Applies and records a timed action. `number` makes the log entry of a write unique.
-async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, number: u64) {
-    let index = |node: u16| usize::from(node) - 1;
+/// Applies and records a timed action. `action_id` makes the log entry of a write unique.
+async fn apply_action(recorder: &SimulationRecorder, cluster: &SimCluster, action: SimulationAction, action_id: u64) {
     let (node, text) = match action {
         SimulationAction::Kill { node, .. } => {
-            cluster.kill(index(node));
+            cluster.kill(node_index(node));
             (node, format!("You kill node {node}."))
         }
         SimulationAction::Start { node, .. } => {
-            if !is_running(cluster, index(node)) {
-                cluster.start(index(node)).await;
+            if !is_running(cluster, node_index(node)) {
+                cluster.start(node_index(node)).await;
             }
             (node, format!("You restart node {node}."))
         }
         SimulationAction::Load { node, load, .. } => {
             let no_jitter = 0.0;
-            cluster.set_load(index(node), load, no_jitter);
+            cluster.set_load(node_index(node), load, no_jitter);
             (node, format!("You set node {node}'s load to {load:.2}."))
         }
         SimulationAction::Write { node, .. } => {
-            cluster.world.propose(index(node), number);
+            cluster.world.propose(node_index(node), action_id);
             (node, format!("You ask node {node} to write an entry."))
         }
         SimulationAction::CutOff { node, .. } => {
-            for other in (0..usize::from(NODES)).filter(|other| *other != index(node)) {
-                cluster.world.set_cut(index(node), other, true);
+            for other in (0..usize::from(NODES)).filter(|other| *other != node_index(node)) {
+                cluster.world.set_cut(node_index(node), other, true);
             }
             (node, format!("You partition node {node} from the others."))
         }
@@ -287,14 +293,14 @@ fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> Simulati
     let first_fault_at = script.actions.iter().filter(is_fault).map(SimulationAction::at).min().unwrap_or_default();
     for (step, nodes) in with_node_snapshots(steps) {
         // The initial leader has term 1.
-        let new_leader = nodes.iter().position(|node| node.is_leader.is_some_and(|term| term > 1));
+        let new_leader = nodes.iter().position(|node| node.term_as_leader().is_some_and(|term| term > 1));
         let Some(index) = new_leader else { continue };
         let node = index + 1;
-        let ms = step.at.saturating_sub(first_fault_at) as f64 / 1000.0;
-        return if ms < SLOW_ELECTION_MS {
-            SimulationVerdict::good(format!("Node {node} elected after {ms:.0} ms"))
+        let election_ms = step.at.saturating_sub(first_fault_at) as f64 / 1000.0;
+        return if election_ms < SLOW_ELECTION_MS {
+            SimulationVerdict::good(format!("Node {node} elected after {election_ms:.0} ms"))
         } else {
-            SimulationVerdict::bad(format!("Node {node} elected only after {ms:.0} ms"))
+            SimulationVerdict::bad(format!("Node {node} elected only after {election_ms:.0} ms"))
         };
     }
 
@@ -307,14 +313,14 @@ fn summarize_outcome(script: &SimulationScript, steps: &[TraceStep]) -> Simulati
 }
 
 fn term_with_two_leaders(nodes: &[SimulatedNodeState]) -> Option<u64> {
-    let count_leaders = |term| nodes.iter().filter(|node| node.is_leader == Some(term)).count();
-    nodes.iter().filter_map(|node| node.is_leader).find(|term| count_leaders(*term) > 1)
+    let count_leaders = |term| nodes.iter().filter(|node| node.term_as_leader() == Some(term)).count();
+    nodes.iter().filter_map(SimulatedNodeState::term_as_leader).find(|term| count_leaders(*term) > 1)
 }
 
 /// Whether node 1 is still the leader of term 1, is not partitioned, and has a running peer.
 fn is_initial_leader_active(nodes: &[SimulatedNodeState]) -> bool {
     let Some((first, peers)) = nodes.split_first() else { return false };
-    first.is_leader == Some(1) && !first.is_partitioned && peers.iter().any(|peer| peer.is_up)
+    first.term_as_leader() == Some(1) && !first.is_partitioned && peers.iter().any(|peer| peer.is_up)
 }
 
 /// Records the steps of a run. It is also the network model, which drops or delays the messages that the script names.
@@ -332,7 +338,7 @@ struct SimulationTrace {
     steps: Vec<TraceStep>,
     last_snapshots: Vec<SimulatedNodeState>,
     /// Maps simulator message numbers, which also count heartbeats, to displayed numbers.
-    message_numbers: BTreeMap<u64, u64>,
+    displayed_numbers: BTreeMap<u64, u64>,
 }
 
 impl SimulationRecorder {
@@ -389,21 +395,22 @@ impl SimulationRecorder {
     }
 
     fn record_local_event(&self, index: usize, text: String, explanation: String) {
-        self.record_step(TraceStepKind::Did, index as u16 + 1, None, TraceSubject::LocalEvent, text, explanation);
+        self.record_step(TraceStepKind::Did, node_number(index), None, TraceSubject::LocalEvent, text, explanation);
     }
 
     /// Gives a message the next displayed number. Returns `None` if the recording has not started.
-    fn assign_number(&self, message: &SimMessage) -> Option<u64> {
+    fn assign_displayed_number(&self, message: &SimMessage) -> Option<u64> {
         let mut trace = self.trace();
         let is_recording = trace.start_micros.is_some();
         if !is_recording {
             return None;
         }
-        let number = trace.message_numbers.len() as u64 + 1;
-        trace.message_numbers.insert(message.number, number);
+        let number = trace.displayed_numbers.len() as u64 + 1;
+        trace.displayed_numbers.insert(message.number, number);
         Some(number)
     }
 
+    /// Whether `peer` has the lowest number among the peers of node `node_id`.
     fn is_first_peer(node_id: u16, peer: NodeId) -> bool {
         (1..=NODES).find(|node| *node != node_id) == Some(peer.0)
     }
@@ -411,7 +418,7 @@ impl SimulationRecorder {
     /// Records a core effect as a step, unless it is too minor to display.
     fn record_effect(&self, index: usize, effect: &NodeCoreEffect) {
         use election::ElectionEffect as Election;
-        let node_id = index as u16 + 1;
+        let node_id = node_number(index);
         let (text, explanation) = match effect {
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => (
                 format!("suspects that node {node} has failed"),
@@ -470,8 +477,9 @@ impl SimulationRecorder {
 }
 
 impl NetworkModel for SimulationRecorder {
+    /// Records the message, and returns its latency, or `None` to drop it.
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
-        let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
+        let (from, to) = (node_number(message.from), node_number(message.to));
         // The numbers are arbitrary. They vary the latency by link and direction, to avoid simultaneous events.
         let latency = Duration::from_micros(800 + 90 * (message.from + 2 * message.to) as u64);
         let is_receiver_up = self.cluster().is_some_and(|cluster| is_running(&cluster, message.to));
@@ -483,7 +491,7 @@ impl NetworkModel for SimulationRecorder {
         if !is_receiver_up {
             return Some(latency);
         }
-        let Some(number) = self.assign_number(message) else { return Some(latency) };
+        let Some(number) = self.assign_displayed_number(message) else { return Some(latency) };
 
         let subject = TraceSubject::Message(message_kind);
         let is_dropped_by_script = self.script.actions.contains(&SimulationAction::Lose { message: number });
@@ -502,8 +510,8 @@ impl NetworkModel for SimulationRecorder {
     }
 
     fn on_arrival(&self, message: &SimMessage, is_received: bool) {
-        let (from, to) = (message.from as u16 + 1, message.to as u16 + 1);
-        let Some(number) = self.trace().message_numbers.get(&message.number).copied() else { return };
+        let (from, to) = (node_number(message.from), node_number(message.to));
+        let Some(number) = self.trace().displayed_numbers.get(&message.number).copied() else { return };
         let Some(MessageDescription { kind: message_kind, text, explanation }) =
             describe_messages::describe_message(&message.body, from, to, self.script.same_loads)
         else {
@@ -518,12 +526,25 @@ impl NetworkModel for SimulationRecorder {
     }
 }
 
+fn node_index(number: u16) -> usize {
+    usize::from(number) - 1
+}
+
+fn node_number(index: usize) -> u16 {
+    index as u16 + 1
+}
+
+/// Returns the simulated time that remains until `micros`, or zero if that time has passed.
+fn time_until(micros: u64) -> Duration {
+    Duration::from_micros(micros.saturating_sub(now().0))
+}
+
 fn is_running(cluster: &SimCluster, index: usize) -> bool {
     cluster.inspect(index, |_| ()).is_some()
 }
 
 fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
-    let node_id = NodeId(index as u16 + 1);
+    let node_id = NodeId(node_number(index));
     let to_pair = |leadership: ElectedCoordinator| (leadership.node.0, leadership.term.0);
     let coordinator = cluster.inspect(index, |core| core.election.coordinator()).flatten();
     let phase = match cluster.inspect(index, |core| core.election.phase()) {

@@ -10,6 +10,7 @@ pub const VERSION: u32 = 1;
 pub const NODES: u16 = 3;
 
 const MAX_DURATION_MS: u64 = 3000;
+const MAX_DURATION_MICROS: u64 = MAX_DURATION_MS * 1000;
 const MAX_ACTIONS: usize = 40;
 const MAX_LOAD: f64 = 100.0;
 const MAX_DELAY_MS: u64 = 2000;
@@ -81,10 +82,9 @@ impl SimulationScript {
     /// # Errors
     /// Returns a user-facing message that describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<SimulationScript, String> {
-        let version = serde_json::from_str::<serde_json::Value>(text)
-            .map_err(|_| "This run is incomplete. Copy the entire line again.".to_owned())?
-            .get("version")
-            .and_then(serde_json::Value::as_u64);
+        let json: serde_json::Value =
+            serde_json::from_str(text).map_err(|_| "This run is incomplete. Copy the entire line again.".to_owned())?;
+        let version = json.get("version").and_then(serde_json::Value::as_u64);
         if version != Some(u64::from(VERSION)) {
             return Err("This run is from a different version of this page. Recreate it here.".to_owned());
         }
@@ -116,7 +116,7 @@ impl SimulationScript {
 }
 
 fn is_valid_action(action: &SimulationAction) -> bool {
-    if action.at() > MAX_DURATION_MS * 1000 {
+    if action.at() > MAX_DURATION_MICROS {
         return false;
     }
     match action {
