@@ -346,7 +346,8 @@ pub fn parse_with(
     root = with_short_help(root, &arguments, SHORT_HELP);
     let has_only_program_name = arguments.len() == 1;
     if has_only_program_name {
-        // Clap shows help only if there are no arguments, and counts environment variables as arguments.
+        // Clap shows help only if there are no arguments, and counts environment variables as arguments. Ignore
+        // the variables, so that a bare `client` always shows help.
         root = root.mut_args(|flag| flag.env(None));
     }
 
@@ -365,7 +366,8 @@ pub fn parse_with(
     fill_derived_fields(cli, &matches)
 }
 
-/// Fails for `completions` and `manpages`. Clap knows these generators, but they are not in [`ClientSubcommand`].
+/// Fails for `completions` and `manpages`. `main` runs these generators before it parses the arguments, so they are
+/// not in [`ClientSubcommand`], although clap accepts them.
 fn reject_generator(matches: &ArgMatches) -> Result<(), clap::Error> {
     if let Some(name) = matches.subcommand_name()
         && !ClientSubcommand::has_subcommand(name)
@@ -423,6 +425,7 @@ fn find_image(matches: &clap::ArgMatches) -> Option<String> {
         }
     }
     match images[..] {
+        // An image from stdin has no name.
         [image] if image == "-" => None,
         [image] => Some(image.to_string_lossy().into_owned()),
         // The image may be an argument of a nested subcommand, such as `lease return`.

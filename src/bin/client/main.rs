@@ -80,8 +80,8 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     let mut terminate = listen_for_signal(SignalKind::Terminate)?;
     // `client serve` handles signals itself so that it can deregister from the cluster.
     let command_handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
-    // A command that blocks this thread keeps the `select!` below from running, so another task listens for signals
-    // too.
+    // If a command blocks this thread, the `select!` below cannot react to a signal. A task on another thread
+    // therefore has its own listeners, and forces the exit.
     spawn(force_exit_after_signal(
         listen_for_signal(SignalKind::Interrupt)?,
         listen_for_signal(SignalKind::Terminate)?,

@@ -95,20 +95,20 @@ enum ShellLineOutcome {
 
 impl Shell {
     fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments, reporter: Reporter) -> Shell {
-        let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
+        let path_value = |path: &Option<PathBuf>| path.clone().map(OsString::from);
         let UserIdentityArguments { user, keys } = &arguments.user;
         let nodes = target.nodes.join(",");
         let flags = [
             ("nodes", if nodes.is_empty() { None } else { Some(OsString::from(nodes)) }),
             ("cluster", target.cluster.clone().map(OsString::from)),
-            ("config", path(&target.config)),
-            ("ca", path(&target.ca)),
-            ("admin-token-file", path(&target.admin_token_file)),
+            ("config", path_value(&target.config)),
+            ("ca", path_value(&target.ca)),
+            ("admin-token-file", path_value(&target.admin_token_file)),
             ("timeout", target.timeout.map(|timeout| format!("{}ms", timeout.as_millis()).into())),
             ("json", reporter.is_json.then(|| "true".into())),
             ("user", user.clone().map(OsString::from)),
-            ("keys", path(&keys.store.keys)),
-            ("passphrase-file", path(&keys.passphrase_file)),
+            ("keys", path_value(&keys.store.keys)),
+            ("passphrase-file", path_value(&keys.passphrase_file)),
         ];
 
         let mut defaults: Vec<(&str, &'static OsStr)> = Vec::new();
@@ -128,11 +128,12 @@ impl Shell {
             Ok(words) => words,
             Err(message) => return report_failure(CommandError::new(CliExitCode::Usage, message), prefix, self.format),
         };
-        // Accept an optional leading `client`, as in the documentation's examples.
+        // The parser expects the program name first. A line may omit it, or include it as the documentation does.
         if words.first().is_none_or(|word| word != "client") {
             words.insert(0, "client".into());
         }
-        match words.get(1) {
+        let first_argument = words.get(1);
+        match first_argument {
             None => return ShellLineOutcome::Done,
             Some(word) if word == "exit" || word == "quit" => return ShellLineOutcome::Quit,
             Some(_) => {}

@@ -10,7 +10,7 @@ use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use tokio::runtime;
 
 use crate::local_cluster::{
-    ClusterPathArguments, EXIT_FAILED, NodeSelector, cluster_with_runtime, node_ids, send_to_runner,
+    ClusterPathArguments, EXIT_FAILED, NodeSelector, RunnerReply, cluster_with_runtime, node_ids, send_to_runner,
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -53,11 +53,12 @@ pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
 
 pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
     let nodes = node_ids(&arguments.nodes);
-    if !arguments.yes
-        && let Some(message) = quorum_error(&arguments.paths.select_cluster()?, nodes.as_deref())?
-    {
-        print_error(message);
-        return Ok(EXIT_FAILED);
+    if !arguments.yes {
+        let selected = arguments.paths.select_cluster()?;
+        if let Some(message) = quorum_error(&selected, nodes.as_deref())? {
+            print_error(message);
+            return Ok(EXIT_FAILED);
+        }
     }
     run_control_request(&arguments.paths, &RunnerControlRequest::Restart(nodes))
 }
@@ -94,14 +95,15 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
     let directory = paths.select_cluster()?.directory();
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let Some(succeeded) = send_to_runner(&directory, request).await? else {
+        let reply = send_to_runner(&directory, request).await?;
+        if reply == RunnerReply::NoRunner {
             return Ok(report_missing_runner(request));
-        };
+        }
         let stops_all_nodes = *request == RunnerControlRequest::Stop(None);
         if stops_all_nodes {
             control_socket::wait_for_exit(&directory).await;
         }
-        Ok(if succeeded { 0 } else { EXIT_FAILED })
+        Ok(if reply == RunnerReply::Succeeded { 0 } else { EXIT_FAILED })
     })
 }
 

@@ -77,12 +77,12 @@ pub struct CodeArguments {
 
 impl NewNodeArguments {
     fn location(&self) -> Result<NodeLocation, JoinError> {
-        let offline =
+        let offline_message =
             "this computer has no IPv4 address; hint: connect it to a network, or pass its IPv6 address with --address";
         let host = self
             .address
             .or_else(|| plausible_addresses().first().copied())
-            .ok_or_else(|| JoinError::Network(offline.to_owned()))?;
+            .ok_or_else(|| JoinError::Network(offline_message.to_owned()))?;
         Ok(NodeLocation { host, is_explicit: self.address.is_some(), port: self.port })
     }
 
@@ -127,7 +127,7 @@ pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     Ok(node.id())
 }
 
-/// Prepares an additional node, and returns its ID and the hosts to pass as `--via`.
+/// Prepares an additional node, and returns its ID and the hosts at which it should look for the other members.
 ///
 /// A node that has joined before may know only outdated addresses, so it gets the remote hosts in the join code. For a
 /// new node, the list is empty.
@@ -157,8 +157,8 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
                 node.id()
             );
         }
-        let via = if has_joined_before { remote_hosts } else { Vec::new() };
-        Ok((node.id(), via))
+        let member_hosts = if has_joined_before { remote_hosts } else { Vec::new() };
+        Ok((node.id(), member_hosts))
     })
 }
 
@@ -193,10 +193,10 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
     let node = joined.current().clone();
     let finish = async move {
         let warn = |reason: &str| log::warn!("node {id}: not a member yet, still trying: {reason}");
-        let members = joining::finish_joining(&selected, warn).await?;
-        print_next_steps(id, &node, members);
+        let member_count = joining::finish_joining(&selected, warn).await?;
+        print_next_steps(id, &node, member_count);
         // The first node of a cluster shows how to add the others.
-        if members == 1 {
+        if member_count == 1 {
             let hint = "run `cloud-node code` in this directory for a join code";
             if prints_code && !is_stdout_logged() {
                 if let Err(error) = print_new_code(&selected, DEFAULT_CODE_TTL).await {
@@ -220,8 +220,8 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
     });
 }
 
-fn print_next_steps(id: NodeId, node: &ConfiguredNode, members: usize) {
-    let next = match members {
+fn print_next_steps(id: NodeId, node: &ConfiguredNode, member_count: usize) {
+    let next = match member_count {
         2 => "\nTwo nodes tolerate no failure, so run `cloud-node join` on a third computer.",
         3.. => "\nRun `client status` here, or `client join` on another computer.",
         _ => "",
@@ -229,7 +229,7 @@ fn print_next_steps(id: NodeId, node: &ConfiguredNode, members: usize) {
     diagnostic!(
         "\nNode {id} is a voter, and the cluster has {}.\nAllow incoming TCP ports {} and {} in this computer's \
          firewall.\nTo start this node again, run `cloud-node {id}` in this directory.{next}",
-        pluralize(members as u64, "node", "nodes"),
+        pluralize(member_count as u64, "node", "nodes"),
         node.http.port(),
         node.peer_address().port()
     );

@@ -26,9 +26,9 @@ const LAN_MARKER_FILE: &str = "home";
 
 /// Records in the marker file whether `--home` was passed, and returns the text to print.
 ///
-/// The text has the nodes' LAN addresses and the next steps. `addresses` come from `--home`. If the flag is
-/// absent but was used last time, returns a one-time warning that LAN users can no longer reach the nodes.
-pub fn startup_notice(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) -> Option<String> {
+/// With `--home`, `addresses` is set, and the text lists them and the next steps. Without it, there is text only if the
+/// previous start used `--home`: a warning that LAN users can no longer reach the nodes.
+pub fn update_marker_and_describe(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) -> Option<String> {
     let marker = selected.directory().join(LAN_MARKER_FILE);
     let Some(addresses) = addresses else {
         let had_marker = fs::remove_file(marker).is_ok();

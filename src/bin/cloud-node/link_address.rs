@@ -34,10 +34,10 @@ impl LinkAddressArgument {
         let path = caddyfile_path(config);
         match update_caddyfile(config, &address)? {
             CaddyfileUpdate::Written => diagnostic!("wrote {}", path.display()),
-            CaddyfileUpdate::WrittenBeside(new) => {
+            CaddyfileUpdate::WrittenBeside(new_path) => {
                 let path = path.display();
-                let new = new.display();
-                let warning = format!("{path} was edited, so it was not updated; hint: merge {new} into it");
+                let new_path = new_path.display();
+                let warning = format!("{path} was edited, so it was not updated; hint: merge {new_path} into it");
                 print_warning(warning);
             }
             _ => {}
@@ -51,16 +51,16 @@ impl LinkAddressArgument {
 pub fn startup_notice(config: &ClusterConfig) -> Option<String> {
     let Ok(Some(address)) = LinkAddress::for_proxy(config) else { return None };
     let path = caddyfile_path(config);
-    let name = path.to_string_lossy();
-    let file = ShellSyntax::NATIVE.quote(&name);
+    let path_text = path.to_string_lossy();
+    let quoted_path = ShellSyntax::NATIVE.quote(&path_text);
     let command = match fs::read(SERVICE_CADDYFILE) {
         Ok(installed) if fs::read(&path).is_ok_and(|current| current == installed) => {
             return Some(format!("share links: {address}/"));
         }
-        Ok(_) => format!("sudo cp -b {file} {SERVICE_CADDYFILE} && sudo systemctl reload caddy"),
+        Ok(_) => format!("sudo cp -b {quoted_path} {SERVICE_CADDYFILE} && sudo systemctl reload caddy"),
         // No Caddy service was found, so the user runs Caddy directly.
-        Err(_) if HAS_POSIX_SHELL => format!("sudo caddy run --config {file}"),
-        Err(_) => format!("caddy run --config {file}"),
+        Err(_) if HAS_POSIX_SHELL => format!("sudo caddy run --config {quoted_path}"),
+        Err(_) => format!("caddy run --config {quoted_path}"),
     };
     Some(format!(
         "share links: {address}/\nto publish them (see docs/links.md):\n  1. point {} to your router's public IP \

@@ -77,11 +77,23 @@ pub fn node_ids(nodes: &[NodeSelector]) -> Option<Vec<NodeId>> {
     Some(ids)
 }
 
-/// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or
-/// `None` if there is no runner.
-pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<Option<bool>, NodeRunnerError> {
+/// The result of a request to the runner.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RunnerReply {
+    Succeeded,
+    Failed,
+    NoRunner,
+}
+
+/// Sends a request to the runner for `directory` and prints its output.
+pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<RunnerReply, NodeRunnerError> {
     let result = control_socket::send_request(directory, request, |line| diagnostic!("{line}")).await;
-    result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })
+    let succeeded = result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })?;
+    Ok(match succeeded {
+        Some(true) => RunnerReply::Succeeded,
+        Some(false) => RunnerReply::Failed,
+        None => RunnerReply::NoRunner,
+    })
 }
 
 /// Creates a runtime and a client for the local nodes.

@@ -192,7 +192,7 @@ struct ClusterKeyArguments {
 
 impl ClusterKeyArguments {
     /// Returns where the keys are. If they are in the data directory, also returns a lock on that directory.
-    fn location(&self) -> Result<(ClusterKeyLocation, Option<DataLock>), NodeError> {
+    fn locate_and_lock(&self) -> Result<(ClusterKeyLocation, Option<DataLock>), NodeError> {
         if let Some(out) = &self.out {
             return Ok((ClusterKeyLocation::Bundles(out.clone()), None));
         }
@@ -227,8 +227,8 @@ fn parse_and_run() -> ExitCode {
     match &cli.command {
         Some(subcommand) => run_subcommand(subcommand, &matches),
         None => {
-            let is_create = false;
-            report_node_result(run_node::run(&cli.node, &matches, is_create))
+            let is_create_command = false;
+            report_node_result(run_node::run(&cli.node, &matches, is_create_command))
         }
     }
 }
@@ -247,29 +247,29 @@ fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode
         NodeSubcommand::Restart(arguments) => report_runner_result(down::restart(arguments)),
         NodeSubcommand::Ready(arguments) => report_runner_result(ready::ready(arguments)),
         NodeSubcommand::Create(arguments) => match join::create(arguments) {
-            Ok(id) => run_prepared(PreparedNode { id, via: Vec::new(), is_create: true }, &arguments.paths),
+            Ok(id) => run_prepared(PreparedNode { id, via: Vec::new(), is_create_command: true }, &arguments.paths),
             Err(error) => report_join_error(&error),
         },
         NodeSubcommand::Join(arguments) => match join::join(arguments) {
-            Ok((id, via)) => run_prepared(PreparedNode { id, via, is_create: false }, &arguments.node.paths),
+            Ok((id, via)) => run_prepared(PreparedNode { id, via, is_create_command: false }, &arguments.node.paths),
             Err(error) => report_join_error(&error),
         },
         NodeSubcommand::Code(arguments) => match join::code(arguments) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => report_join_error(&error),
         },
-        NodeSubcommand::Init { add: Some(node), out, .. } => print_outcome(init::add(node, out)),
+        NodeSubcommand::Init { add: Some(node), out, .. } => report_text_result(init::add(node, out)),
         NodeSubcommand::Init { add: None, out, config, renew } => {
-            print_outcome(write_bundles(config.as_deref(), out, *renew))
+            report_text_result(write_bundles(config.as_deref(), out, *renew))
         }
-        NodeSubcommand::Reset { node, yes, paths } => print_outcome(reset_nodes(*node, *yes, paths)),
-        NodeSubcommand::Restore(arguments) => print_outcome(restore::restore(arguments)),
-        NodeSubcommand::Rescue(arguments) => print_outcome(restore::rescue(arguments)),
-        NodeSubcommand::MigrateImages(arguments) => print_outcome(migrate_images::migrate(arguments)),
+        NodeSubcommand::Reset { node, yes, paths } => report_text_result(reset_nodes(*node, *yes, paths)),
+        NodeSubcommand::Restore(arguments) => report_text_result(restore::restore(arguments)),
+        NodeSubcommand::Rescue(arguments) => report_text_result(restore::rescue(arguments)),
+        NodeSubcommand::MigrateImages(arguments) => report_text_result(migrate_images::migrate(arguments)),
         NodeSubcommand::Key { action, paths } => report_node_result(run_key_command(action, paths)),
-        NodeSubcommand::Log(arguments) => print_outcome(log_dump::render_log(arguments)),
-        NodeSubcommand::Config(arguments) => print_outcome(show_config::render_config(arguments, matches)),
-        NodeSubcommand::Openapi => print_outcome(Ok(image_cloud_node::http::openapi_json() + "\n")),
+        NodeSubcommand::Log(arguments) => report_text_result(log_dump::render_log(arguments)),
+        NodeSubcommand::Config(arguments) => report_text_result(show_config::render_config(arguments, matches)),
+        NodeSubcommand::Openapi => report_text_result(Ok(image_cloud_node::http::openapi_json() + "\n")),
     }
 }
 
@@ -287,7 +287,7 @@ fn reset_nodes(selector: NodeSelector, is_confirmed: bool, paths: &ClusterPathAr
 }
 
 fn run_key_command(action: &ClusterKeySubcommand, paths: &ClusterKeyArguments) -> Result<(), NodeError> {
-    let (location, _lock) = paths.location()?;
+    let (location, _lock) = paths.locate_and_lock()?;
     let text = match action {
         ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,
         ClusterKeySubcommand::Retire { id } => key_command::retire(&location, *id)?,
@@ -304,7 +304,7 @@ struct PreparedNode {
     id: NodeId,
     /// The hosts at which the node looks for the other members.
     via: Vec<IpAddr>,
-    is_create: bool,
+    is_create_command: bool,
 }
 
 /// Runs a prepared node by building and parsing the equivalent `cloud-node N` command line.
@@ -322,11 +322,11 @@ fn run_prepared(node: PreparedNode, paths: &ClusterPathArguments) -> ExitCode {
 
     let matches = NodeCli::command().get_matches_from(words);
     let cli = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
-    report_node_result(run_node::run(&cli.node, &matches, node.is_create))
+    report_node_result(run_node::run(&cli.node, &matches, node.is_create_command))
 }
 
 /// Prints a command's output or its error, and returns the exit code.
-fn print_outcome(result: Result<String, NodeError>) -> ExitCode {
+fn report_text_result(result: Result<String, NodeError>) -> ExitCode {
     match result {
         Ok(text) => {
             print_result(&text);

@@ -1,8 +1,9 @@
 //! `cloud-node ready`: checks that nodes accept requests and store every shared image.
 //!
-//! A stored image is called a blob. A blob is *missing* if a node has yet to copy it, and *lost* if no member has an
-//! intact copy. Only missing blobs keep a node from being ready. The runner, which supervises the nodes of
-//! `cloud-node up`, adds the state of each node's process to the output.
+//! Each node counts its images in a [`BlobStatus`]. An image is *missing* if the node has yet to copy it, and *lost* if
+//! no member has an intact copy. Only missing images keep a node from being ready.
+//!
+//! The runner, which supervises the nodes of `cloud-node up`, adds the state of each node's process to the output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -57,7 +58,7 @@ pub struct ReadinessCheckArguments {
 }
 
 enum NodeReadiness {
-    /// Holds the node's blob status, unless that was skipped or its release does not report one.
+    /// The image counts are `None` with `--skip-images`, or if the node's release does not report them.
     Ready(Option<BlobStatus>),
     /// The node accepts requests, but may lack images.
     Copying(BlobStatus),
@@ -87,16 +88,15 @@ impl NodeReadiness {
         )
     }
 
-    /// Describes the node. `process` is the state of its process, according to the runner.
-    fn describe(&self, process: Option<&String>) -> String {
-        // The runner's "ready" describes only the process, so its state is shown only if it agrees with this check.
+    /// Describes the node. Uses the runner's description of its process, unless that contradicts this check.
+    fn describe(&self, process: Option<&ProcessState>) -> String {
         match self {
             NodeReadiness::Ready(_) => match process {
-                Some(state) if state.starts_with("ready") => state.clone(),
+                Some(ProcessState::Ready(description)) => description.clone(),
                 _ => "ready".to_owned(),
             },
             NodeReadiness::Unavailable(error) => match process {
-                Some(state) if !state.starts_with("ready") => state.clone(),
+                Some(ProcessState::NotReady(description)) => description.clone(),
                 _ => describe_unavailable(error),
             },
             NodeReadiness::Copying(status) => format!("not ready, {}", describe_blob_progress(status)),
@@ -113,7 +113,17 @@ fn describe_unavailable(error: &ClientError) -> String {
     }
 }
 
+/// The state of a node's process, with the runner's description of it.
+enum ProcessState {
+    Ready(String),
+    NotReady(String),
+}
+
 type ReadinessByNode = BTreeMap<NodeId, NodeReadiness>;
+
+/// The nodes that were ready in the previous poll, with their image counts. Their images are not checked again, because
+/// while users keep sharing, there may be no instant at which all nodes have every image.
+type ReadyCache = BTreeMap<NodeId, Option<BlobStatus>>;
 
 pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError> {
     let mut selected = arguments.paths.select_cluster()?;
@@ -126,24 +136,16 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
     let (cluster, runtime) = cluster_with_runtime(&selected)?;
     runtime.block_on(async {
         let states = wait_until_ready(&cluster, &nodes, arguments).await;
-        print_states(&states, &query_processes(&selected).await);
+        let processes = query_processes(&selected).await;
+        print_states(&states, &processes);
+        warn_about_lost_images(&states);
         if are_all_ready(&states) {
             return Ok(0);
         }
 
-        // The advice explains how to make a node a member. It is printed only if there is a coordinator to admit the
-        // node.
         let overview = ClusterOverview::from_reports(&cluster.status().await);
-        if overview.coordinator.is_some() {
-            for (node, state) in &states {
-                if state.is_blocking()
-                    && let Some(advice) = overview.advice_for(*node)
-                {
-                    print_warning(advice);
-                }
-            }
-        }
-        // Suggest `cloud-node up` only for nodes without a secrets bundle, because it cannot start the others.
+        print_joining_advice(&overview, &states);
+        // `cloud-node up` cannot start a node that has its own secrets directory.
         if states.values().any(NodeReadiness::is_unreachable) && config.secrets.is_none() {
             diagnostic!("hint: run `cloud-node up` to start the nodes");
         }
@@ -154,36 +156,31 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
 /// Polls the nodes until all are ready or `--wait` has passed, and prints the progress of those that copy images.
 async fn wait_until_ready(
     cluster: &Cluster,
-    configured: &[NodeId],
+    requested_nodes: &[NodeId],
     arguments: &ReadinessCheckArguments,
 ) -> ReadinessByNode {
     let deadline = now() + arguments.wait.unwrap_or_default();
-    let mut states = ReadinessByNode::new();
-    let mut reported_at = now();
+    let mut ready_cache = ReadyCache::new();
+    let mut progress_printed_at = now();
     loop {
-        let mut nodes: BTreeSet<NodeId> = configured.iter().copied().collect();
+        let mut nodes: BTreeSet<NodeId> = requested_nodes.iter().copied().collect();
         let mut removed: Vec<NodeId> = Vec::new();
         if arguments.node == NodeSelector::All {
             let overview = ClusterOverview::from_reports(&cluster.status().await);
-            let Membership { current, former } = Membership::from_overview(&overview);
-            removed = former;
+            let membership = Membership::from_overview(&overview);
+            removed = membership.removed;
             if !arguments.skip_images {
                 // A member that was added later stores images too, even if it is not configured.
-                nodes.extend(current);
+                nodes.extend(membership.members);
             }
         }
 
-        // `states` is also a cache: `check_node` reuses the image counts of a node that was ready in the last poll.
-        // Clear it if images are lost, because `mark_recovering_nodes` must compare recent counts from all nodes.
-        if has_lost_images(&states) {
-            states.clear();
-        }
         let checks = nodes.iter().map(async |node| {
-            let readiness = check_node(cluster, *node, states.get(node), arguments.skip_images).await;
-            (*node, readiness)
+            let state = check_node(cluster, *node, &ready_cache, arguments.skip_images).await;
+            (*node, state)
         });
         let results = join_all(checks).await;
-        states = results.into_iter().collect();
+        let mut states: ReadinessByNode = results.into_iter().collect();
         mark_recovering_nodes(&mut states);
         for node in removed {
             if let Some(state) = states.get_mut(&node) {
@@ -194,10 +191,11 @@ async fn wait_until_ready(
         if now() >= deadline || are_all_ready(&states) {
             return states;
         }
-        if now().since(reported_at) >= PROGRESS_INTERVAL {
-            reported_at = now();
+        if now().since(progress_printed_at) >= PROGRESS_INTERVAL {
+            progress_printed_at = now();
             print_copy_progress(&states);
         }
+        ready_cache = cache_ready_nodes(states);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -205,8 +203,8 @@ async fn wait_until_ready(
 /// The known nodes, split by whether they still belong to the cluster.
 #[derive(Default)]
 struct Membership {
-    current: Vec<NodeId>,
-    former: Vec<NodeId>,
+    members: Vec<NodeId>,
+    removed: Vec<NodeId>,
 }
 
 impl Membership {
@@ -215,9 +213,9 @@ impl Membership {
         for row in &overview.nodes {
             let Some(node) = row.node else { continue };
             if overview.is_former_member(row) {
-                membership.former.push(node);
+                membership.removed.push(node);
             } else {
-                membership.current.push(node);
+                membership.members.push(node);
             }
         }
         membership
@@ -228,9 +226,38 @@ fn are_all_ready(states: &ReadinessByNode) -> bool {
     !states.values().any(NodeReadiness::is_blocking)
 }
 
-/// Whether any node reports a lost image.
+fn cache_ready_nodes(states: ReadinessByNode) -> ReadyCache {
+    // While images are lost, nothing is cached, because `mark_recovering_nodes` needs fresh counts from all nodes.
+    if has_lost_images(&states) {
+        return ReadyCache::new();
+    }
+    let mut cache = ReadyCache::new();
+    for (node, state) in states {
+        if let NodeReadiness::Ready(status) = state {
+            cache.insert(node, status);
+        }
+    }
+    cache
+}
+
 fn has_lost_images(states: &ReadinessByNode) -> bool {
     states.values().filter_map(NodeReadiness::blob_status).any(|status| status.lost > 0)
+}
+
+/// Explains how to add the nodes that are not ready and have not joined the cluster.
+fn print_joining_advice(overview: &ClusterOverview, states: &ReadinessByNode) {
+    // Only a coordinator can admit a node.
+    if overview.coordinator.is_none() {
+        return;
+    }
+    for (node, state) in states {
+        if !state.is_blocking() {
+            continue;
+        }
+        if let Some(advice) = overview.advice_for(*node) {
+            print_warning(advice);
+        }
+    }
 }
 
 fn print_copy_progress(states: &ReadinessByNode) {
@@ -241,21 +268,14 @@ fn print_copy_progress(states: &ReadinessByNode) {
     }
 }
 
-async fn check_node(
-    cluster: &Cluster,
-    node: NodeId,
-    previous: Option<&NodeReadiness>,
-    skip_images: bool,
-) -> NodeReadiness {
+async fn check_node(cluster: &Cluster, node: NodeId, ready_cache: &ReadyCache, skip_images: bool) -> NodeReadiness {
     if let Err(error) = cluster.ready_for_store(node).await {
         return NodeReadiness::Unavailable(error);
     }
     if skip_images {
         return NodeReadiness::Ready(None);
     }
-    // Do not recheck the images of a node that was ready in the previous poll. While users keep sharing, there may be
-    // no instant at which all nodes have every image.
-    if let Some(NodeReadiness::Ready(status)) = previous {
+    if let Some(status) = ready_cache.get(&node) {
         return NodeReadiness::Ready(status.clone());
     }
     match cluster.blob_status(node).await {
@@ -266,24 +286,28 @@ async fn check_node(
 }
 
 /// Sets a node to `Copying` if it still counts an image as lost although another node has recovered it.
+///
+/// A lost image can reappear on one node, e.g. from a backup. Until the other nodes notice, they count the image as
+/// lost instead of missing, and so they look ready although they have yet to copy it.
 fn mark_recovering_nodes(states: &mut ReadinessByNode) {
-    // A status is current if the node has just checked its disk, instead of reporting its last known values.
-    let current: Vec<&BlobStatus> =
+    // Ignore nodes that reported their last known counts instead of checking their disks.
+    let current_statuses: Vec<&BlobStatus> =
         states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current).collect();
-    // A node's `lost` count can include images that another node has since recovered. An image that is still lost is
-    // absent from every node, so each counts it as `lost` or `missing`. The smallest sum of the two is therefore an
-    // upper bound on the number of such images.
-    let Some(max_really_lost) = current.iter().map(|status| status.lost + status.missing).min() else { return };
 
-    // Nodes with equal counts may still have lost different images, which shows in the checksums of their lost images.
-    // The checksums do not tell which node is behind, so all nodes are then marked.
-    let at_bound = current.iter().filter(|status| status.lost == max_really_lost);
-    let checksums: BTreeSet<u32> = at_bound.filter_map(|status| status.lost_checksum).collect();
+    // An image that is really lost is absent from every node. So if the most complete node lacks only 2 images, a node
+    // that reports 3 as lost can recover at least one of them.
+    let absent_counts = current_statuses.iter().map(|status| status.lost + status.missing);
+    let Some(fewest_absent) = absent_counts.min() else { return };
+
+    // Two nodes that both report 2 lost images may mean different images. Their checksums then differ, but do not show
+    // which node is behind, so all nodes are marked.
+    let tied_statuses = current_statuses.iter().filter(|status| status.lost == fewest_absent);
+    let checksums: BTreeSet<u32> = tied_statuses.filter_map(|status| status.lost_checksum).collect();
     let nodes_disagree = checksums.len() > 1;
 
     for state in states.values_mut() {
         let Some(status) = state.blob_status() else { continue };
-        let can_recover_some = status.lost > max_really_lost;
+        let can_recover_some = status.lost > fewest_absent;
         if can_recover_some || nodes_disagree {
             *state = NodeReadiness::Copying(status.clone());
         }
@@ -291,31 +315,43 @@ fn mark_recovering_nodes(states: &mut ReadinessByNode) {
 }
 
 /// Returns the state of each node's process. The result is empty without a runner.
-async fn query_processes(selected: &SelectedCluster) -> BTreeMap<NodeId, String> {
+async fn query_processes(selected: &SelectedCluster) -> BTreeMap<NodeId, ProcessState> {
     let mut processes = BTreeMap::new();
     let directory = selected.directory();
     let request = control_socket::send_request(&directory, &RunnerControlRequest::Status, |line: &str| {
-        // Each line has the form "node 2  STATE".
-        if let Some((id, state)) = line.trim_start_matches("node ").split_once("  ")
-            && let Ok(node) = id.parse::<NodeId>()
-        {
-            processes.insert(node, state.to_owned());
+        if let Some((node, process)) = parse_process_line(line) {
+            processes.insert(node, process);
         }
     });
     let _ = timeout(RUNNER_QUERY_TIMEOUT, request).await;
     processes
 }
 
-fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) {
-    for (node, readiness) in states {
+/// Parses a line of the runner's status, which has the form "node 2  DESCRIPTION".
+fn parse_process_line(line: &str) -> Option<(NodeId, ProcessState)> {
+    let (id, description) = line.trim_start_matches("node ").split_once("  ")?;
+    let node = id.parse::<NodeId>().ok()?;
+    let process = if description.starts_with("ready") {
+        ProcessState::Ready(description.to_owned())
+    } else {
+        ProcessState::NotReady(description.to_owned())
+    };
+    Some((node, process))
+}
+
+fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, ProcessState>) {
+    for (node, state) in states {
         // Hints go to stderr, so that stdout has one line per node.
-        let description = split_hints(readiness.describe(processes.get(node)));
-        let (state, hints) = description.split_once('\n').unwrap_or((&description, ""));
-        print_result(&format!("node {node}  {state}\n"));
+        let description = split_hints(state.describe(processes.get(node)));
+        let (first_line, hints) = description.split_once('\n').unwrap_or((&description, ""));
+        print_result(&format!("node {node}  {first_line}\n"));
         for hint in hints.lines() {
             diagnostic!("{hint}");
         }
     }
+}
+
+fn warn_about_lost_images(states: &ReadinessByNode) {
     // An image is lost only if every node says so, so take the lowest count.
     let lost = states.values().filter_map(NodeReadiness::blob_status).map(|status| status.lost).min().unwrap_or(0);
     if lost > 0 {

@@ -92,7 +92,7 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
     // Unlike in `rescue`, `--secrets` may be a copy of data/cluster instead of a bundle.
     let bundle = secrets.as_deref().filter(|directory| is_bundle(directory));
     let mut recovery = ClusterRecoveryContext::new(paths, bundle)?;
-    let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
+    let secrets_directory = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
 
     let progress = new_progress_bar();
     let show_progress = |done, total| {
@@ -104,24 +104,24 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
     options.on_progress = &show_progress;
 
     if arguments.check {
-        let (summary, images) = check_backup(file, &recovery.config, &secrets, &options)?;
-        return Ok(summary + &report_images(&images, &progress));
+        let (summary, report) = check_backup(file, &recovery.config, &secrets_directory, &options)?;
+        return Ok(summary + &report_images(&report, &progress));
     }
     let Some(node) = *node else {
         // Without a node, clap guarantees that `--images-only` was passed.
-        let images = restore_images_only(file, &recovery.config, &options)?;
-        return Ok(report_images(&images, &progress));
+        let report = restore_images_only(file, &recovery.config, &options)?;
+        return Ok(report_images(&report, &progress));
     };
 
-    let joined = reassign_joined_node(&mut recovery.config, &secrets, node)?;
+    let joined = reassign_joined_node(&mut recovery.config, &secrets_directory, node)?;
     block_on_runtime(async {
-        let mut plan = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
+        let mut plan = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets_directory)?;
         let addresses = recovery.member_addresses(&plan, node);
-        ensure_no_member_is_running(&plan, &recovery.config, &secrets).await?;
+        ensure_no_member_is_running(&plan, &recovery.config, &secrets_directory).await?;
         plan.check_local_peers(&recovery.config).await?;
         let summary = plan.describe()?;
 
-        let images = match plan.restore_images(&options)? {
+        let images_line = match plan.restore_images(&options)? {
             Some(report) => report_images(&report, &progress),
             None => String::new(),
         };
@@ -130,8 +130,9 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
             joined.save(&SecretDirectory::open(&recovery.config.secrets_directory())?)?;
         }
         Ok(format!(
-            "{summary}.\n{images}All changes since the backup are rolled back: spent views and revoked permissions are \
-             restored. Users who registered after the backup must register again with the same name.\n{}",
+            "{summary}.\n{images_line}All changes since the backup are rolled back: spent views and revoked \
+             permissions are restored. Users who registered after the backup must register again with the same \
+             name.\n{}",
             recovery.next_commands(node, &addresses)
         ))
     })
@@ -172,15 +173,15 @@ struct ClusterRecoveryContext<'a> {
 }
 
 impl<'a> ClusterRecoveryContext<'a> {
-    fn new(location: &'a ClusterPathArguments, bundle: Option<&'a Path>) -> Result<Self, NodeError> {
+    fn new(paths: &'a ClusterPathArguments, bundle: Option<&'a Path>) -> Result<Self, NodeError> {
         let SelectedCluster { mut config, file } = match bundle {
             Some(bundle) => {
-                let config = ClusterConfig::load_for(bundle, location.config.as_deref())?;
-                SelectedCluster { config, file: location.config.clone() }
+                let config = ClusterConfig::load_for(bundle, paths.config.as_deref())?;
+                SelectedCluster { config, file: paths.config.clone() }
             }
-            None => location.select_cluster_for_admin()?,
+            None => paths.select_cluster_for_admin()?,
         };
-        let data = location.data.as_deref();
+        let data = paths.data.as_deref();
         if let Some(data) = data {
             config.data = data.to_owned();
         }

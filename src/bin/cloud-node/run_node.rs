@@ -32,8 +32,8 @@ const SETTING_OVERRIDES: [(&str, &str); 8] = [
     ("failures", "failures.random"),
 ];
 
-/// Runs the node specified on the command line or by `NODE_ID`. `is_create` is set for `cloud-node create`.
-pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> Result<(), NodeError> {
+/// Runs the node specified on the command line or by `NODE_ID`.
+pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create_command: bool) -> Result<(), NodeError> {
     let inputs = ArgsWithEnv::new(arguments, matches, init_logging)?;
     let id = inputs.node.expect("clap requires a node unless NODE_ID is set");
     let options = build_options(id, &inputs)?;
@@ -42,10 +42,10 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
     }
     // Complete an unfinished setup. `create` does this even for a finished one, to print the next steps again.
     if let Some(joined) = JoinedNode::load(&options.config)?
-        && (is_create || joined.stage != JoinStage::Done)
+        && (is_create_command || joined.stage != JoinStage::Done)
     {
         let selected = SelectedCluster { config: options.config.clone(), file: None };
-        join::finish_in_background(selected, &joined, is_create);
+        join::finish_in_background(selected, &joined, is_create_command);
     }
 
     let roaming = roaming_options(arguments, &options);
@@ -55,8 +55,8 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
 /// Configures roaming, which lets a node keep running when the IP address of its computer changes.
 fn roaming_options(arguments: &NodeArguments, options: &NodeOptions) -> RoamingOptions {
     let mut roaming = RoamingOptions::default();
-    // `client` defaults to the cluster that the user last started. A supervised node leaves that record to its parent
-    // process, so that an automatic restart after a crash does not change the default.
+    // `client` defaults to the cluster that the user last started. For a supervised node, the parent process records
+    // the start, so that an automatic restart after a crash does not change the default.
     let is_supervised = options.exit_with_parent;
     if !is_supervised {
         roaming.on_start = Some(record_start);
@@ -91,13 +91,13 @@ pub fn build_options(id: NodeId, inputs: &ArgsWithEnv) -> Result<NodeOptions, No
     let secrets_from = if arguments.join && !has_own_secrets { Some(local_cluster_secrets) } else { None };
 
     add_unlisted_node(&mut config, id, arguments);
-    let configured = config.node(id).map_err(NodeError::NotConfigured)?.clone();
+    let configured_node = config.node(id).map_err(NodeError::NotConfigured)?.clone();
     apply_listen_addresses(&mut config, id, inputs);
     config.validate()?;
-    let effective = config.node(id)?;
+    let listening_node = config.node(id)?;
     let advertised = MemberAddresses::new(
-        reachable_address(&effective.http, &configured.http),
-        reachable_address(&effective.peer_address(), &configured.peer_address()),
+        reachable_address(&listening_node.http, &configured_node.http),
+        reachable_address(&listening_node.peer_address(), &configured_node.peer_address()),
     );
 
     Ok(NodeOptions {

@@ -40,12 +40,12 @@ enum ConfigFormat {
 /// Renders the effective settings in the requested format.
 pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> Result<String, NodeError> {
     let matches = matches.subcommand_matches("config").unwrap_or(matches);
-    let args = ArgsWithEnv::new(&arguments.node, matches, init_command_logging)?;
-    let config = match args.node {
-        Some(id) => run_node::build_options(id, &args)?.config,
+    let merged = ArgsWithEnv::new(&arguments.node, matches, init_command_logging)?;
+    let config = match merged.node {
+        Some(id) => run_node::build_options(id, &merged)?.config,
         None => {
-            reject_listen_flags(&args);
-            run_node::cluster_config(&args)?
+            reject_listen_flags(&merged);
+            run_node::cluster_config(&merged)?
         }
     };
     if let Some(warning) = config.origins.warning() {
@@ -62,9 +62,9 @@ pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> R
 }
 
 /// Exits with a usage error if `--listen` or `--peer-listen` was passed. Their environment variables are tolerated.
-fn reject_listen_flags(args: &ArgsWithEnv) {
+fn reject_listen_flags(merged: &ArgsWithEnv) {
     for argument in ["listen", "peer_listen"] {
-        let Some(origin) = args.origin(argument) else { continue };
+        let Some(origin) = merged.origin(argument) else { continue };
         let is_flag = origin.starts_with("--");
         if is_flag {
             let text = format!(

@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::support::cluster_selection::{ClusterConnectionArguments, QUERY_TIMEOUT};
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{
-    OutputFormat, date, json_line, new_table, print_bytes, print_line, print_table, print_values,
+    OutputFormat, format_date, json_line, new_table, print_bytes, print_line, print_table, print_values,
 };
 
 /// Keys per request of `client list`.
@@ -231,7 +231,7 @@ pub async fn set(arguments: KvSetArguments, target: &ClusterConnectionArguments)
         });
     }
     operations.push(KvBatchOperation::Put { key, value, value_base64, expires_in_ms });
-    let response = send(operations, &write, target).await?;
+    let response = send_write(operations, &write, target).await?;
     print_write_result(&response, &write, "set")
 }
 
@@ -269,7 +269,7 @@ struct KvGetResult {
 
 pub async fn delete(arguments: KvDeleteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let KvDeleteArguments { key, write } = arguments;
-    let response = send(vec![KvBatchOperation::Delete { key: key.clone() }], &write, target).await?;
+    let response = send_write(vec![KvBatchOperation::Delete { key: key.clone() }], &write, target).await?;
     let was_absent = response.results.first() == Some(&KvOperationResult::Deleted(false));
     if was_absent {
         return Err(CommandError::new(CliExitCode::NotFound, format!("key {key:?} not found")));
@@ -301,7 +301,7 @@ fn items_table(items: &[KvItem]) -> Table {
     table.set_header(["KEY", "VALUE", "REVISION", "VERSION", "EXPIRES"]);
     for item in items {
         let expires =
-            item.expires_unix_ms.map_or_else(|| "never".to_owned(), |expires_ms| date(UnixMillis(expires_ms)));
+            item.expires_unix_ms.map_or_else(|| "never".to_owned(), |expires_ms| format_date(UnixMillis(expires_ms)));
         let revision = item.mod_revision.to_string();
         let version = item.version.to_string();
         table.add_row([item.key.clone(), display_value(item), revision, version, expires]);
@@ -326,10 +326,10 @@ pub async fn cas(arguments: KvCasArguments, target: &ClusterConnectionArguments)
         KvBatchOperation::Require { key: key.clone(), present: None, mod_revision: revision, value: expected.clone() },
         KvBatchOperation::Put { key: key.clone(), value: Some(new), value_base64: None, expires_in_ms: None },
     ];
-    let response = match send(operations, &write, target).await {
+    let response = match send_write(operations, &write, target).await {
         Err(error) => {
-            let would_match = |value: &str| expected.as_deref() == Some(value);
-            return Err(explain_invisible_characters(error, &key, would_match, target).await);
+            let would_succeed_with = |value: &str| expected.as_deref() == Some(value);
+            return Err(explain_invisible_characters(error, &key, would_succeed_with, target).await);
         }
         Ok(response) => response,
     };
@@ -338,10 +338,10 @@ pub async fn cas(arguments: KvCasArguments, target: &ClusterConnectionArguments)
 
 pub async fn incr(arguments: KvIncrementArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let KvIncrementArguments { key, by, floor, write } = arguments;
-    let response = match send(vec![KvBatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
+    let response = match send_write(vec![KvBatchOperation::Add { key: key.clone(), by, floor }], &write, target).await {
         Err(error) => {
-            let would_match = |value: &str| value.parse::<i64>().is_ok();
-            return Err(explain_invisible_characters(error, &key, would_match, target).await);
+            let would_succeed_with = |value: &str| value.parse::<i64>().is_ok();
+            return Err(explain_invisible_characters(error, &key, would_succeed_with, target).await);
         }
         Ok(response) => response,
     };
@@ -354,11 +354,11 @@ pub async fn incr(arguments: KvIncrementArguments, target: &ClusterConnectionArg
 }
 
 /// Adds a hint if a write failed only because of invisible characters around the stored value, such as the trailing
-/// newline from `echo`. `would_match` tells whether the write would have succeeded with a given stored value.
+/// newline from `echo`. `would_succeed_with` tests whether a stored value meets the condition of the write.
 async fn explain_invisible_characters(
     mut error: CommandError,
     key: &str,
-    would_match: impl Fn(&str) -> bool,
+    would_succeed_with: impl Fn(&str) -> bool,
     target: &ClusterConnectionArguments,
 ) -> CommandError {
     let is_conflict = error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
@@ -370,8 +370,8 @@ async fn explain_invisible_characters(
     let Ok(value) = std::str::from_utf8(&stored.bytes) else { return error };
 
     let trimmed = value.trim_matches(|c: char| c.is_whitespace() || c == BYTE_ORDER_MARK);
-    let would_match_if_trimmed = trimmed != value && would_match(trimmed);
-    if would_match_if_trimmed && let Some(message) = &mut error.message {
+    let would_succeed_if_trimmed = trimmed != value && would_succeed_with(trimmed);
+    if would_succeed_if_trimmed && let Some(message) = &mut error.message {
         let description = match value.strip_suffix('\n') {
             Some(line) if line == trimmed => "ends with a newline, e.g. from `echo`",
             _ => "has leading or trailing whitespace",
@@ -381,7 +381,7 @@ async fn explain_invisible_characters(
     error
 }
 
-async fn send(
+async fn send_write(
     operations: Vec<KvBatchOperation>,
     write: &CommonKvWriteFlags,
     target: &ClusterConnectionArguments,

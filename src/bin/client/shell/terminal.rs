@@ -47,12 +47,12 @@ pub async fn run_interactive(
     // itself.
     spawn(exit_on_sigterm(listen_for_signal(SignalKind::Terminate)?));
 
-    let (sender, mut prompt) = watch::channel("client> ".to_owned());
+    let (prompt_sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
-    spawn(watch_leader(target.clone(), sender, poll_now.clone()));
+    spawn(watch_leader(target.clone(), prompt_sender, poll_now.clone()));
 
     let mut editor = new_editor().map_err(terminal_error)?;
-    let history = load_history(&mut editor, &arguments.user.keys.store);
+    let history_path = load_history(&mut editor, &arguments.user.keys.store);
     diagnostic!("Type `help` to list commands, Tab to complete, Ctrl-D to exit.");
     // If the lookup times out, show the prompt without the leader.
     let _ = timeout(LEADER_LOOKUP_TIMEOUT, prompt.changed()).await;
@@ -65,7 +65,7 @@ pub async fn run_interactive(
             Err(error) => return Err(terminal_error(error)),
         };
         let was_added = editor.add_history_entry(&input).unwrap_or(false);
-        if was_added && let Some(path) = &history {
+        if was_added && let Some(path) = &history_path {
             // Ignore failures to write the history, e.g. on a full disk.
             let _ = editor.append_history(path);
         }
@@ -175,7 +175,7 @@ fn new_editor() -> rustyline::Result<Editor<ShellCompleter, FileHistory>> {
 
 /// Loads the shell history and returns its path in the key directory, or `None` if that directory is unavailable.
 fn load_history(editor: &mut Editor<ShellCompleter, FileHistory>, store: &KeyStorePathArguments) -> Option<PathBuf> {
-    // Creates the directory with owner-only permissions.
+    // Opening the key store creates its directory, with owner-only permissions.
     store.open().ok()?;
     let path = store.directory().ok()?.join("history");
     // The file does not exist until the first line is entered.

@@ -2,6 +2,10 @@
 //!
 //! A progress bar counts the items, and each failure is printed as it happens. A summary follows at the end, even after
 //! Ctrl-C. A batch of one item has no summary: that item's error becomes the command's error.
+//!
+//! Most commands pass their items to [`Batch::run`], which records one result per item. `share` and `album` run their
+//! images themselves, and record the results with [`Batch::raise_success_count_to`] and [`Batch::fail`].
+//! Either way, [`Batch::finish`] ends the batch.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -24,8 +28,8 @@ use crate::support::report::notify;
 /// The number of names in a warning or a summary: about two lines of a terminal.
 const MAX_LISTED_NAMES: usize = 5;
 
-/// The batch that is running, for the signal handler.
-static RUNNING: Mutex<Option<Batch>> = Mutex::new(None);
+/// Lets the signal handler print the summary of the batch that it interrupts.
+static RUNNING_BATCH: Mutex<Option<Batch>> = Mutex::new(None);
 
 /// Runs the items of one batch and tallies their results. Clones share the progress bar and the results.
 #[derive(Clone)]
@@ -34,13 +38,21 @@ pub struct Batch {
     verb: &'static str,
     noun: &'static str,
     total: usize,
-    /// Whether the summary includes the total, e.g. "3 of 5". That requires each item to have exactly one result.
-    shows_total: bool,
+    counting: Counting,
     is_json: bool,
     /// The command's `--user`, which is added to the commands that hints suggest.
     user: Option<String>,
     pub bar: ProgressBar,
     tally: Arc<Mutex<Tally>>,
+}
+
+/// How the results of a batch are counted.
+#[derive(Clone, Copy)]
+enum Counting {
+    /// Each item has exactly one result, so the summary can say "3 of 5 images".
+    PerItem,
+    /// The command counts the images itself. Its count is not comparable to the total, so the summary says "3 images".
+    ByCommand,
 }
 
 #[derive(Default)]
@@ -50,7 +62,7 @@ struct Tally {
     /// The labels of the items that have started but are not reported yet, oldest first.
     in_progress: VecDeque<String>,
     /// An error that stops no item, but fails the command, such as a closed output.
-    deferred: Option<CommandError>,
+    deferred_error: Option<CommandError>,
 }
 
 struct FailedItem {
@@ -64,7 +76,7 @@ impl Batch {
             verb,
             noun,
             total,
-            shows_total: true,
+            counting: Counting::PerItem,
             is_json: target.is_json,
             user: target.user.clone(),
             bar: progress_line(),
@@ -72,13 +84,15 @@ impl Batch {
         }
     }
 
-    /// Omits the total from the summary, for commands whose results do not match their items one to one. With `share`,
-    /// an image can fail for a share link but reach a user. An `album` edit also sends images that were added earlier.
+    /// Returns a clone whose summary omits the total, for commands that do not have exactly one result per item:
+    /// - `share` can send one image both to users and to share links, and can succeed for some and fail for others.
+    /// - `album` also sends the images that were added earlier, which are not items of this batch.
     pub fn without_total(&self) -> Batch {
-        Batch { shows_total: false, ..self.clone() }
+        Batch { counting: Counting::ByCommand, ..self.clone() }
     }
 
-    /// Calls `work` for each item, and `show` for each result in order.
+    /// Calls `work` for each item, and reports the results in the order of `items`. `show` prints a successful result,
+    /// and `label` names an item in the summary.
     ///
     /// Items run concurrently. Each gets a [`Turn`], with which it can wait until all earlier items have been reported.
     ///
@@ -100,14 +114,14 @@ impl Batch {
                 self.tally.lock().in_progress.push_back(label(&items[index]));
                 Box::pin(work(&items[index], turn))
             },
-            // Reports a finished item. A failure does not stop the batch.
+            // Reports the result of the oldest item in progress. A failure does not stop the batch.
             |index, result| {
                 match result {
                     Ok(value) => {
-                        self.record_success();
+                        self.record_oldest_as_succeeded();
                         self.print(|| show(&items[index], value));
                     }
-                    Err(error) => self.record_failure(error, transfer_client),
+                    Err(error) => self.record_oldest_as_failed(error, transfer_client),
                 }
                 show_count(&self.bar, index + 1, items.len());
                 ControlFlow::<Infallible>::Continue(())
@@ -120,18 +134,19 @@ impl Batch {
             None => running.await,
             Some(cluster) if items.len() > 1 => with_transfers(&self.bar, cluster, running).await,
             // A single item has no count that shows progress, so a notice explains a long wait.
-            Some(cluster) => with_slow_notice(&self.bar, cluster, with_transfers(&self.bar, cluster, running)).await,
+            Some(cluster) => {
+                let showing_transfers = with_transfers(&self.bar, cluster, running);
+                with_slow_notice(&self.bar, cluster, showing_transfers).await
+            }
         };
     }
 
-    /// Records that the oldest item in progress has succeeded.
-    fn record_success(&self) {
+    fn record_oldest_as_succeeded(&self) {
         self.tally.lock().in_progress.pop_front();
         self.tally.lock().succeeded += 1;
     }
 
-    /// Removes the oldest item in progress, and passes its label and the error to `fail`.
-    fn record_failure(&self, mut error: CommandError, transfer_client: Option<&Cluster>) {
+    fn record_oldest_as_failed(&self, mut error: CommandError, transfer_client: Option<&Cluster>) {
         let label = self.tally.lock().in_progress.pop_front().unwrap_or_default();
         if let Some(cluster) = transfer_client {
             error = explain_timeout(cluster, error);
@@ -141,33 +156,34 @@ impl Batch {
 
     /// Runs `work`, and prints the summary if a signal cancels it.
     pub async fn with_interrupt_summary<T>(&self, work: impl Future<Output = T>) -> T {
-        *RUNNING.lock() = Some(self.clone());
-        let _on_cancel = SummarizeOnDrop;
+        *RUNNING_BATCH.lock() = Some(self.clone());
+        let _summary_guard = SummarizeOnDrop;
         let output = work.await;
-        *RUNNING.lock() = None;
+        // The work was not cancelled. Remove the batch, so that the guard finds nothing to summarize.
+        *RUNNING_BATCH.lock() = None;
         self.bar.finish_and_clear();
         output
     }
 
-    /// Raises the number of successes to at least `count`. Sharing commands count this way, because one image can be
-    /// reported both for users and for links.
-    pub fn raise_successes(&self, count: usize) {
+    /// Raises the number of successes to at least `count`. `share` has one count for users and one for each share link.
+    /// Adding them up would count an image several times, so the highest count is used.
+    pub fn raise_success_count_to(&self, count: usize) {
         let mut tally = self.tally.lock();
         tally.succeeded = tally.succeeded.max(count);
     }
 
-    /// Prints above the progress bar. If that fails, the batch continues.
+    /// Prints above the progress bar. If printing fails, the batch continues, and the command fails at the end.
     pub fn print(&self, print: impl FnOnce() -> Result<(), CommandError>) {
         if let Err(error) = self.bar.suspend(print) {
-            self.defer(error);
+            self.defer_error(error);
         }
     }
 
     /// Makes the command fail once the batch has finished. Only one error is kept, so an earlier one is printed now,
     /// unless it has the same message.
-    pub fn defer(&self, error: CommandError) {
+    pub fn defer_error(&self, error: CommandError) {
         let message = error.message.clone();
-        let earlier = self.tally.lock().deferred.replace(error);
+        let earlier = self.tally.lock().deferred_error.replace(error);
         if let Some(earlier) = earlier
             && earlier.message != message
         {
@@ -175,17 +191,19 @@ impl Batch {
         }
     }
 
-    /// Reports a failed item. If the batch has only one item, the error is left for [`Self::finish`] to return.
+    /// Records a failed item and prints its error. In a batch of one item, [`Self::finish`] returns the error instead.
     pub fn fail(&self, label: String, error: CommandError) {
-        if !self.is_single() {
+        if !self.has_at_most_one_item() {
             self.print_error(&error);
         }
         self.tally.lock().failures.push(FailedItem { label, error });
     }
 
-    /// Replaces the errors of the latest failures, which were reported before their exit codes were known.
-    /// They are paired by position: the last of `errors` belongs to the last failure.
-    pub fn refine_failures(&self, errors: Vec<CommandError>) {
+    /// Replaces the errors of the last `errors.len()` failures with `errors`, in the same order.
+    ///
+    /// `share` and `album` learn the exit codes of failed images only at the end. They pass a generic error to
+    /// [`Self::fail`] first, and the real errors to this method later.
+    pub fn replace_latest_errors(&self, errors: Vec<CommandError>) {
         let mut tally = self.tally.lock();
         let newest_first = tally.failures.iter_mut().rev();
         for (failure, error) in newest_first.zip(errors.into_iter().rev()) {
@@ -193,13 +211,13 @@ impl Batch {
         }
     }
 
-    /// Whether the batch has at most one item. That item can still fail more than once: see [`Self::without_total`].
-    fn is_single(&self) -> bool {
+    fn has_at_most_one_item(&self) -> bool {
         self.total <= 1
     }
 
     fn print_error(&self, error: &CommandError) {
-        if let Some(text) = error.clone().with_user_flag(self.user.as_deref()).render(OutputFormat::Table) {
+        let error = error.clone().with_user_flag(self.user.as_deref());
+        if let Some(text) = error.render(OutputFormat::Table) {
             self.bar.suspend(|| diagnostic!("{text}"));
         }
     }
@@ -207,62 +225,60 @@ impl Batch {
     /// Prints the summary, unless there is only one item.
     ///
     /// # Errors
-    /// Fails if an item failed. If all failed with the same exit code, that code is used.
+    /// Fails if an item failed or an error was deferred.
     pub fn finish(&self) -> Result<(), CommandError> {
         let mut tally = std::mem::take(&mut *self.tally.lock());
-        let deferred = tally.deferred.take();
-        let items_result = self.announce_success_or_fail(tally);
-        let Some(deferred) = deferred else { return items_result };
+        let deferred_error = tally.deferred_error.take();
+        let items_result = self.summarize_items(tally);
+        let Some(deferred_error) = deferred_error else { return items_result };
 
         // Only the deferred error is returned, so an error about the items must be printed here.
         if let Err(error) = &items_result {
             self.print_error(error);
         }
-        Err(deferred)
+        Err(deferred_error)
     }
 
-    /// Prints the summary if all items succeeded. Otherwise, returns the summary as an error.
-    fn announce_success_or_fail(&self, mut tally: Tally) -> Result<(), CommandError> {
-        if self.is_single() && tally.failures.len() == 1 {
+    /// Prints the summary if all items succeeded. Otherwise, returns one error that covers all failures.
+    fn summarize_items(&self, mut tally: Tally) -> Result<(), CommandError> {
+        // A lone error needs no summary. With `Counting::ByCommand`, even one item can have several failures.
+        if self.has_at_most_one_item() && tally.failures.len() == 1 {
             return Err(tally.failures.remove(0).error);
         }
         if !tally.failures.is_empty() {
-            return Err(self.failure_summary(tally));
+            return Err(self.combine_failures(tally));
         }
         if tally.succeeded > 1 {
-            notify(self.describe(&tally));
+            notify(self.summary_text(&tally));
         }
         Ok(())
     }
 
-    /// Combines the failures into one error. `tally` must have at least one failure.
-    fn failure_summary(&self, tally: Tally) -> CommandError {
+    /// Returns the summary as an error. `tally` must have at least one failure.
+    fn combine_failures(&self, tally: Tally) -> CommandError {
         let first_exit = tally.failures[0].error.exit;
         let have_same_exit = tally.failures.iter().all(|failure| failure.error.exit == first_exit);
         let exit = if tally.succeeded == 0 && have_same_exit { first_exit } else { CliExitCode::Failure };
-        let mut summary = CommandError::new(exit, self.describe(&tally));
+        let mut summary = CommandError::new(exit, self.summary_text(&tally));
         // The summary includes the individual errors in two cases: a program that parses JSON reads only the last line,
         // and in a batch of one item, `fail` has not printed them.
-        if self.is_json || self.is_single() {
+        if self.is_json || self.has_at_most_one_item() {
             summary.causes = tally.failures.into_iter().filter_map(|failure| failure.error.message).collect();
         }
         summary
     }
 
-    fn describe(&self, tally: &Tally) -> String {
+    fn summary_text(&self, tally: &Tally) -> String {
         let Batch { verb, noun, total, .. } = *self;
         let succeeded = tally.succeeded;
-        let mut text = if !self.shows_total {
-            // Only batches of images omit the total, so the singular of `noun` is known.
-            format!("{verb} {}", pluralize(succeeded as u64, "image", noun))
-        } else if succeeded == total {
-            format!("{verb} all {total} {noun}")
-        } else {
-            format!("{verb} {succeeded} of {total} {noun}")
+        let mut text = match self.counting {
+            Counting::PerItem if succeeded == total => format!("{verb} all {total} {noun}"),
+            Counting::PerItem => format!("{verb} {succeeded} of {total} {noun}"),
+            Counting::ByCommand => format!("{verb} {}", pluralize(succeeded as u64, "image", noun)),
         };
         if !tally.failures.is_empty() {
-            let labels: BTreeSet<String> = tally.failures.iter().map(|failure| failure.label.clone()).collect();
-            let labels = Vec::from_iter(labels);
+            let unique_labels: BTreeSet<String> = tally.failures.iter().map(|failure| failure.label.clone()).collect();
+            let labels = Vec::from_iter(unique_labels);
             text += &format!("; {} failed ({})", labels.len(), list_names(&labels));
         }
         if !tally.in_progress.is_empty() {
@@ -273,8 +289,7 @@ impl Batch {
     }
 }
 
-/// Prints the summary if [`Batch::with_interrupt_summary`] is cancelled. After a normal end, [`RUNNING`] is empty and
-/// nothing is printed.
+/// Prints the summary of the [`RUNNING_BATCH`], if any. Cancelling a future drops its locals, including this guard.
 struct SummarizeOnDrop;
 
 impl Drop for SummarizeOnDrop {
@@ -285,13 +300,16 @@ impl Drop for SummarizeOnDrop {
 
 /// Prints how far the running batch has come, if there is one.
 pub fn summarize_interrupted_batch() {
-    let Some(batch) = RUNNING.lock().take() else { return };
+    let Some(batch) = RUNNING_BATCH.lock().take() else { return };
     batch.bar.finish_and_clear();
     if batch.total != 1 {
-        let summary = batch.describe(&batch.tally.lock());
-        // A batch without a total does not use `run`, so the items in progress are not known by name.
-        // Four is `MAX_UNREPORTED`, the most items that `run_in_order` runs at once.
-        let caveat = if batch.shows_total { "" } else { "; up to four more were in progress" };
+        let summary = batch.summary_text(&batch.tally.lock());
+        let caveat = match batch.counting {
+            Counting::PerItem => "",
+            // The command does not record which images it has started, so the summary cannot name them. Only the limit
+            // is known: `run_in_order` runs at most four at once.
+            Counting::ByCommand => "; up to four more were in progress",
+        };
         notify(format!("interrupted: {summary}{caveat}"));
     }
 }

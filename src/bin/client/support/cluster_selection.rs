@@ -95,9 +95,9 @@ impl ClusterConnectionArguments {
     /// Returns the node addresses and credentials.
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
         let selection = self.select()?;
+        // A selection has a note if the cluster was chosen among several.
         if let Some(note) = &selection.note {
-            // Save the hints for `with_alternatives`. They can be set only once, so the note is printed only once too,
-            // even if a command calls this method repeatedly.
+            // A command may call this method repeatedly. Only the first call saves the hints and prints the note.
             let is_first_call = self.alternatives.set(selection.hints()).is_ok();
             if is_first_call && !self.is_json {
                 diagnostic!("note: {note}");

@@ -1,28 +1,21 @@
 //! Maps errors to exit codes and messages.
 //!
-//! Every library error converts to a [`CommandError`]. Its message has the form "what failed; hint: next step", with
-//! any number of hints. Hints quote the commands that they suggest in backticks.
+//! Every library error converts to a [`CommandError`], in `exit_codes/conversions.rs`. Its message has the form
+//! "what failed; hint: next step", with any number of hints. Hints quote the commands that they suggest in backticks.
+
+mod conversions;
 
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
 use image_cloud_base::cli::{ShellSyntax, format_error};
-use image_cloud_base::config::ConfigError;
-use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::terminal::escape_for;
+use image_cloud_client::ClientError;
 use image_cloud_client::api::describe_command_error;
-use image_cloud_client::joining::JoinError;
-use image_cloud_client::keystore::ViewLeaseError;
-use image_cloud_client::node_runner::NodeRunnerError;
-use image_cloud_client::p2p::P2pTransferError;
-use image_cloud_client::sharing::batch::BatchError;
 use image_cloud_client::sharing::output_file::OutputWriteError;
-use image_cloud_client::sharing::{ShareError, SharingError};
-use image_cloud_client::{ClientError, JobError, NodeRequestError};
-use image_cloud_image::ImageError;
 use serde_json::json;
 
 use crate::support::output_format::OutputFormat;
@@ -102,14 +95,8 @@ impl CommandError {
         }
     }
 
-    fn from_request_error(error: &NodeRequestError, message: String) -> Self {
-        let problem = if let NodeRequestError::Refused(problem) = error { Some(problem.clone()) } else { None };
-        let is_retryable = error.is_retryable();
-        let is_timeout = matches!(error, NodeRequestError::Timeout(_));
-        CommandError { problem, is_retryable, is_timeout, ..CommandError::new(exit_for_request_error(error), message) }
-    }
-
-    /// Converts the error of a command that a node may still execute. See [`describe_command_error`].
+    /// Converts the error of a command that was sent to a node. The node may execute the command despite the error, so
+    /// the message comes from [`describe_command_error`].
     pub fn from_node_command(error: ClientError) -> Self {
         let message = Some(describe_command_error(&error));
         CommandError { message, ..error.into() }
@@ -143,7 +130,7 @@ impl CommandError {
         self
     }
 
-    /// See [`with_user_flag`].
+    /// Adds `--user` to the commands that the hints suggest, where they need it.
     pub fn with_user_flag(mut self, user: Option<&str>) -> Self {
         for text in self.message.iter_mut().chain(&mut self.causes) {
             *text = with_user_flag(text, user);
@@ -260,308 +247,11 @@ fn exit_for_io(error: &io::Error) -> CliExitCode {
     }
 }
 
-fn exit_for_problem(code: ProblemCode) -> CliExitCode {
-    match code {
-        ProblemCode::BadRequest | ProblemCode::MethodNotAllowed => CliExitCode::Usage,
-        ProblemCode::NotFound => CliExitCode::NotFound,
-        ProblemCode::Unauthorized
-        | ProblemCode::Forbidden
-        | ProblemCode::SignatureRefused
-        | ProblemCode::Denied
-        | ProblemCode::WrongCluster => CliExitCode::Denied,
-        ProblemCode::BadImage => CliExitCode::Corrupt,
-        ProblemCode::TooLarge
-        | ProblemCode::TooSlow
-        | ProblemCode::CarrierTooSmall
-        | ProblemCode::Conflict
-        | ProblemCode::Forgotten
-        | ProblemCode::StorageFull
-        | ProblemCode::Internal => CliExitCode::Failure,
-        ProblemCode::Busy
-        | ProblemCode::NotActive
-        | ProblemCode::NoClusterId
-        | ProblemCode::Dropped
-        | ProblemCode::NotLeader
-        | ProblemCode::NoLeader
-        | ProblemCode::NoQuorum
-        | ProblemCode::OutcomeUnknown
-        | ProblemCode::Overloaded => CliExitCode::Unavailable,
-    }
-}
-
-fn exit_for_request_error(error: &NodeRequestError) -> CliExitCode {
-    match error {
-        NodeRequestError::Refused(problem) => exit_for_problem(problem.code),
-        NodeRequestError::NoNode
-        | NodeRequestError::Timeout(_)
-        | NodeRequestError::Connection(_)
-        | NodeRequestError::Certificate(_)
-        | NodeRequestError::Broken(_)
-        | NodeRequestError::Status(_) => CliExitCode::Unavailable,
-        NodeRequestError::BadAnswer(_) | NodeRequestError::AnswerTooLarge { .. } => CliExitCode::Failure,
-    }
-}
-
-impl From<JobError> for CommandError {
-    fn from(error: JobError) -> Self {
-        // The message consists of the last attempt's error, then the node and the number of attempts. That error may
-        // end with hints, so move the node and the attempts in front of them.
-        let last_error = error.last.to_string();
-        let mut message = error.to_string();
-        if let Some(node_and_attempts) = message.strip_prefix(&last_error) {
-            message = insert_before_hints(&last_error, node_and_attempts);
-        }
-        CommandError::from_request_error(&error.last, message)
-    }
-}
-
-impl From<ClientError> for CommandError {
-    fn from(error: ClientError) -> Self {
-        let exit = match &error {
-            ClientError::NoNodes | ClientError::BadAddress { .. } | ClientError::NoAuthority { .. } => {
-                CliExitCode::Usage
-            }
-            ClientError::NoRuntime | ClientError::Setup(_) => CliExitCode::Failure,
-            ClientError::UnknownNode { .. } => CliExitCode::NotFound,
-            ClientError::NoCoordinator | ClientError::NobodyAnswers { .. } | ClientError::NotYet { .. } => {
-                CliExitCode::Unavailable
-            }
-            ClientError::Exchange { source, .. } => return CommandError::from_request_error(source, error.to_string()),
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
-impl From<ConfigError> for CommandError {
-    fn from(error: ConfigError) -> Self {
-        let exit = match &error {
-            ConfigError::Unreadable { source, .. } => exit_for_io(source),
-            ConfigError::UnknownNode { .. } => CliExitCode::NotFound,
-            ConfigError::Invalid { .. } | ConfigError::Contradiction(_) | ConfigError::Variable(_) => {
-                CliExitCode::Usage
-            }
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
-impl From<NodeRunnerError> for CommandError {
-    fn from(error: NodeRunnerError) -> Self {
-        match error {
-            NodeRunnerError::Config(error) => error.into(),
-            NodeRunnerError::Secrets(error) => error.into(),
-            NodeRunnerError::Client(error) => error.into(),
-            error => CommandError::new(CliExitCode::Failure, error.to_string()),
-        }
-    }
-}
-
-impl From<JoinError> for CommandError {
-    fn from(error: JoinError) -> Self {
-        match error {
-            JoinError::Local(error) => error.into(),
-            JoinError::Client(error) => error.into(),
-            JoinError::Input { ref source, .. } => CommandError::new(exit_for_io(source), error.to_string()),
-            JoinError::Usage(message) => CommandError::new(CliExitCode::Usage, message),
-            error => CommandError::new(CliExitCode::Unavailable, error.to_string()),
-        }
-    }
-}
-
-impl From<SecretsError> for CommandError {
-    fn from(error: SecretsError) -> Self {
-        let exit = match &error {
-            SecretsError::Unusable { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => {
-                CliExitCode::Corrupt
-            }
-            SecretsError::Unusable { source, .. } => exit_for_io(source),
-            SecretsError::TooOpen { .. }
-            | SecretsError::CurrentRetired { .. }
-            | SecretsError::NeedsPassphrase { .. }
-            | SecretsError::WrongPassphrase { .. } => CliExitCode::Denied,
-            SecretsError::Missing { .. }
-            | SecretsError::NoCluster { .. }
-            | SecretsError::NoKeys { .. }
-            | SecretsError::NoSuchKey { .. } => CliExitCode::NotFound,
-            SecretsError::NotText { .. }
-            | SecretsError::Damaged { .. }
-            | SecretsError::DamagedRing { .. }
-            | SecretsError::NotAToken { .. }
-            | SecretsError::Certificate { .. }
-            | SecretsError::NoIdentity { .. } => CliExitCode::Corrupt,
-            SecretsError::IsCurrent { .. }
-            | SecretsError::TooManyKeys { .. }
-            | SecretsError::Exists { .. }
-            | SecretsError::KeysExist { .. }
-            | SecretsError::NoRandomness
-            | SecretsError::Issuing(_) => CliExitCode::Failure,
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
-impl From<ViewLeaseError> for CommandError {
-    fn from(error: ViewLeaseError) -> Self {
-        let exit = match error {
-            ViewLeaseError::Store(error) => return error.into(),
-            ViewLeaseError::Unreadable { .. } => CliExitCode::Corrupt,
-            ViewLeaseError::KeysReplaced { .. } => CliExitCode::Failure,
-            ViewLeaseError::None => CliExitCode::NotFound,
-            ViewLeaseError::Expired { .. } | ViewLeaseError::Spent => CliExitCode::Denied,
-            ViewLeaseError::NotSoMany { .. } => CliExitCode::Usage,
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
-impl From<OutputWriteError> for CommandError {
-    fn from(error: OutputWriteError) -> Self {
-        let exit = match &error {
-            // The reader closed the pipe, so exit silently.
-            OutputWriteError::Closed => return CommandError::silent(CliExitCode::Failure),
-            OutputWriteError::Io { source, .. } => exit_for_io(source),
-            OutputWriteError::Terminal => CliExitCode::Usage,
-            OutputWriteError::Exists { .. } | OutputWriteError::Directory { .. } => CliExitCode::Failure,
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
-impl From<SharingError> for CommandError {
-    fn from(error: SharingError) -> Self {
-        let message = error.to_string();
-        let exit = match error {
-            SharingError::Call(error) => return error.into(),
-            SharingError::Job(error) => return error.into(),
-            SharingError::Keys(error) => return error.into(),
-            SharingError::Lease(error) => return error.into(),
-            SharingError::Image(error) => return error.into(),
-            SharingError::Sink(error) => return error.into(),
-            SharingError::NotKept(error) => {
-                // Use the cause's exit code with the outer message. A silent error stays silent.
-                let mut cause = CommandError::from(error);
-                if cause.message.is_some() {
-                    cause.message = Some(message);
-                }
-                return cause;
-            }
-            SharingError::NoKeysOf { .. } | SharingError::NoKeys => {
-                return CommandError { is_unregistered: true, ..CommandError::new(CliExitCode::NotFound, message) };
-            }
-            SharingError::Denied { why, cover } => {
-                return CommandError::new(CliExitCode::Denied, why).with_cover(cover);
-            }
-            SharingError::NoSuchUser { .. } | SharingError::NoSuchLetter { .. } | SharingError::NoReader(_) => {
-                CliExitCode::NotFound
-            }
-            SharingError::NamedTwice { .. }
-            | SharingError::KeysOfSeveral { .. }
-            | SharingError::UnfinishedLease { .. } => CliExitCode::Usage,
-            SharingError::NeedsInvitation
-            | SharingError::InvitationEnded { .. }
-            | SharingError::JoinedAlready { .. }
-            | SharingError::NotTheOwner => CliExitCode::Denied,
-            SharingError::Expelled { .. }
-            | SharingError::Registered { .. }
-            | SharingError::NoKeyInAnswer
-            | SharingError::KeepsNone
-            | SharingError::LargeLink { .. }
-            | SharingError::LinkNeedsUpgrade { .. }
-            | SharingError::LongLink
-            | SharingError::NoList { .. }
-            | SharingError::NoClusterKey => CliExitCode::Failure,
-        };
-        CommandError::new(exit, message)
-    }
-}
-
-impl From<ShareError> for CommandError {
-    fn from(error: ShareError) -> Self {
-        let message = error.to_string();
-        let exit = match error {
-            ShareError::Sharing(error) | ShareError::LinkStorage(error) => return error.into(),
-            ShareError::NotOffered { source, .. } => {
-                return CommandError { message: Some(message), ..CommandError::from(*source) };
-            }
-            ShareError::Unreadable { source, .. } => exit_for_io(&source),
-            ShareError::OwnerAsRecipient
-            | ShareError::LinkToEncrypted { .. }
-            | ShareError::ExpiryOfEncrypted { .. }
-            | ShareError::AmbiguousImage { .. } => CliExitCode::Usage,
-            ShareError::NoSuchAlbum { .. }
-            | ShareError::NotInAlbum { .. }
-            | ShareError::RecipientGone { .. }
-            | ShareError::EncryptedFileMissing { .. } => CliExitCode::NotFound,
-            _ => CliExitCode::Failure,
-        };
-        CommandError::new(exit, message)
-    }
-}
-
-impl From<BatchError> for CommandError {
-    fn from(error: BatchError) -> Self {
-        let message = error.to_string();
-        let exit = match error {
-            BatchError::Sharing(error) => return error.into(),
-            BatchError::Unreadable { source, .. } | BatchError::UnreadableFolder { source, .. } => exit_for_io(&source),
-            BatchError::TooLarge { .. } | BatchError::AlreadySealed { .. } => CliExitCode::Failure,
-            BatchError::Moved { .. } | BatchError::UnknownId { .. } | BatchError::NotInLink { .. } => {
-                CliExitCode::NotFound
-            }
-            BatchError::ModifiedRecord { .. } => CliExitCode::Corrupt,
-            BatchError::NoImages { .. }
-            | BatchError::AmbiguousId { .. }
-            | BatchError::AmbiguousOriginal { .. }
-            | BatchError::AmbiguousLink { .. }
-            | BatchError::ImageAsUser { .. } => CliExitCode::Usage,
-        };
-        CommandError::new(exit, message)
-    }
-}
-
-impl From<P2pTransferError> for CommandError {
-    fn from(error: P2pTransferError) -> Self {
-        let exit = match error {
-            P2pTransferError::People(error) => return error.into(),
-            P2pTransferError::Sink(error) => return error.into(),
-            P2pTransferError::NoOffer { .. } | P2pTransferError::Over { .. } | P2pTransferError::Gone { .. } => {
-                CliExitCode::NotFound
-            }
-            P2pTransferError::Away { .. }
-            | P2pTransferError::NoCopy { .. }
-            | P2pTransferError::NotReached { .. }
-            | P2pTransferError::Twice { .. } => CliExitCode::Unavailable,
-            P2pTransferError::SomebodyElse { .. } | P2pTransferError::Denied { .. } => CliExitCode::Denied,
-            P2pTransferError::Wrong { .. } => CliExitCode::Corrupt,
-            P2pTransferError::Disk { ref source, .. } | P2pTransferError::Port { ref source, .. } => {
-                exit_for_io(source)
-            }
-            P2pTransferError::Tls(_) | P2pTransferError::Stopped { .. } => CliExitCode::Failure,
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
-impl From<ImageError> for CommandError {
-    fn from(error: ImageError) -> Self {
-        let exit = match &error {
-            ImageError::NotSealed | ImageError::NoLabel => CliExitCode::NotFound,
-            ImageError::WrongKey { .. } | ImageError::RetiredKey { .. } => CliExitCode::Denied,
-            ImageError::NotAnImage
-            | ImageError::Empty
-            | ImageError::NotALockedPicture
-            | ImageError::Truncated { .. }
-            | ImageError::Damaged { .. }
-            | ImageError::ChangedCopy
-            | ImageError::Tampered { .. } => CliExitCode::Corrupt,
-            _ => CliExitCode::Failure,
-        };
-        CommandError::new(exit, error.to_string())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::protocol::problem_details::ProblemCode;
+    use image_cloud_client::NodeRequestError;
+
     use super::*;
 
     fn to_json(error: &CommandError) -> serde_json::Value {

@@ -110,19 +110,19 @@ pub struct ImagesAndUserArgument {
 
 impl ImagesAndUserArgument {
     pub fn paths(&self) -> ImagePaths {
-        let (_, others) = self.split();
+        let (_, other_images) = self.user_and_other_images();
         let mut images = vec![self.image.clone()];
-        images.extend_from_slice(others);
+        images.extend_from_slice(other_images);
         ImagePaths::new(&images, self.directories)
     }
 
     pub fn grantee(&self) -> String {
-        let (user, _) = self.split();
+        let (user, _) = self.user_and_other_images();
         user.to_string_lossy().into_owned()
     }
 
     /// Returns the user, and the images after the first.
-    fn split(&self) -> (&PathBuf, &[PathBuf]) {
+    fn user_and_other_images(&self) -> (&PathBuf, &[PathBuf]) {
         self.others_and_user.split_last().expect("clap requires the user argument")
     }
 }

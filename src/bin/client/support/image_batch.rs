@@ -40,8 +40,8 @@ impl<'a> Planner<'a> {
         Planner { verb, target, reporter: None }
     }
 
-    /// Also reports skipped files as results. Commands with `-o json` do not call this, because each line of their
-    /// output must describe an image.
+    /// Makes the planner print a "skipped" report for each skipped file, in addition to the warning. Commands with
+    /// `-o json` do not call this, because each line of their output must describe an image.
     pub fn with_reporter(self, reporter: Reporter) -> Planner<'a> {
         Planner { reporter: Some(reporter), ..self }
     }
@@ -54,15 +54,15 @@ impl<'a> Planner<'a> {
         // The catalog is this machine's record of encrypted images. If it is damaged, the images that were found are
         // still processed, and the command fails afterwards.
         let catalog_error = scan.take_catalog_error();
-        let (inputs, failed) = BatchInputs::plan(scan);
+        let (inputs, failed_inputs) = BatchInputs::plan(scan);
         let runner = Batch::new(self.verb, "images", inputs.total(), self.target);
         if let Some(error) = catalog_error {
-            runner.defer(error.into());
+            runner.defer_error(error.into());
         }
         let batch = ImageBatch { inputs, runner };
         batch.report_skipped(self.reporter);
         batch.report_files_elsewhere();
-        for input in failed {
+        for input in failed_inputs {
             let error = batch.with_input_path(input.error.into(), &input.path);
             batch.runner.fail(input.path.display().to_string(), error);
         }
@@ -76,7 +76,7 @@ impl<'a> Planner<'a> {
     /// Like [`plan`](Self::plan), but first looks up the encrypted copies that `owner` has made of each original.
     pub async fn plan_for_owner(self, mut scan: Scan, owner: &UserSession) -> Result<ImageBatch, CommandError> {
         scan.match_catalog(&owner.identity);
-        // A copy is closed if no recipient can ever open it again.
+        // Leave out the copies that no recipient can ever open again.
         scan.drop_closed_copies(owner).await;
         self.plan(scan)
     }
@@ -98,7 +98,7 @@ impl ImageBatch {
     /// Images are processed concurrently. `work` can wait for its [`Turn`], which comes once all earlier images have
     /// been reported. If `work` transfers images, pass its client as `transfer_client`, so that the transferred bytes
     /// are shown.
-    pub async fn print_reports(
+    pub async fn run_and_print_reports(
         &self,
         reporter: Reporter,
         transfer_client: Option<&Cluster>,
@@ -109,7 +109,7 @@ impl ImageBatch {
     }
 
     /// Prints either the JSON value or the message that `work` returns for each image.
-    pub async fn print_messages<A: Serialize>(
+    pub async fn run_and_print_messages<A: Serialize>(
         &self,
         format: OutputFormat,
         work: impl AsyncFn(&PlannedImage) -> Result<(A, String), CommandError>,
@@ -121,12 +121,12 @@ impl ImageBatch {
             notify(self.with_label(image, &message));
             Ok(())
         };
-        self.show_each(work, show).await;
+        self.run_and_show(work, show).await;
         self.runner.finish()
     }
 
     /// Prints the value that `work` returns for each image, as a table or a line of JSON.
-    pub async fn print_values<A: Serialize>(
+    pub async fn run_and_print_values<A: Serialize>(
         &self,
         format: OutputFormat,
         work: impl AsyncFn(&PlannedImage) -> Result<A, CommandError>,
@@ -140,13 +140,13 @@ impl ImageBatch {
             }
             print_values(&value, format)
         };
-        self.show_each(work, show).await;
+        self.run_and_show(work, show).await;
         self.runner.finish()
     }
 
     /// Returns each image's label and result, as the rows of a table. For JSON output, prints the results instead and
     /// returns no rows. The caller must call [`Batch::finish`] afterwards.
-    pub async fn table_rows<A: Serialize>(
+    pub async fn collect_rows_or_print_json<A: Serialize>(
         &self,
         format: OutputFormat,
         work: impl AsyncFn(&PlannedImage) -> Result<A, CommandError>,
@@ -159,12 +159,12 @@ impl ImageBatch {
             rows.push((image.label(), value));
             Ok(())
         };
-        self.show_each(work, show).await;
+        self.run_and_show(work, show).await;
         rows
     }
 
     /// Passes each result of `work` to `show`. The caller must call [`Batch::finish`] afterwards.
-    pub async fn show_each<R>(
+    pub async fn run_and_show<R>(
         &self,
         work: impl AsyncFn(&PlannedImage) -> Result<R, CommandError>,
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
@@ -207,7 +207,7 @@ impl ImageBatch {
         if self.inputs.is_single() { error } else { error.with_path(input) }
     }
 
-    /// Lists the encrypted files outside a given directory that were selected because their originals are inside it.
+    /// Naming a directory also selects the encrypted copies of its photos. Lists the copies that are stored outside it.
     fn report_files_elsewhere(&self) {
         let files: Vec<String> = self.inputs.files_elsewhere().iter().map(|path| path.display().to_string()).collect();
         if !files.is_empty() {

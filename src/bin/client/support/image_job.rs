@@ -24,8 +24,8 @@ pub struct ForceOverwriteArgument {
 }
 
 impl From<ForceOverwriteArgument> for OverwritePolicy {
-    fn from(force: ForceOverwriteArgument) -> Self {
-        if force.force { OverwritePolicy::Replace } else { OverwritePolicy::Refuse }
+    fn from(argument: ForceOverwriteArgument) -> Self {
+        if argument.force { OverwritePolicy::Replace } else { OverwritePolicy::Refuse }
     }
 }
 
@@ -47,11 +47,11 @@ pub fn as_format_name(output: &Path) -> Option<&'static str> {
 }
 
 /// Returns the error for a single `-o` file with multiple input images.
-pub fn single_output_error(file: &Path, image_count: usize, example_directory: &str) -> CommandError {
+pub fn single_output_error(file: &Path, image_count: usize, directory_in_hint: &str) -> CommandError {
     let file = file.display();
     let images = pluralize(image_count as u64, "image", "images");
     let text = format!(
-        "cannot write {images} to the single file {file}; hint: specify a directory, e.g. -o {example_directory}"
+        "cannot write {images} to the single file {file}; hint: specify a directory, e.g. -o {directory_in_hint}"
     );
     CommandError::new(CliExitCode::Usage, text)
 }
@@ -68,8 +68,8 @@ pub struct ImageOutputArguments {
 
 impl ImageOutputArguments {
     /// Returns where the results of `inputs` go, validated before any work starts. If `-o` names one file for several
-    /// images, the error suggests `example_directory` instead.
-    pub fn resolve(&self, inputs: &BatchInputs, example_directory: &str) -> Result<BatchOutputs, CommandError> {
+    /// images, the error suggests `directory_in_hint` instead.
+    pub fn resolve(&self, inputs: &BatchInputs, directory_in_hint: &str) -> Result<BatchOutputs, CommandError> {
         let in_directory = |directory: &Path| BatchOutputs::new(directory, self.force.into(), inputs.files());
         let current_directory = Path::new("");
         let Some(path) = &self.output else { return Ok(in_directory(current_directory)) };
@@ -79,7 +79,7 @@ impl ImageOutputArguments {
         }
         reject_format_as_file_name(path)?;
         if inputs.total() > 1 {
-            return Err(single_output_error(path, inputs.total(), example_directory));
+            return Err(single_output_error(path, inputs.total(), directory_in_hint));
         }
         Ok(in_directory(current_directory).into_file(path)?)
     }
@@ -96,8 +96,8 @@ pub enum ImageEncodingArgument {
 }
 
 impl From<ImageEncodingArgument> for SealedImageEncoding {
-    fn from(form: ImageEncodingArgument) -> SealedImageEncoding {
-        match form {
+    fn from(encoding: ImageEncodingArgument) -> SealedImageEncoding {
+        match encoding {
             ImageEncodingArgument::Compact => SealedImageEncoding::Compact,
             ImageEncodingArgument::Stored => SealedImageEncoding::Stored,
         }

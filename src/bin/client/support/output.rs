@@ -76,7 +76,7 @@ pub fn print_table(build_table: impl Fn(TableLayout) -> Table, optional_columns:
     print_line(&fit_table(build_table, optional_columns, terminal_width()).to_string())
 }
 
-/// Builds a table at most `width` columns wide. If the full table is too wide, it is rebuilt with
+/// Builds a table at most `width` characters wide. If the full table is too wide, it is rebuilt with
 /// [`TableLayout::Compact`], then `optional_columns` are hidden in order until it fits. As a last resort, cells are
 /// wrapped.
 pub fn fit_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
@@ -159,7 +159,7 @@ pub fn format_size(bytes: usize) -> String {
 }
 
 /// Formats a timestamp in local time; see [`time::format_local`].
-pub fn date(date: UnixMillis) -> String {
+pub fn format_date(date: UnixMillis) -> String {
     time::format_local(date.0)
 }
 

@@ -19,6 +19,9 @@ const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The longer delay that applies once the network link has been congested, because pauses are normal on such a link.
 const CONGESTED_NOTICE_DELAY: Duration = Duration::from_secs(12);
 
+/// How long the notice waits for the cluster's state.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Returns a progress line, which is empty until it has a count or a message, and hidden without a terminal.
 pub fn progress_line() -> ProgressBar {
     ProgressBar::no_length().with_style(style("{msg}")).with_finish(ProgressFinish::AndClear)
@@ -100,7 +103,7 @@ async fn print_if_stalled(bar: &ProgressBar, cluster: &Cluster) -> Infallible {
         }
     }
 
-    let reports = timeout(SLOW_NOTICE_DELAY, cluster.status()).await.unwrap_or_default();
+    let reports = timeout(STATUS_TIMEOUT, cluster.status()).await.unwrap_or_default();
     let cluster_state = describe_cluster(&reports);
     // Check again, because a slow transfer may have started during the status query. It would explain the wait.
     if !cluster.link_status().is_congested {

@@ -19,7 +19,7 @@ use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, Selected
 use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
 use super::{StartNodesArguments, finish_background_start};
 use crate::lan;
-use crate::local_cluster::{EXIT_FAILED, cluster_for, send_to_runner};
+use crate::local_cluster::{EXIT_FAILED, RunnerReply, cluster_for, send_to_runner};
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,11 +30,11 @@ pub(super) async fn detach(
     arguments: &StartNodesArguments,
     selected: &SelectedCluster,
     nodes: Vec<NodeId>,
-    home: Option<&[IpAddr]>,
+    home_addresses: Option<&[IpAddr]>,
 ) -> Result<u8, NodeRunnerError> {
     image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
     let log = open_log(selected)?;
-    let log_start = log.metadata().map_err(|source| log_error(selected, source))?.len();
+    let old_log_length = log.metadata().map_err(|source| log_error(selected, source))?.len();
     // The nodes log this warning too, but their log does not reach the terminal.
     if let Some(warning) = selected.config.origins.warning() {
         print_warning(warning);
@@ -47,12 +47,13 @@ pub(super) async fn detach(
     let mut runner = Daemon::spawn(&std::env::current_exe()?, &daemon_arguments(arguments, selected), log)?;
     let deadline = now() + RUNNER_START_TIMEOUT;
     let request = RunnerControlRequest::Start(nodes.clone());
-    let succeeded = loop {
-        if let Some(succeeded) = send_to_runner(&selected.directory(), &request).await? {
-            break succeeded;
+    let reply = loop {
+        let reply = send_to_runner(&selected.directory(), &request).await?;
+        if reply != RunnerReply::NoRunner {
+            break reply;
         }
         if now() >= deadline || runner.has_exited()? {
-            print_error(describe_runner_failure(&log_path(selected), log_start));
+            print_error(describe_runner_failure(&log_path(selected), old_log_length));
             return Ok(EXIT_FAILED);
         }
         tokio::time::sleep(RUNNER_POLL_INTERVAL).await;
@@ -60,10 +61,10 @@ pub(super) async fn detach(
 
     print_address_changes(selected, &nodes).await?;
     diagnostic!("log: {}", log_path(selected).display());
-    if let Some(notice) = lan::startup_notice(selected, home) {
+    if let Some(notice) = lan::update_marker_and_describe(selected, home_addresses) {
         diagnostic!("{notice}");
     }
-    Ok(finish_background_start(selected, &arguments.paths, succeeded))
+    Ok(finish_background_start(selected, &arguments.paths, reply))
 }
 
 fn daemon_arguments(arguments: &StartNodesArguments, selected: &SelectedCluster) -> Vec<OsString> {
@@ -87,10 +88,10 @@ fn daemon_arguments(arguments: &StartNodesArguments, selected: &SelectedCluster)
 }
 
 /// Describes why a background runner did not start, using the error and hints that it wrote to its log. The first
-/// `start` bytes of the log are from earlier runs.
-fn describe_runner_failure(log: &Path, start: u64) -> String {
+/// `old_log_length` bytes of the log are from earlier runs.
+fn describe_runner_failure(log: &Path, old_log_length: u64) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
-    let start = usize::try_from(start).unwrap_or(bytes.len());
+    let start = usize::try_from(old_log_length).unwrap_or(bytes.len());
     let this_run = bytes.get(start..).unwrap_or_default();
     // The leading newline lets the search below find an error on the first line too.
     let output = format!("\n{}", String::from_utf8_lossy(this_run));

@@ -20,11 +20,11 @@ use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
 
 use self::detach::detach;
-use self::runner::{run_in_background, run_in_foreground};
+use self::runner::{run_as_daemon, run_in_foreground};
 use crate::lan::{self, ServeLanArgument, format_addresses};
 use crate::link_address::{self, LinkAddressArgument};
 use crate::local_cluster::{
-    ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, node_ids, send_to_runner,
+    ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, RunnerReply, node_ids, send_to_runner,
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -72,7 +72,8 @@ pub struct StartNodesArguments {
 /// Runs the command and returns its exit code.
 pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
     let StartNodesArguments { count, nodes: selectors, paths, .. } = arguments;
-    let _lock = match DataLock::shared(&paths.select_cluster()?.config.data) {
+    let data_directory = paths.select_cluster()?.config.data;
+    let _lock = match DataLock::shared(&data_directory) {
         Ok(lock) => lock,
         Err(error) => {
             print_error(error);
@@ -90,11 +91,10 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         selected.config.node(*node)?;
     }
 
-    // The LAN addresses to serve, if `--home` was passed.
-    let mut home = None;
+    let mut home_addresses = None;
     if let Some(requested) = &arguments.home.home {
         match lan_addresses(&selected.config, requested) {
-            Ok(addresses) => home = Some(addresses),
+            Ok(addresses) => home_addresses = Some(addresses),
             Err(error) => {
                 print_error(&error);
                 return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
@@ -103,27 +103,27 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
     }
 
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(start_nodes(arguments, selected, nodes, home.as_deref()))
+    runtime.block_on(start_nodes(arguments, selected, nodes, home_addresses.as_deref()))
 }
 
-/// Starts `nodes` under an existing or new runner. `home` holds the LAN addresses to serve, if `--home` was passed.
+/// Starts `nodes` under an existing or new runner. `home_addresses` is set if `--home` was passed.
 async fn start_nodes(
     arguments: &StartNodesArguments,
     selected: SelectedCluster,
     nodes: Vec<NodeId>,
-    home: Option<&[IpAddr]>,
+    home_addresses: Option<&[IpAddr]>,
 ) -> Result<u8, NodeRunnerError> {
     if arguments.in_background {
-        return run_in_background(arguments, selected).await;
+        // This process is the daemon. The process that spawned it sends the request to start the nodes.
+        return run_as_daemon(arguments, selected).await;
     }
 
     // Nodes read the address of share links only when they start, so a change requires a restart.
     let link_address_changed = arguments.links.apply(&selected.config)?;
     if link_address_changed {
         let restart_all = RunnerControlRequest::Restart(None);
-        let restart_succeeded = send_to_runner(&selected.directory(), &restart_all).await?;
-        // `None` means that there is no runner, and so nothing to restart.
-        if restart_succeeded == Some(false) {
+        let reply = send_to_runner(&selected.directory(), &restart_all).await?;
+        if reply == RunnerReply::Failed {
             print_error("not all nodes use the new link address yet; hint: run `cloud-node restart all`");
             return Ok(EXIT_NOT_READY);
         }
@@ -131,14 +131,15 @@ async fn start_nodes(
 
     // If a runner already exists, delegate to it.
     let start = RunnerControlRequest::Start(nodes.clone());
-    if let Some(succeeded) = send_to_runner(&selected.directory(), &start).await? {
-        return Ok(finish_delegated_start(arguments, &selected, home, succeeded));
+    let reply = send_to_runner(&selected.directory(), &start).await?;
+    if reply != RunnerReply::NoRunner {
+        return Ok(finish_delegated_start(arguments, &selected, home_addresses, reply));
     }
 
     if arguments.detach {
-        detach(arguments, &selected, nodes, home).await
+        detach(arguments, &selected, nodes, home_addresses).await
     } else {
-        run_in_foreground(arguments, selected, nodes, home).await
+        run_in_foreground(arguments, selected, nodes, home_addresses).await
     }
 }
 
@@ -146,19 +147,19 @@ async fn start_nodes(
 fn finish_delegated_start(
     arguments: &StartNodesArguments,
     selected: &SelectedCluster,
-    home: Option<&[IpAddr]>,
-    succeeded: bool,
+    home_addresses: Option<&[IpAddr]>,
+    reply: RunnerReply,
 ) -> u8 {
-    if let Some(home) = home {
-        if !lan::is_served(selected, home) {
+    if let Some(home_addresses) = home_addresses {
+        if !lan::is_served(selected, home_addresses) {
             print_error(format!(
                 "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then \
                  start them with --home",
-                format_addresses(home)
+                format_addresses(home_addresses)
             ));
             return EXIT_FAILED;
         }
-        if let Some(notice) = lan::startup_notice(selected, Some(home)) {
+        if let Some(notice) = lan::update_marker_and_describe(selected, Some(home_addresses)) {
             diagnostic!("{notice}");
         }
     }
@@ -167,11 +168,11 @@ fn finish_delegated_start(
                        running; hint: stop them with `cloud-node down`, then start them with --failures";
         print_warning(warning);
     }
-    finish_background_start(selected, &arguments.paths, succeeded)
+    finish_background_start(selected, &arguments.paths, reply)
 }
 
 /// Prints the follow-up commands for nodes running in the background, and returns the exit code.
-fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArguments, succeeded: bool) -> u8 {
+fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArguments, reply: RunnerReply) -> u8 {
     if let Some(notice) = link_address::startup_notice(&selected.config) {
         diagnostic!("{notice}");
     }
@@ -183,7 +184,7 @@ fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArgume
             diagnostic!("hint: for these commands, set {variable} to {}", path.display());
         }
     }
-    if !succeeded {
+    if reply != RunnerReply::Succeeded {
         return EXIT_NOT_READY;
     }
     // Make this cluster the default of `client`.

@@ -42,7 +42,7 @@ pub(super) async fn run_in_foreground(
     arguments: &StartNodesArguments,
     selected: SelectedCluster,
     nodes: Vec<NodeId>,
-    home: Option<&[IpAddr]>,
+    home_addresses: Option<&[IpAddr]>,
 ) -> Result<u8, NodeRunnerError> {
     let log = CombinedNodeLog::new(io::stderr())?;
     let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
@@ -51,7 +51,7 @@ pub(super) async fn run_in_foreground(
         if is_success {
             // Make this cluster the default of `client`.
             record_start(&selected.config);
-            log_startup_notices(&selected, home, &log);
+            log_startup_notices(&selected, home_addresses, &log);
         }
         // Never complete, so that only `supervise` ends the `select!` below.
         std::future::pending().await
@@ -80,8 +80,8 @@ async fn start_with_progress(runner: &NodeRunner, nodes: &[NodeId], log: &Combin
     is_success
 }
 
-fn log_startup_notices(selected: &SelectedCluster, home: Option<&[IpAddr]>, log: &CombinedNodeLog) {
-    if let Some(notice) = lan::startup_notice(selected, home) {
+fn log_startup_notices(selected: &SelectedCluster, home_addresses: Option<&[IpAddr]>, log: &CombinedNodeLog) {
+    if let Some(notice) = lan::update_marker_and_describe(selected, home_addresses) {
         log.write_runner_line(&notice);
     }
     if let Some(notice) = link_address::startup_notice(&selected.config) {
@@ -91,7 +91,7 @@ fn log_startup_notices(selected: &SelectedCluster, home: Option<&[IpAddr]>, log:
 }
 
 /// Runs as a daemon, controlled through the socket. Writes errors to the log, because a daemon has no stderr on Windows.
-pub(super) async fn run_in_background(
+pub(super) async fn run_as_daemon(
     arguments: &StartNodesArguments,
     selected: SelectedCluster,
 ) -> Result<u8, NodeRunnerError> {
@@ -165,9 +165,7 @@ pub(super) async fn build_runner_when_clock_is_set(
     let mut has_warned = false;
     loop {
         match build_runner(arguments, selected, log.clone()) {
-            Err(NodeRunnerError::Secrets(
-                error @ SecretsError::Certificate { fault: NodeCertificateError::NotYetValid, .. },
-            )) => {
+            Err(NodeRunnerError::Secrets(error)) if is_certificate_not_yet_valid(&error) => {
                 if !has_warned {
                     has_warned = true;
                     log.write_runner_line(&split_hints(format!("waiting for the system clock to be set: {error}")));
@@ -177,6 +175,10 @@ pub(super) async fn build_runner_when_clock_is_set(
             result => return result,
         }
     }
+}
+
+fn is_certificate_not_yet_valid(error: &SecretsError) -> bool {
+    matches!(error, SecretsError::Certificate { fault: NodeCertificateError::NotYetValid, .. })
 }
 
 fn build_runner(

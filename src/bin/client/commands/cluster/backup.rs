@@ -70,15 +70,15 @@ pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArgument
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let cluster = target.open()?;
-    let mut output = destination.open_private()?;
+    let mut writer = destination.open_private()?;
     // `indicatif` hides the bar if stderr is not a terminal.
     let progress = ProgressBar::no_length().with_style(progress_style("{bytes}  {elapsed}"));
     let write = |chunk: &[u8]| -> Result<(), CommandError> {
-        output.write_chunk(chunk, &destination)?;
+        writer.write_chunk(chunk, &destination)?;
         progress.inc(chunk.len() as u64);
         Ok(())
     };
-    let contents = if arguments.with_images {
+    let download_result = if arguments.with_images {
         download_with_images(&cluster, arguments.allow_missing, &progress, write).await
     } else {
         download_state(&cluster, write).await
@@ -88,9 +88,9 @@ pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArgument
 
     // Check for errors before `publish` gives the file its final name. An incomplete backup must not replace an earlier
     // one, which may hold the last copy of an image.
-    let contents = contents?;
+    let contents = download_result?;
     let no_more_bytes = [];
-    let file = output.publish(&no_more_bytes, &destination)?.name();
+    let file = writer.publish(&no_more_bytes, &destination)?.name();
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&BackupSummary { file, bytes, contents })?);
     }
@@ -111,6 +111,7 @@ async fn download_state(
     while let Some(chunk) = download.next().await? {
         write(&chunk)?;
     }
+    // A blob is a stored image file. This backup omits all of them.
     let omitted = download.blob_count();
     let warning = match omitted {
         Some(0) => None,

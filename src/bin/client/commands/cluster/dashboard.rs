@@ -42,8 +42,8 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let page = match &arguments.run {
-        Some(run) => open_recorded(arguments.port, load_run(run)?),
+    let open_result = match &arguments.run {
+        Some(run_directory) => open_recorded(arguments.port, load_recorded_run(run_directory)?),
         None => {
             let buttons = if arguments.control {
                 DashboardButtonSet::All(kill_callback(target).await)
@@ -55,7 +55,7 @@ pub async fn run(
             dashboard::open(arguments.port, target.settings()?, request_stats, buttons)
         }
     };
-    let page = page.map_err(|error| match error {
+    let page = open_result.map_err(|error| match error {
         DashboardError::Client(error) => error.into(),
         DashboardError::Page(_) => {
             CommandError::new(CliExitCode::Failure, format!("{error}; hint: choose another port with --port"))
@@ -67,8 +67,8 @@ pub async fn run(
     std::future::pending().await
 }
 
-fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
-    RecordedRun::read(run).map_err(|error| {
+fn load_recorded_run(directory: &Path) -> Result<RecordedRun, CommandError> {
+    RecordedRun::read(directory).map_err(|error| {
         let exit = match error {
             RecordedRunError::NotFound(_) => CliExitCode::NotFound,
             RecordedRunError::File { .. } => CliExitCode::Failure,
@@ -101,12 +101,8 @@ async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     let result =
         control_socket::send_request(&directory, &RunnerControlRequest::Kill(node), |line| lines.push(line.to_owned()))
             .await;
-    match result {
-        Ok(Some(succeeded)) => {
-            let message = lines.join("; ");
-            if succeeded { Ok(message) } else { Err(message) }
-        }
-        Ok(None) => Err("the runner for these nodes has exited".to_owned()),
-        Err(error) => Err(format!("cannot reach the runner: {error}")),
-    }
+    let response = result.map_err(|error| format!("cannot reach the runner: {error}"))?;
+    let Some(succeeded) = response else { return Err("the runner for these nodes has exited".to_owned()) };
+    let message = lines.join("; ");
+    if succeeded { Ok(message) } else { Err(message) }
 }

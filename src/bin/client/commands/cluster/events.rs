@@ -52,16 +52,16 @@ pub async fn show_events(arguments: &EventsArguments, target: &ClusterConnection
     let cluster = target.open()?;
     let mut observer = ClusterObserver::new(cluster.clone());
     // Once any node has responded, `--follow` keeps polling through outages.
-    let mut has_response = false;
+    let mut has_ever_responded = false;
     loop {
         let ClusterPollResult { reports, events, .. } = match arguments.node {
             Some(node) => observer.poll_node(node).await,
             None => observer.poll().await,
         };
         if reports.iter().any(|report| report.result.is_ok()) {
-            has_response = true;
+            has_ever_responded = true;
         }
-        if !has_response {
+        if !has_ever_responded {
             return Err(cluster.unavailable_error().into());
         }
         if let Some(node) = arguments.node
@@ -107,15 +107,15 @@ pub async fn explain_election(
             ));
         }
         let terms: Vec<String> = elections.iter().map(|details| details.result.coordinator.term.to_string()).collect();
-        let term = arguments.term.map_or(String::new(), |term| format!(" for term {term}"));
-        let message = format!("no election recorded{term} (available terms: {})", terms.join(", "));
+        let for_term = arguments.term.map_or(String::new(), |term| format!(" for term {term}"));
+        let message = format!("no election recorded{for_term} (available terms: {})", terms.join(", "));
         return Err(CommandError::new(CliExitCode::NotFound, message));
     };
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(details)?);
     }
     print_line(details.to_string().trim_end())?;
-    // The time comes from the winner's event history, which is lost on restart.
+    // The time comes from the winner's event history, so it is omitted if the winner has restarted since.
     let events = ClusterObserver::new(cluster).poll().await.events;
     for event in &events {
         if let NodeEventKind::Elected(elected) = &event.what

@@ -50,6 +50,7 @@ pub async fn wait_until_copied(
         Ok(Some(status)) if status.stored > 0 => {
             notify(format!("node {node} stores every image ({})", pluralize(status.stored, "file", "files")));
         }
+        // The cluster has no images to copy.
         Ok(Some(_)) => {}
         Ok(None) => warn(format!(
             "the release of node {node} does not report whether it has copied the images; hint: upgrade the nodes \

@@ -158,8 +158,8 @@ fn leftover_secret_warnings(before: &MemberList, after: &MemberList) -> impl Ite
     })
 }
 
-/// Whether `old` ran on a remote machine that is no longer in the cluster. A member with the same incarnation has the
-/// same disk, and has only changed its address.
+/// Whether `old` ran on a remote machine that is no longer in the cluster. An incarnation identifies a node's
+/// disk, so a member with the same incarnation is the same machine, even at a new address.
 fn has_machine_left(old: &MemberStatus, after: &MemberList) -> bool {
     let is_remote = old.address.parse::<HostAndPort>().is_ok_and(|address| !address.is_loopback());
     let is_same_machine = |new: &MemberStatus| new.incarnation == old.incarnation || host(new) == host(old);
@@ -198,37 +198,37 @@ fn new_member_request(change: MembershipChangeKind, member: &NewMemberArguments)
 async fn print_progress(cluster: &Cluster, node: NodeId) -> std::convert::Infallible {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let Ok(members) = cluster.members().await else { continue };
-        let learner = members.members.iter().find(|member| member.node == node && member.role == MemberRole::Learner);
+        let Ok(list) = cluster.members().await else { continue };
+        let learner = list.members.iter().find(|member| member.node == node && member.role == MemberRole::Learner);
         if let Some(entries) = learner.and_then(|learner| learner.entries) {
-            diagnostic!("learner node {node} is catching up: {entries} of {} entries", members.entries);
+            diagnostic!("learner node {node} is catching up: {entries} of {} entries", list.entries);
         }
     }
 }
 
-fn print_members(members: &MemberList, format: OutputFormat) -> Result<(), CommandError> {
+fn print_members(list: &MemberList, format: OutputFormat) -> Result<(), CommandError> {
     if format == OutputFormat::Json {
-        return print_line(&json_line(members)?);
+        return print_line(&json_line(list)?);
     }
-    if members.members.is_empty() {
+    if list.members.is_empty() {
         let text = "the cluster has not formed yet: waiting for all configured nodes to connect to each other";
         return Err(CommandError::new(CliExitCode::Unavailable, text));
     }
-    print_table(|_| members_table(members), &[INCARNATION_COLUMN, PEER_ADDRESS_COLUMN, SINCE_COLUMN])?;
-    if members.is_changing {
+    print_table(|_| members_table(list), &[INCARNATION_COLUMN, PEER_ADDRESS_COLUMN, SINCE_COLUMN])?;
+    if list.is_changing {
         print_line("a membership change is in progress")?;
     }
-    if !members.leads {
-        warn(format!("this list was reported by node {}, which is not the leader", members.node));
+    if !list.leads {
+        warn(format!("this list was reported by node {}, which is not the leader", list.node));
     }
     Ok(())
 }
 
-fn members_table(members: &MemberList) -> Table {
+fn members_table(list: &MemberList) -> Table {
     let mut table = new_table();
     table.set_header(["NODE", "INCARNATION", "ROLE", "ADDRESS", "PEER ADDRESS", "SINCE", "LAST SEEN", "ENTRIES"]);
-    for member in &members.members {
-        table.add_row(member_row(member, members));
+    for member in &list.members {
+        table.add_row(member_row(member, list));
     }
     table
 }
@@ -250,9 +250,10 @@ fn format_age(now_ms: u64, since_ms: u64) -> String {
     }
 }
 
-fn member_row(member: &MemberStatus, members: &MemberList) -> Vec<String> {
+fn member_row(member: &MemberStatus, list: &MemberList) -> Vec<String> {
+    let is_reporting_node = member.node == list.node;
     // Only the leader reports how many entries a member has.
-    let is_reporting_leader = member.node == members.node && member.entries.is_some();
+    let is_reporting_leader = is_reporting_node && member.entries.is_some();
     let last_seen = match member.last_seen_ms {
         Some(milliseconds) => format!("{:.1} s ago", milliseconds as f64 / 1000.0),
         None if is_reporting_leader => "now".to_owned(),

@@ -38,18 +38,18 @@ pub struct ClusterLogArguments {
 }
 
 pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let ClusterLogArguments { last, all, node, output } = arguments;
+    let ClusterLogArguments { last: entry_count, all: include_clock_entries, node: requested_node, output } = arguments;
     let cluster = target.open()?;
-    let cluster = match node {
+    let cluster = match requested_node {
         Some(node) => cluster.for_node(*node).await?,
         None => cluster,
     };
 
     let mut tails = Vec::new();
     let mut errors = Vec::new();
-    for (address, response) in cluster.log_tails(*last, *all).await {
+    for (address, response) in cluster.log_tails(*entry_count, *include_clock_entries).await {
         match response {
-            Ok(tail) if node.is_none_or(|node| node == tail.node) => tails.push(tail),
+            Ok(tail) if requested_node.is_none_or(|node| node == tail.node) => tails.push(tail),
             // A different node now runs at the address of the requested one.
             Ok(_) => {}
             Err(error) => errors.push(format!("{address}: {error}")),
@@ -67,12 +67,12 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
             )
         });
     }
-    let table = RaftLogComparison::from_tails(&tails, *last);
+    let table = RaftLogComparison::from_tails(&tails, *entry_count);
     match output {
         OutputFormat::Json => print_line(&json_line(&table)?)?,
         OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
-    if node.is_none() {
+    if requested_node.is_none() {
         for error in &errors {
             warn(format!("cannot get the log from {error}"));
         }

@@ -89,12 +89,12 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
 pub async fn restart(arguments: &RestartArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open()?;
     let node = cluster.resolve_target(arguments.node).await?;
-    let NodeRestartOutcome { stood_by, has_caught_up } =
+    let NodeRestartOutcome { stood_by: was_on_standby, has_caught_up } =
         cluster.restart(node).await.map_err(|error| explain_connection_error(error, node))?;
     if arguments.output == OutputFormat::Json {
-        return print_line(&json_line(&json!({ "node": node, "stood_by": stood_by }))?);
+        return print_line(&json_line(&json!({ "node": node, "stood_by": was_on_standby }))?);
     }
-    let status = if !stood_by {
+    let status = if !was_on_standby {
         "is already Active; nothing to do"
     } else if has_caught_up {
         "has caught up and is Active"

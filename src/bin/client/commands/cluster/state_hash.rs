@@ -17,7 +17,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, TableLayout, json_line, new_table, print_line, print_table, print_values};
 
-/// How long to wait for a node without quorum, which may have just reconnected.
+/// How long to wait for a partitioned node. If the partition has just healed, the node is about to catch up.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The default time to wait for all nodes to apply the same entries.
@@ -60,40 +60,56 @@ struct StateHashReport {
     nodes: Vec<NodeStateHash>,
 }
 
+/// The result of asking one node for its hash, in the form of the JSON output.
 #[derive(Serialize)]
 struct NodeStateHash {
     address: String,
     commit: Option<u64>,
     hash: Option<String>,
-    /// Without a `commit`, this is why the query failed. With a `commit`, it says how long the node has lacked quorum.
+    /// Why the node is not [`Connectivity::Connected`].
     #[serde(rename = "problem")]
     error: Option<String>,
 }
 
+#[derive(PartialEq, Eq)]
+enum Connectivity {
+    /// The node returned its commit index and hash, and receives new entries.
+    Connected,
+    /// The node returned its commit index and hash, but has no quorum, so it receives no new entries.
+    Partitioned,
+    /// The query failed, so the commit index and hash are unknown.
+    Unreachable,
+}
+
 impl NodeStateHash {
-    /// Whether the node has responded, but is partitioned from the majority.
-    fn lacks_quorum(&self) -> bool {
-        self.commit.is_some() && self.error.is_some()
-    }
-
-    /// Whether the node has responded and is receiving new entries.
-    fn is_connected(&self) -> bool {
-        self.error.is_none()
-    }
-
-    async fn fetch(cluster: &Cluster, report: &NodeStatusResult) -> NodeStateHash {
-        let address = report.address.clone();
-        match cluster.state_hash(report).await {
-            Ok(state) => {
-                // A node without quorum still returns its hash. Setting both `commit` and `error` marks that case.
-                let without_quorum_ms = report.result.as_ref().ok().and_then(|status| status.without_quorum_ms);
-                let error = without_quorum_ms
-                    .map(|without_quorum_ms| format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0));
-                NodeStateHash { address, commit: Some(state.commit), hash: Some(state.hash), error }
-            }
+    async fn fetch(cluster: &Cluster, status: &NodeStatusResult) -> NodeStateHash {
+        let address = status.address.clone();
+        match cluster.state_hash(status).await {
+            Ok(state) => NodeStateHash {
+                address,
+                commit: Some(state.commit),
+                hash: Some(state.hash),
+                error: describe_partition(status),
+            },
             Err(error) => NodeStateHash { address, commit: None, hash: None, error: Some(error) },
         }
     }
+
+    fn connectivity(&self) -> Connectivity {
+        let has_responded = self.commit.is_some();
+        match self.error {
+            None => Connectivity::Connected,
+            Some(_) if has_responded => Connectivity::Partitioned,
+            Some(_) => Connectivity::Unreachable,
+        }
+    }
+}
+
+/// Describes how long a node has been partitioned, or returns `None` if it reports no loss of quorum.
+fn describe_partition(status: &NodeStatusResult) -> Option<String> {
+    let Ok(response) = &status.result else { return None };
+    let without_quorum_ms = response.without_quorum_ms?;
+    Some(format!("no quorum for {:.1} s", without_quorum_ms as f64 / 1000.0))
 }
 
 pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -101,84 +117,84 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
     let timeout = target.timeout.unwrap_or(CATCH_UP_TIMEOUT);
     let start = now();
     let nodes = loop {
-        let reports = cluster.status().await;
-        let rows = join_all(reports.iter().map(|report| NodeStateHash::fetch(&cluster, report))).await;
+        let statuses = cluster.status().await;
+        let nodes = join_all(statuses.iter().map(|status| NodeStateHash::fetch(&cluster, status))).await;
         let elapsed = now().since(start);
-        if have_caught_up(&rows, elapsed) || elapsed > timeout {
-            break rows;
+        if have_caught_up(&nodes, elapsed) || elapsed > timeout {
+            break nodes;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     // If the nodes rejected the client, that error replaces the table. JSON output still lists each node.
     if arguments.output == OutputFormat::Table
-        && nodes.iter().all(|row| row.hash.is_none())
-        && let Some(error) = cluster.non_retryable_error()
+        && nodes.iter().all(|node| node.hash.is_none())
+        && let Some(rejection) = cluster.non_retryable_error()
     {
-        return Err(error.into());
+        return Err(rejection.into());
     }
 
-    let outcome = StateHashComparison::from_rows(&nodes);
-    let hash_report = StateHashReport { equal: outcome.is_equal(), nodes };
+    let comparison = StateHashComparison::from_nodes(&nodes);
+    let report = StateHashReport { equal: comparison.is_equal(), nodes };
     match arguments.output {
-        OutputFormat::Json => print_line(&json_line(&hash_report)?)?,
-        OutputFormat::Table => print_comparison(&hash_report.nodes, outcome)?,
+        OutputFormat::Json => print_line(&json_line(&report)?)?,
+        OutputFormat::Table => print_comparison(&report.nodes, comparison)?,
     }
-    match outcome {
+    match comparison {
         StateHashComparison::Equal => Ok(()),
         StateHashComparison::Different => Err(CommandError::new(CliExitCode::Corrupt, "replica hashes differ")),
-        StateHashComparison::Lagging => {
-            Err(CommandError::new(CliExitCode::Unavailable, describe_lag(&hash_report.nodes)))
-        }
+        StateHashComparison::Lagging => Err(CommandError::new(CliExitCode::Unavailable, describe_lag(&report.nodes))),
         StateHashComparison::TooFewNodes => {
             Err(CommandError::new(CliExitCode::Unavailable, "fewer than two nodes responded"))
         }
     }
 }
 
-/// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
-/// [`REJOIN_TIMEOUT`].
-fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
-    if elapsed < REJOIN_TIMEOUT && rows.iter().any(NodeStateHash::lacks_quorum) {
+/// Whether all connected nodes have applied the same entries. Partitioned nodes count as lagging until
+/// [`REJOIN_TIMEOUT`] has elapsed, and are ignored after that.
+fn have_caught_up(nodes: &[NodeStateHash], elapsed: Duration) -> bool {
+    let has_partitioned_node = nodes.iter().any(|node| node.connectivity() == Connectivity::Partitioned);
+    if has_partitioned_node && elapsed < REJOIN_TIMEOUT {
         return false;
     }
-    let mut commits = rows.iter().filter(|row| row.is_connected()).map(|row| row.commit);
+    let connected = nodes.iter().filter(|node| node.connectivity() == Connectivity::Connected);
+    let mut commits = connected.map(|node| node.commit);
     let Some(first) = commits.next() else { return true };
     commits.all(|commit| commit == first)
 }
 
-fn print_comparison(rows: &[NodeStateHash], outcome: StateHashComparison) -> Result<(), CommandError> {
-    print_table(|layout| hash_table(rows, layout), &[])?;
-    let Some(result) = outcome.label() else { return Ok(()) };
-    let responding = rows.iter().filter(|row| row.hash.is_some()).count();
-    let total = rows.len();
+fn print_comparison(nodes: &[NodeStateHash], comparison: StateHashComparison) -> Result<(), CommandError> {
+    print_table(|layout| hash_table(nodes, layout), &[])?;
+    let Some(summary) = comparison.summary() else { return Ok(()) };
+    let responding = nodes.iter().filter(|node| node.hash.is_some()).count();
+    let total = nodes.len();
     let coverage =
         if responding < total { format!(", {responding} of {total} nodes responded") } else { String::new() };
-    print_line(&format!("{result}{coverage}"))
+    print_line(&format!("{summary}{coverage}"))
 }
 
-fn hash_table(rows: &[NodeStateHash], layout: TableLayout) -> Table {
+fn hash_table(nodes: &[NodeStateHash], layout: TableLayout) -> Table {
     let mut table = new_table();
     table.set_header(["NODE", "COMMIT", "HASH"]);
-    for row in rows {
-        let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
-        let hash_or_error = match &row.hash {
+    for node in nodes {
+        let commit = node.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
+        let hash_or_error = match &node.hash {
             Some(hash) => layout.id(hash),
-            None => row.error.as_ref().map(split_hints).unwrap_or_default(),
+            None => node.error.as_ref().map(split_hints).unwrap_or_default(),
         };
-        table.add_row([row.address.clone(), commit, hash_or_error]);
+        table.add_row([node.address.clone(), commit, hash_or_error]);
     }
     table
 }
 
-fn describe_lag(rows: &[NodeStateHash]) -> String {
-    let max_commit = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
+fn describe_lag(nodes: &[NodeStateHash]) -> String {
+    let max_commit = nodes.iter().filter_map(|node| node.commit).max().unwrap_or_default();
     let mut lagging = Vec::new();
-    for row in rows {
-        if let Some(commit) = row.commit
+    for node in nodes {
+        if let Some(commit) = node.commit
             && commit < max_commit
         {
-            let reason = row.error.as_ref().map_or_else(String::new, |error| format!(" ({error})"));
-            lagging.push(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address));
+            let reason = node.error.as_ref().map_or_else(String::new, |error| format!(" ({error})"));
+            lagging.push(format!("{} has applied {commit} of {max_commit} entries{reason}", node.address));
         }
     }
     format!("{}; hint: run `client status` for details", lagging.join(", "))
@@ -196,21 +212,22 @@ enum StateHashComparison {
 }
 
 impl StateHashComparison {
-    fn from_rows(rows: &[NodeStateHash]) -> StateHashComparison {
+    fn from_nodes(nodes: &[NodeStateHash]) -> StateHashComparison {
         let mut hash_by_commit = BTreeMap::new();
         let mut responses = 0;
-        for row in rows {
-            let Some(commit) = row.commit else { continue };
-            let Some(hash) = &row.hash else { continue };
+        for node in nodes {
+            let Some(commit) = node.commit else { continue };
+            let Some(hash) = &node.hash else { continue };
             responses += 1;
-            let earlier_hash = hash_by_commit.insert(commit, hash);
-            if earlier_hash.is_some_and(|earlier| earlier != hash) {
+            let hash_at_same_commit = hash_by_commit.insert(commit, hash);
+            if hash_at_same_commit.is_some_and(|other_hash| other_hash != hash) {
                 return StateHashComparison::Different;
             }
         }
+        let all_have_same_commit = hash_by_commit.len() == 1;
         if responses < 2 {
             StateHashComparison::TooFewNodes
-        } else if hash_by_commit.len() == 1 {
+        } else if all_have_same_commit {
             StateHashComparison::Equal
         } else {
             StateHashComparison::Lagging
@@ -226,7 +243,7 @@ impl StateHashComparison {
     }
 
     /// The summary line below the table. [`StateHashComparison::TooFewNodes`] is reported only as an error.
-    const fn label(self) -> Option<&'static str> {
+    const fn summary(self) -> Option<&'static str> {
         match self {
             StateHashComparison::Equal => Some("equal"),
             StateHashComparison::Different => Some("not equal"),
@@ -251,29 +268,29 @@ mod tests {
     /// A partitioned node gets one second to catch up. An unreachable node is not awaited.
     #[test]
     fn reconnected_node_gets_time_to_catch_up() {
-        let row = |commit: Option<u64>, problem: Option<&str>| NodeStateHash {
+        let node = |commit: Option<u64>, problem: Option<&str>| NodeStateHash {
             address: String::new(),
             commit,
             hash: None,
             error: problem.map(str::to_owned),
         };
-        let healing = [row(Some(5), None), row(Some(5), None), row(Some(3), Some("no quorum for 3.0 s"))];
+        let healing = [node(Some(5), None), node(Some(5), None), node(Some(3), Some("no quorum for 3.0 s"))];
         assert!(!have_caught_up(&healing, Duration::ZERO) && have_caught_up(&healing, REJOIN_TIMEOUT));
-        assert!(have_caught_up(&[row(Some(5), None), row(None, Some("no response"))], Duration::ZERO));
-        assert!(!have_caught_up(&[row(Some(5), None), row(Some(4), None)], REJOIN_TIMEOUT));
+        assert!(have_caught_up(&[node(Some(5), None), node(None, Some("no response"))], Duration::ZERO));
+        assert!(!have_caught_up(&[node(Some(5), None), node(Some(4), None)], REJOIN_TIMEOUT));
     }
 
     /// A lagging replica does not count as divergence.
     #[test]
     fn only_replicas_at_same_commit_are_compared() {
         let compare = |nodes: &[Option<(u64, &str)>]| {
-            let row = |replica: &Option<(u64, &str)>| NodeStateHash {
+            let node = |replica: &Option<(u64, &str)>| NodeStateHash {
                 address: String::new(),
                 commit: replica.map(|(commit, _)| commit),
                 hash: replica.map(|(_, hash)| hash.to_owned()),
                 error: None,
             };
-            StateHashComparison::from_rows(&nodes.iter().map(row).collect::<Vec<_>>())
+            StateHashComparison::from_nodes(&nodes.iter().map(node).collect::<Vec<_>>())
         };
         assert_eq!(compare(&[Some((5, "a")), None, Some((5, "a"))]), StateHashComparison::Equal);
         assert_eq!(compare(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), StateHashComparison::Lagging);

@@ -100,7 +100,7 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
     }
 }
 
-/// Whether any node responded to the status query, which is what `answers` means.
+/// Whether any node responded to the status query.
 fn has_reachable_node(overview: &ClusterOverview) -> bool {
     overview.nodes.iter().any(|row| row.answers)
 }
@@ -177,7 +177,8 @@ fn state_cell(row: &NodeOverview, layout: TableLayout) -> Cell {
     if row.status.as_ref().is_some_and(|status| status.stands_by) {
         return Cell::new("standby").fg(Color::Yellow);
     }
-    if !row.answers {
+    let is_reachable = row.answers;
+    if !is_reachable {
         let text = match row.state {
             Some(state) if layout == TableLayout::Full => format!("unreachable (was {state})"),
             _ => "unreachable".to_owned(),
@@ -203,7 +204,7 @@ fn describe_role(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, la
         Some(status) => status.role.to_string(),
         None => "-".to_owned(),
     };
-    // If the whole cluster has no coordinator, the heading reports that, and the rows do not repeat it.
+    // If the whole cluster has no coordinator, the heading reports that, so skip the "no coordinator" note below.
     let Some(coordinator) = coordinator else { return role };
     if row.answers && row.node == Some(coordinator.node) {
         return match layout {

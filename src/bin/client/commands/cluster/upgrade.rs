@@ -46,7 +46,7 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     let cluster = target.open()?;
     let overview = ClusterOverview::from_reports(&cluster.status().await);
     let Some(upgrade) = overview.upgrade() else { return Err(cluster.unavailable_error().into()) };
-    let Some(UpgradeSubcommand::Finish { yes }) = arguments.step else {
+    let Some(UpgradeSubcommand::Finish { yes: skip_prompt }) = arguments.step else {
         return print_upgrade(&upgrade, arguments.output);
     };
     if let Some(reason) = not_started_message(&upgrade) {
@@ -55,13 +55,14 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if upgrade.is_finished() {
         return print_upgrade(&upgrade, arguments.output);
     }
-    // Check first: a leader running an older release does not support the request that finishes an upgrade.
+    // A leader that runs an older release does not support the finish request, so it could not explain what blocks the
+    // upgrade. The client therefore checks that itself.
     if let Some(reason) = upgrade.blocker() {
         return Err(CommandError::new(CliExitCode::Failure, reason));
     }
 
     let ClusterUpgradeStatus { level: current, newest, .. } = upgrade;
-    if !yes && current < newest {
+    if !skip_prompt && current < newest {
         let consequence = format!(
             "after this step, binaries older than {newest} cannot join the cluster or read its data, and rolling \
              back requires a backup (create one with `client backup before-{newest}.icb`)"

@@ -27,20 +27,20 @@ pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArg
     let mut editor = LinkFaultEditor::load(&cluster).await?;
     editor.faults = Faults::default();
     let nodes = editor.nodes();
-    let loaded_nodes = &editor.loaded_nodes;
+    let nodes_with_added_load = &editor.nodes_with_added_load;
 
     // Errors from clearing the load are checked last, so that the links are healed in any case.
     let clear_load = |node: &NodeId| cluster.clear_load(SimulatedFailureTarget::Node(*node));
-    let load_results = join_all(loaded_nodes.iter().map(clear_load)).await;
+    let load_results = join_all(nodes_with_added_load.iter().map(clear_load)).await;
     editor.apply(&cluster, &nodes, "the heal").await?;
     for result in load_results {
         result.map_err(CommandError::from_node_command)?;
     }
 
-    let load_note = match loaded_nodes.len() {
+    let load_note = match nodes_with_added_load.len() {
         0 => String::new(),
-        1 => format!(", and the added load on node {}", format_node_ids(loaded_nodes)),
-        _ => format!(", and the added load on nodes {}", format_node_ids(loaded_nodes)),
+        1 => format!(", and the added load on node {}", format_node_ids(nodes_with_added_load)),
+        _ => format!(", and the added load on nodes {}", format_node_ids(nodes_with_added_load)),
     };
     let message = format!("healed: cleared all link faults on nodes {}{load_note}", format_node_ids(&nodes));
     editor.print_result(&message, arguments.output)

@@ -91,7 +91,7 @@ pub struct LinkFaultEditor {
     /// Nodes put on standby by `client shutdown`. They have no link faults when they rejoin.
     standby_nodes: BTreeSet<NodeId>,
     /// Nodes with load added by `client load`.
-    pub loaded_nodes: BTreeSet<NodeId>,
+    pub nodes_with_added_load: BTreeSet<NodeId>,
     /// Unreachable addresses whose node ID is unknown.
     unknown_addresses: Vec<String>,
     /// The active faults. Commands modify them before calling [`LinkFaultEditor::apply`].
@@ -120,7 +120,7 @@ impl LinkFaultEditor {
         let mut editor = LinkFaultEditor {
             nodes: BTreeMap::new(),
             standby_nodes: BTreeSet::new(),
-            loaded_nodes: BTreeSet::new(),
+            nodes_with_added_load: BTreeSet::new(),
             unknown_addresses: Vec::new(),
             faults: Faults::from_reports(reports),
         };
@@ -144,10 +144,10 @@ impl LinkFaultEditor {
             self.standby_nodes.insert(status.node);
         }
         if status.added_load.is_some() {
-            self.loaded_nodes.insert(status.node);
+            self.nodes_with_added_load.insert(status.node);
         }
-        // Record each new peer as unreachable for now. If that peer has a report of its own, the report replaces the
-        // entry.
+        // The client may have no address for some of this node's peers, and so no status report from them. Each peer
+        // therefore counts as unreachable until its own report replaces the entry.
         for peer in &status.peers {
             let reason = "not found at any reachable address (specify its address with --nodes)".to_owned();
             self.nodes.entry(peer.node).or_insert(Reachability::Unreachable { reason });
@@ -179,6 +179,7 @@ impl LinkFaultEditor {
     pub async fn apply(&self, cluster: &Cluster, nodes: &BTreeSet<NodeId>, change: &str) -> Result<(), CommandError> {
         let results = join_all(nodes.iter().map(|node| self.apply_to_node(cluster, *node))).await;
         let mut failed: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+        // Any of these addresses may belong to a node that needed the change.
         failed.extend_from_slice(&self.unknown_addresses);
         if failed.is_empty() {
             return Ok(());

@@ -56,10 +56,10 @@ fn parse_percentage(text: &str) -> Result<f64, String> {
 impl SlowNetworkArguments {
     /// Returns the fault for each selected link. The peer is filled in later, for each link.
     fn fault(&self) -> Result<NetworkLinkFault, CommandError> {
-        let milliseconds = |time: Option<Duration>| time.map_or(0, |time| time.as_millis() as u64);
+        let to_ms = |time: Option<Duration>| time.map_or(0, |time| time.as_millis() as u64);
         let format_ms = |milliseconds| format::format_duration(Duration::from_millis(milliseconds));
-        let delay_ms = milliseconds(self.delay);
-        let jitter_ms = milliseconds(self.jitter);
+        let delay_ms = to_ms(self.delay);
+        let jitter_ms = to_ms(self.jitter);
         if delay_ms > NetworkLinkFault::MAX_DELAY_MS {
             return Err(CommandError::new(
                 CliExitCode::Usage,

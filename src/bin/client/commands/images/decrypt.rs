@@ -47,8 +47,8 @@ pub async fn run(
     let keys = read_key_ring(&arguments.cluster_key)?;
     let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
     let batch = Planner::new("decrypted", target).with_reporter(reporter).plan(scan)?;
-    let example_directory = "decrypted/";
-    let outputs = arguments.output.resolve(&batch.inputs, example_directory)?;
+    let directory_in_hint = "decrypted/";
+    let outputs = arguments.output.resolve(&batch.inputs, directory_in_hint)?;
 
     let unseal = async |_: &Path, file: SealedImageFile| {
         Ok(image_cloud_image::unseal_with_key_ring(&file.bytes, &keys, &file.limits)?)
@@ -64,7 +64,7 @@ pub async fn run(
     };
     // Decryption is local, so there are no transfers to show.
     let transfer_client = None;
-    batch.print_reports(reporter, transfer_client, decrypt).await
+    batch.run_and_print_reports(reporter, transfer_client, decrypt).await
 }
 
 /// Reads the cluster key at `path`, and the old and retired keys that are stored next to it.

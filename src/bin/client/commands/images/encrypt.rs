@@ -24,6 +24,10 @@ use crate::support::report::{Report, Reporter, warn};
 use crate::support::user_identity::KeyUnlockArguments;
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
+/// The verb in the summary that is printed after several images.
+const SUMMARY_VERB: &str = "encrypted";
+/// The directory that the error's hint suggests if `-o` names one file for several images.
+const DIRECTORY_IN_HINT: &str = "locked/";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -74,9 +78,8 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let scan = arguments.images.paths().scan_originals(target);
-    let batch = Planner::new("encrypted", target).with_reporter(reporter).plan(scan)?;
-    let example_directory = "locked/";
-    let outputs = arguments.output.resolve(&batch.inputs, example_directory)?;
+    let batch = Planner::new(SUMMARY_VERB, target).with_reporter(reporter).plan(scan)?;
+    let outputs = arguments.output.resolve(&batch.inputs, DIRECTORY_IN_HINT)?;
     let command = EncryptCommand { arguments, batch, outputs, reporter };
     match &command.arguments.owner {
         Some(owner) => {
@@ -105,21 +108,25 @@ impl EncryptCommand {
     }
 
     async fn encrypt_for_owner(&self, session: &UserSession) -> Result<(), CommandError> {
-        let EncryptArguments { expires, leases_returnable, local, encoding, .. } = self.arguments;
-        let to = merge_recipients(&self.arguments.to)?;
-        let recipients = session.resolve_recipients(&to).await?;
-        let warnings = warn_about_recipients(session, &to).await;
-        let quotas: Vec<Value> = to.iter().map(|(user, views)| json!({ "user": user, "views": views })).collect();
+        let EncryptArguments { leases_returnable, local, encoding, .. } = self.arguments;
+        let quotas_by_name = merge_recipients(&self.arguments.to)?;
+        let quotas_by_user_id = session.resolve_recipients(&quotas_by_name).await?;
+        let warnings = warn_about_recipients(session, &quotas_by_name).await;
+        let quotas_json: Vec<Value> =
+            quotas_by_name.iter().map(|(user, views)| json!({ "user": user, "views": views })).collect();
+
         let add_permission_fields = |report: Report, saved: &SavedSeal| {
             report
                 .field("owner", session.identity.name())
-                .field("recipients", &quotas)
+                .field("recipients", &quotas_json)
                 .field("expires_unix_ms", saved.details.expires)
                 .printed_warnings(warnings.clone())
         };
+        let lifetime: Option<Duration> = self.arguments.expires;
+        let expires_at = lifetime.map(timestamp_after);
         let options =
-            ShareOptions { to, expires: expires.map(timestamp_after), leases_returnable, form: encoding.into() };
-        let terms = OwnerTerms { session, options, recipients, lifetime: expires, is_local: local };
+            ShareOptions { to: quotas_by_name, expires: expires_at, leases_returnable, form: encoding.into() };
+        let terms = OwnerTerms { session, options, recipients: quotas_by_user_id, lifetime, is_local: local };
         self.encrypt(Sealer::Owned(terms), &session.cluster, add_permission_fields).await
     }
 
@@ -149,7 +156,7 @@ impl EncryptCommand {
             let report = self.build_report(&image.path, &saved);
             Ok(extend_report(report, &saved))
         };
-        self.batch.print_reports(self.reporter, Some(cluster), encrypt_one).await
+        self.batch.run_and_print_reports(self.reporter, Some(cluster), encrypt_one).await
     }
 
     fn build_report(&self, input: &Path, saved: &SavedSeal) -> Report {
@@ -177,9 +184,9 @@ impl EncryptCommand {
 }
 
 /// Prints the warnings once, and returns them for each image's JSON.
-async fn warn_about_recipients(session: &UserSession, recipients: &[(String, u64)]) -> Vec<String> {
+async fn warn_about_recipients(session: &UserSession, quotas_by_name: &[(String, u64)]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (name, _) in recipients {
+    for (name, _) in quotas_by_name {
         if let Ok(user) = session.get_user(name).await
             && let Some(warning) = ShareWarning::for_recipient(&user)
         {

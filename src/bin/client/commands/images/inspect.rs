@@ -42,7 +42,7 @@ pub async fn run(arguments: &InspectImageArguments, target: &ClusterConnectionAr
     let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
     let batch = Planner::new("inspected", target).plan(scan)?;
     let inspect = async |image: &PlannedImage| Ok(batch.inputs.try_files(image, inspect_file).await?.value);
-    batch.print_values(arguments.output, inspect).await
+    batch.run_and_print_values(arguments.output, inspect).await
 }
 
 async fn inspect_file(_: &Path, file: SealedImageFile) -> Result<InspectImageResult, BatchError> {

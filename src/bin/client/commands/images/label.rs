@@ -56,42 +56,42 @@ pub async fn run(
     let EmbedLabelArguments { images, to, quota, output, user } = &arguments;
     let scan = images.paths().scan_originals(target);
     let batch = Planner::new("labeled", target).with_reporter(reporter).plan(scan)?;
-    let example_directory = "labeled/";
-    let outputs = output.resolve(&batch.inputs, example_directory)?;
-    let names = to.iter().flat_map(|names| names.split([',', ';']));
+    let directory_in_hint = "labeled/";
+    let outputs = output.resolve(&batch.inputs, directory_in_hint)?;
+    let names = to.iter().flat_map(|list| list.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
-    let labeler = Labeler { cluster: target.open()?, label, user, session: OnceCell::new() };
+    let labeler = Labeler { cluster: target.open()?, label, identity: user, session: OnceCell::new() };
     labeler.connect().await?;
 
     let label_one = async |image: &PlannedImage, turn: Turn| {
         let input = image.path.as_path();
         let original = read_original(input, batch.inputs.limits())?;
         let start = now();
-        let labeled = labeler.label(input, &original).await?;
+        let labeled = labeler.embed_label(input, &original).await?;
         let duration = now().since(start);
 
         // Images are labeled concurrently but saved in input order, so that every run gives them the same file names.
         turn.wait().await;
         let name = if batch.inputs.is_single() { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
-        let output = outputs.save(&name, &labeled.image)?;
+        let saved_file = outputs.save(&name, &labeled.image)?;
         let written = WrittenImage {
             input,
             input_bytes: original.len(),
-            output: &output,
+            output: &saved_file,
             output_bytes: labeled.image.len(),
             node: Some(labeled.node),
             duration,
         };
         Ok(written.report("labeled").field("usernames", &labeler.label.usernames).field("quota", quota))
     };
-    batch.print_reports(reporter, Some(&labeler.cluster), label_one).await
+    batch.run_and_print_reports(reporter, Some(&labeler.cluster), label_one).await
 }
 
 /// Submits label jobs, and signs them if the user or the cluster asks for that.
 struct Labeler<'a> {
     cluster: Cluster,
     label: ImageLabel,
-    user: &'a UserIdentityArguments,
+    identity: &'a UserIdentityArguments,
     session: OnceCell<UserSession>,
 }
 
@@ -99,7 +99,7 @@ impl Labeler<'_> {
     /// Connects before the first job, so that an unreachable cluster or a wrong passphrase is reported once, not for
     /// each image.
     async fn connect(&self) -> Result<(), CommandError> {
-        if self.user.user.is_some() {
+        if self.identity.user.is_some() {
             self.sign_in().await?;
         } else {
             self.cluster.wait_for_any_node().await?;
@@ -109,8 +109,9 @@ impl Labeler<'_> {
 
     /// Labels one image. Unless the user is signed in, the job is first sent unsigned. If the cluster rejects it as
     /// unauthorized, it is sent again with a signature.
-    async fn label(&self, input: &Path, original: &Bytes) -> Result<JobOutput, CommandError> {
-        if !self.session.initialized() {
+    async fn embed_label(&self, input: &Path, original: &Bytes) -> Result<JobOutput, CommandError> {
+        let is_signed_in = self.session.initialized();
+        if !is_signed_in {
             let result = self.submit(input, original, JobSpec::Label(self.label.clone())).await;
             let needs_signature = result.as_ref().is_err_and(is_unauthorized);
             if !needs_signature {
@@ -127,7 +128,7 @@ impl Labeler<'_> {
     }
 
     async fn sign_in(&self) -> Result<&UserSession, CommandError> {
-        let open = || self.user.keys.open_with(self.cluster.clone(), self.user.user.as_deref());
+        let open = || self.identity.keys.open_with(self.cluster.clone(), self.identity.user.as_deref());
         self.session.get_or_try_init(open).await
     }
 }

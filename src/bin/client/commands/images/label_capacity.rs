@@ -29,5 +29,5 @@ pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionA
         let original = read_original(&image.path, &limits)?;
         Ok(image_cloud_image::capacity(&original, &limits)?)
     };
-    batch.print_values(arguments.output, measure).await
+    batch.run_and_print_values(arguments.output, measure).await
 }

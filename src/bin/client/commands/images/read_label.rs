@@ -24,5 +24,5 @@ pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArgum
         let labeled = read_any_image(&image.path, &limits)?;
         Ok(image_cloud_image::read_label(&labeled, &limits)?)
     };
-    batch.print_values(OutputFormat::Json, read_label).await
+    batch.run_and_print_values(OutputFormat::Json, read_label).await
 }

@@ -89,6 +89,7 @@ pub async fn run(
     // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
     let succeeded: u32 = jobs_by_node.values().sum();
     let mut error = if succeeded == 0 { failure } else { CommandError::silent(CliExitCode::Failure) };
+    // In both cases, the message is only a count, because each failure has been printed above.
     error.message = Some(format!("{} of {requests} requests failed", requests - succeeded));
     Err(error)
 }
@@ -114,16 +115,17 @@ fn summary_report(
 ) -> Report {
     let SendTestImagesArguments { client, requests, .. } = *arguments;
     let succeeded: u32 = jobs_by_node.values().sum();
-    let per_node: Vec<String> = jobs_by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
-    let nodes: Vec<_> = jobs_by_node.iter().map(|(node, jobs)| json!({ "node": node, "requests": jobs })).collect();
+    let node_texts: Vec<String> = jobs_by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
+    let nodes_json: Vec<_> =
+        jobs_by_node.iter().map(|(node, jobs)| json!({ "node": node, "requests": jobs })).collect();
     let fields = json!({
         "client": client, "requests": requests, "succeeded": succeeded, "failed": requests - succeeded,
-        "duration_ms": elapsed.as_millis() as u64, "nodes": nodes, "output": directory.to_string_lossy()
+        "duration_ms": elapsed.as_millis() as u64, "nodes": nodes_json, "output": directory.to_string_lossy()
     });
     let line = format!(
         "client {client}: {succeeded} of {requests} requests succeeded in {:.2} s ({}); results in {}",
         elapsed.as_secs_f64(),
-        if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },
+        if node_texts.is_empty() { "no node".into() } else { node_texts.join(", ") },
         directory.display()
     );
     Report::new("summary", fields).output(wrap_for_terminal(&line))
@@ -133,15 +135,15 @@ fn summary_report(
 /// if the nodes have rejected this client as unauthorized.
 async fn sign_in_if_needed(
     cluster: &Cluster,
-    user: &UserIdentityArguments,
+    identity: &UserIdentityArguments,
 ) -> Result<Option<Arc<UserRequestSigner>>, CommandError> {
     let rejection = cluster.non_retryable_error().and_then(|error| error.problem_code());
-    let has_user_flag = user.user.is_some();
+    let has_user_flag = identity.user.is_some();
     let needs_signature = has_user_flag || rejection == Some(ProblemCode::Unauthorized);
     if !needs_signature {
         return Ok(None);
     }
-    match user.keys.open_with(cluster.clone(), user.user.as_deref()).await {
+    match identity.keys.open_with(cluster.clone(), identity.user.as_deref()).await {
         Ok(session) => Ok(Some(Arc::new(session.signer().clone()))),
         Err(error) if !has_user_flag && error.exit == CliExitCode::NotFound => Err(CommandError::new(
             CliExitCode::Denied,

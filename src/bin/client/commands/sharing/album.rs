@@ -122,6 +122,8 @@ pub async fn run(
     edit.add = image_sources(&batch.inputs, output_directory)?;
     let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner);
     show_count(&batch.runner.bar, 0, edit.add.len());
+
+    // The edit runs with two wrappers: one prints a summary if it is interrupted, and one shows the transferred bytes.
     let editing = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
     let editing = printer.runner.with_interrupt_summary(editing);
     let outcome = with_transfers(&batch.runner.bar, &session.cluster, editing).await?;
@@ -235,6 +237,7 @@ async fn show_album(
     }
     if !status.differences.is_empty() {
         let quoted = ShellSyntax::NATIVE.quote(name);
+        // Without a local record there is nothing to repair, but `--delete` revokes the leftover permissions.
         let flag = if album.is_some() { "--repair" } else { "--delete" };
         warn(with_user(&format!("the cluster differs from album {name}; hint: run `client album {quoted} {flag}`")));
     }

@@ -78,7 +78,8 @@ pub async fn run(
 
     // The progress of a single download is shown in bytes, and that of several downloads in images.
     if offers.len() == 1 {
-        let OfferedImage { offer, image } = &offers.remove(0).lookup?;
+        let selected = offers.remove(0);
+        let OfferedImage { offer, image } = &selected.lookup?;
         let bar = download_bar(offer);
         let result = fetch(&session, &clients, offer, &directory, &|received| {
             bar.set_position(received);
@@ -86,10 +87,11 @@ pub async fn run(
         })
         .await;
         bar.finish_and_clear();
-        return reporter.print(&build_report(offer, *image, &result?));
+        let path = result?;
+        return reporter.print(&build_report(offer, *image, &path));
     }
 
-    // An invalid offer number must not abort the other downloads.
+    // A failed lookup is reported here, like a failed download, so that it does not abort the other downloads.
     let fetch_one = async |selected: &SelectedOffer, _turn| {
         let OfferedImage { offer, image } = selected.lookup.as_ref().map_err(CommandError::clone)?;
         let download = fetch(&session, &clients, offer, &directory, &|_| ControlFlow::Continue(()));

@@ -99,13 +99,13 @@ pub async fn request(
     let batch = Planner::new("requested views of", target).plan(scan)?;
     let session = common.user.open(target).await?;
     let items = session.inbox().await?;
-    let request = async |image: &PlannedImage| {
+    let request_one = async |image: &PlannedImage| {
         let file = batch.inputs.header(image)?;
         let path = image.path.as_path();
         let previous_number = find_open_request(&items, file.image, session.identity.user());
         let response = session.request_views(&file, *views).await?;
-        // Record the image name for display in the inbox. The catalog, this machine's record of encrypted images, may
-        // already have a more complete entry from the owner, which must not be overwritten.
+        // The inbox takes image names from the catalog, this machine's record of encrypted images, so add this image.
+        // An existing entry is kept, because it may be the owner's more complete one.
         if path.is_file()
             && let Ok(None) = session.identity.catalog_entry(file.image)
         {
@@ -122,7 +122,7 @@ pub async fn request(
         );
         Ok((response, with_user_flag(&message, target.user.as_deref())))
     };
-    batch.print_messages(common.output, request).await
+    batch.run_and_print_messages(common.output, request_one).await
 }
 
 /// Returns the number of the user's open request for `image`.
@@ -140,13 +140,13 @@ pub async fn approve(
     arguments: &ApproveViewsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let ApproveViewsArguments { numbers, views, common } = arguments;
+    let ApproveViewsArguments { numbers: selection, views, common } = arguments;
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| is_request(item) && awaits_response_from(item, user_id);
     let no_share_links = [];
-    let numbers = numbers.resolve(&session, "approves", is_eligible, &no_share_links).await?;
-    let approve = async |number: u64| {
+    let numbers = selection.resolve(&session, "approves", is_eligible, &no_share_links).await?;
+    let approve_one = async |number: u64| {
         let decrypted = session.inbox_item(number).await?;
         if decrypted.letter.from.id == user_id {
             let message = format!(
@@ -162,7 +162,7 @@ pub async fn approve(
         Ok((response, format!("granted {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted))))
     };
     let batch = Batch::new("approved", "requests", numbers.len(), target);
-    respond_to_each(&numbers, &batch, common.output, approve).await
+    respond_to_each(&numbers, &batch, common.output, approve_one).await
 }
 
 /// Declines requests and offers from other users.
@@ -233,7 +233,7 @@ async fn close(
     target: &ClusterConnectionArguments,
     action: CloseAction,
 ) -> Result<(), CommandError> {
-    let CloseInboxItemArguments { numbers, common } = arguments;
+    let CloseInboxItemArguments { numbers: selection, common } = arguments;
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     // Share links exist only in a cluster that stores images.
@@ -243,7 +243,7 @@ async fn close(
         CloseAction::Refuse => "refuses",
         CloseAction::Withdraw => "withdraws",
     };
-    let numbers = numbers.resolve(&session, prompt_verb, |item| action.applies_to(item, user_id), &links).await?;
+    let numbers = selection.resolve(&session, prompt_verb, |item| action.applies_to(item, user_id), &links).await?;
 
     let close_one = async |number: u64| {
         // Share links use the same number space as inbox items.
@@ -284,6 +284,7 @@ async fn respond_to_each(
         notify(message);
         Ok(())
     };
+    // No images are sent, so there are no transfers to show.
     let transfer_client = None;
     batch.run(numbers, u64::to_string, transfer_client, respond_with_numbered_error, show).await;
     batch.finish()

@@ -14,7 +14,7 @@ use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSe
 
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{TableLayout, date};
+use crate::support::output::{TableLayout, format_date};
 use crate::support::report::notify;
 
 /// The inbox items that a command applies to.
@@ -106,15 +106,24 @@ fn print_matches(items: &[DecryptedInboxItem], links: &[&DecryptedShareLink], us
     for item in items {
         notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
     }
-    for DecryptedShareLink { number, name, pictures, .. } in links {
-        notify(format!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?")));
+    for DecryptedShareLink { number, name, pictures: images, .. } in links {
+        notify(format!("{number:<5} share link for {}: {images}", name.as_deref().unwrap_or("?")));
     }
 }
 
 /// Describes an inbox item from the perspective of `user_id`, its sender or recipient.
 pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
-    let InboxItem { from, to, matter: kind, state, until, left: views_left, presence, kept: stored_copy, .. } =
-        &item.letter;
+    let InboxItem {
+        from,
+        to,
+        matter: kind,
+        state,
+        until: expires_at,
+        left: views_left,
+        presence,
+        kept: stored_copy,
+        ..
+    } = &item.letter;
     let image = image_name(item);
     let recipient = to.as_ref().map_or("the owner", |user| &user.name);
     let is_outgoing = from.id == user_id;
@@ -139,7 +148,7 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
         }
     };
     match state {
-        InboxItemState::Open if is_outgoing => format!("{summary}: pending until {}", date(*until)),
+        InboxItemState::Open if is_outgoing => format!("{summary}: pending until {}", format_date(*expires_at)),
         InboxItemState::Open => summary,
         InboxItemState::Approved { views } if is_outgoing => {
             format!("{summary}: approved, {}; open it with `client view`", pluralize(*views, "view", "views"))

@@ -14,7 +14,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_arguments::EncryptedImagesArgument;
 use crate::support::image_batch::{Planner, notify_resuming};
-use crate::support::output::{OutputFormat, date};
+use crate::support::output::{OutputFormat, format_date};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -76,20 +76,25 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
     let scan = images.paths().scan_sealed(&user.keys.store, target)?;
     let batch = Planner::new("leased views for", target).plan(scan)?;
     let session = user.open(target).await?;
-    let leasing = LeaseBatch::open(&session, &batch.inputs, views, time)?;
-    if leasing.is_resumed() {
+    let resumable_batch = LeaseBatch::open(&session, &batch.inputs, views, time)?;
+    if resumable_batch.is_resumed() {
         notify_resuming();
     }
     let lease_one = async |image: &PlannedImage| {
-        let ViewLeaseReceipt { until, answer: response } = leasing.lease(image).await?;
-        let remaining = format_views_left(response.right);
+        let ViewLeaseReceipt { until: expires_at, answer: response } = resumable_batch.lease(image).await?;
+        let balance = response.right;
+        let remaining = format_views_left(balance);
         let json_output = json!({
-            "image": image.id, "views": views, "until": until, "right": response.right, "commit": response.commit
+            "image": image.id, "views": views, "until": expires_at, "right": balance, "commit": response.commit
         });
-        let line = format!("leased {} until {}: {remaining}", format::pluralize(views, "view", "views"), date(until));
+        let line = format!(
+            "leased {} until {}: {remaining}",
+            format::pluralize(views, "view", "views"),
+            format_date(expires_at)
+        );
         Ok((json_output, line))
     };
-    batch.print_messages(*output, lease_one).await
+    batch.run_and_print_messages(*output, lease_one).await
 }
 
 async fn return_views(
@@ -112,5 +117,5 @@ async fn return_views(
         );
         Ok((response, line))
     };
-    batch.print_messages(format, return_one).await
+    batch.run_and_print_messages(format, return_one).await
 }

@@ -37,5 +37,6 @@ fn describe_images(images: &[ImageId], session: &UserSession) -> String {
             names.push(entry.name.replace(char::is_control, " "));
         }
     }
-    if names.len() == images.len() { format_list(names) } else { pluralize(images.len() as u64, "image", "images") }
+    let are_all_named = names.len() == images.len();
+    if are_all_named { format_list(names) } else { pluralize(images.len() as u64, "image", "images") }
 }

@@ -26,7 +26,7 @@ use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
 use crate::support::image_batch::{ImageBatch, Planner};
-use crate::support::output::{OutputFormat, date, new_table, print_table};
+use crate::support::output::{OutputFormat, format_date, new_table, print_table};
 use crate::support::report::warn;
 use crate::support::user_identity::UserIdentityArguments;
 
@@ -189,7 +189,7 @@ pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnection
     let expires_at = within.map(timestamp_after);
     warn_about_links(&command.batch.inputs.ids(), expires_at, &command.session).await?;
     let message = match expires_at {
-        Some(expires_at) => format!("permissions expire at {}", date(expires_at)),
+        Some(expires_at) => format!("permissions expire at {}", format_date(expires_at)),
         None => "permissions never expire".to_owned(),
     };
     command.apply(ImageRightsAction::Expire { at: expires_at }, &message).await
@@ -210,7 +210,7 @@ async fn warn_about_links(
     if links.is_empty() {
         return Ok(());
     }
-    let other_copies = other_copies(&session.identity, images);
+    let copy_names = other_copies(&session.identity, images);
     for link in links {
         let name = link.name.as_deref().unwrap_or("?");
         let link_expires_first = expires_at.is_none_or(|expires_at| link.until < expires_at);
@@ -219,10 +219,10 @@ async fn warn_about_links(
             warn(format!(
                 "the share link for {name} still expires on {}; hint: create a new link with --expires, or extend an \
                  album's link with `client album ALBUM --link NAME=VIEWS --expires TIME`",
-                date(link.until)
+                format_date(link.until)
             ));
         }
-        let unaffected: Vec<String> = link.rights.keys().filter_map(|image| other_copies.get(image)).cloned().collect();
+        let unaffected: Vec<String> = link.rights.keys().filter_map(|image| copy_names.get(image)).cloned().collect();
         let copy_outlives_expiry = !unaffected.is_empty() && !link_expires_first;
         if copy_outlives_expiry {
             warn(format!(
@@ -290,19 +290,20 @@ impl<'a> PermissionCommand<'a> {
         target: &ClusterConnectionArguments,
     ) -> Result<(PermissionCommand<'a>, UserId), CommandError> {
         let (session, mut scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
+        // The catalog is this machine's record of encrypted images.
         scan.match_catalog(&session.identity);
         let lookup = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
         let grantee = match lookup {
             Ok(grantee) => grantee,
             Err(lookup_error) => {
-                // A damaged catalog may be the cause, so that error takes precedence.
+                // The lookup may have failed because the catalog is damaged. If so, report the damage instead.
                 ensure_catalog_is_intact(&mut scan)?;
                 return Err(lookup_error.into());
             }
         };
 
-        // With a damaged catalog, the user must repeat the command. That is harmless for a revocation, but a repeated
-        // grant would add its views twice.
+        // With a damaged catalog, the scan may have missed images, so the user will have to repeat the command. A
+        // revocation is safe to repeat, so it proceeds. A repeated grant would add its views twice, so it fails now.
         if change != PermissionChange::Revokes {
             ensure_catalog_is_intact(&mut scan)?;
         }
@@ -319,12 +320,12 @@ impl<'a> PermissionCommand<'a> {
         let apply_one = async |image: &PlannedImage| {
             let response = self.send(image, action).await?;
             let message = match response.right {
-                Some(right) => format!("{message}: {}", format_views_left(Some(right))),
+                Some(balance) => format!("{message}: {}", format_views_left(Some(balance))),
                 None => message.to_owned(),
             };
             Ok((response, message))
         };
-        self.batch.print_messages(self.flags.output, apply_one).await
+        self.batch.run_and_print_messages(self.flags.output, apply_one).await
     }
 
     async fn send(
@@ -351,7 +352,7 @@ impl<'a> PermissionCommand<'a> {
     }
 }
 
-/// Fails if the catalog, the local record of encrypted images, is damaged. The scan may then have missed an image.
+/// Fails if the catalog is damaged. The scan may then have missed an image.
 fn ensure_catalog_is_intact(scan: &mut Scan) -> Result<(), CommandError> {
     match scan.take_catalog_error() {
         Some(error) => Err(error.into()),
@@ -387,22 +388,24 @@ pub async fn rights(arguments: &ListRightsArguments, target: &ClusterConnectionA
     let (session, batch) = arguments.query.plan("showed", target).await?;
     let query = async |image: &PlannedImage| {
         let file = batch.inputs.header(image)?;
-        // The audit log is not needed, so ask only for the entries after the highest possible number.
-        let request = file.rights_query(u64::MAX);
+        // The audit log is not needed, so skip all of its entries.
+        let after_audit_entry = u64::MAX;
+        let request = file.rights_query(after_audit_entry);
         let mut info = session.cluster.query_rights(session.signer(), new_request_id(), &request).await?;
         if let Some(owned) = &mut info.owned {
             owned.audit.clear();
         }
         Ok(info)
     };
-    let rows = batch.table_rows(arguments.query.output, query).await;
-    if rows.is_empty() {
+    let rights_by_image = batch.collect_rows_or_print_json(arguments.query.output, query).await;
+    // JSON results have already been printed, and leave nothing for the table.
+    if rights_by_image.is_empty() {
         return batch.runner.finish();
     }
 
     let user_id = session.identity.user();
     let mut users = Vec::new();
-    for (_, info) in &rows {
+    for (_, info) in &rights_by_image {
         for (user, _) in balances_by_user(info, user_id) {
             users.push(user);
         }
@@ -414,12 +417,12 @@ pub async fn rights(arguments: &ListRightsArguments, target: &ClusterConnectionA
     let columns = if batch.inputs.is_single() { USER_COLUMN..EXPIRES_COLUMN } else { 0..RIGHTS_HEADER.len() };
     // `print_table` counts from the first column that is shown.
     let optional_columns = OPTIONAL_COLUMNS.map(|column| column - columns.start);
-    print_table(|_| rights_table(&rows, user_id, &names, &columns), &optional_columns)?;
-    if let [(_, info)] = &rows[..]
+    print_table(|_| rights_table(&rights_by_image, user_id, &names, &columns), &optional_columns)?;
+    if let [(_, info)] = &rights_by_image[..]
         && batch.inputs.is_single()
     {
         let expiry = match info.expires {
-            Some(expires_at) => format!("expire at {}", date(expires_at)),
+            Some(expires_at) => format!("expire at {}", format_date(expires_at)),
             None => "never expire".to_owned(),
         };
         diagnostic!("owner: {} (unlimited views); permissions {expiry}", names.display_name(info.owner));
@@ -455,7 +458,7 @@ fn rights_table(images: &[(String, RightsInfo)], user_id: UserId, names: &UserNa
                 balance.revoked.to_string(),
                 balance.burnt.to_string(),
                 state.to_owned(),
-                info.expires.map_or_else(|| "never".to_owned(), date),
+                info.expires.map_or_else(|| "never".to_owned(), format_date),
             ];
             table.add_row(&row[columns.clone()]);
         }

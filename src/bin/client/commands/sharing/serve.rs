@@ -71,13 +71,17 @@ pub async fn run(
 
     // An offer has a `presence` while its sender is online. This process is not serving yet, so a presence on one of
     // the user's own offers comes from another process.
-    let is_outgoing = |item: &DecryptedInboxItem| item.letter.from.id == session.identity.user();
-    let was_online = session.inbox().await?.iter().any(|item| is_outgoing(item) && item.letter.presence.is_some());
+    let is_own_online_offer = |decrypted: &DecryptedInboxItem| {
+        let item = &decrypted.letter;
+        item.from.id == session.identity.user() && item.presence.is_some()
+    };
+    let was_served_elsewhere = session.inbox().await?.iter().any(is_own_online_offer);
+
     let server = P2pServer::open(session, *port).await?;
     // While this flag is set, signal handlers leave `server.close` enough time to deregister from the cluster.
     IS_SERVING.store(true, Ordering::Relaxed);
     let addresses: Vec<String> = server.addresses().await.iter().map(ToString::to_string).collect();
-    let warning = was_online
+    let warning = was_served_elsewhere
         .then(|| format!("another process was recently serving {name}'s images; hint: stop it if it is still running"));
     let report = Report::new("serving", json!({ "url": page.address, "owner": name, "addresses": addresses }))
         .output(&page.address)

@@ -118,17 +118,19 @@ pub async fn run(
     let printer = SharePrinter::new(reporter, &session, album, &batch.runner);
     let bar = &batch.runner.bar;
     show_count(bar, 0, images.len());
+
+    // The share runs with two wrappers: one prints a summary if it is interrupted, and one shows the transferred bytes.
     let print = |event: ShareEvent<'_>| printer.print(event);
     let share = Box::pin(printer.runner.with_interrupt_summary(session.share_with_events(&images, &request, &print)));
     let share = with_transfers(bar, &session.cluster, share);
-    // A notice about a slow cluster suits only a share that should be quick. Preparing a large photo for a link can
-    // take seconds on this machine, without any request.
-    let is_quick = images.len() == 1 && request.links.is_empty();
-    let outcome = if is_quick { with_slow_notice(bar, &session.cluster, share).await? } else { share.await? };
+    // If a single image takes long, a notice says that the cluster is slow. With a link, that could be wrong, because
+    // preparing a large photo can take seconds on this machine.
+    let should_be_quick = images.len() == 1 && request.links.is_empty();
+    let outcome = if should_be_quick { with_slow_notice(bar, &session.cluster, share).await? } else { share.await? };
 
-    let is_stored = outcome.images.last().map(|image| image.is_stored);
+    let is_last_image_stored = outcome.images.last().map(|image| image.is_stored);
     printer.finish(outcome, images.len())?;
-    if let Some(is_stored) = is_stored {
+    if let Some(is_stored) = is_last_image_stored {
         notify_availability(is_stored, target);
     }
     Ok(())
@@ -150,14 +152,14 @@ pub fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Ve
     if output.is_none() {
         return Ok(paths.map(ImageSource::file).collect());
     }
-    let output = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
-    let example_directory = "locked/";
-    let outputs = output.resolve(inputs, example_directory)?;
+    let output_arguments = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
+    let directory_in_hint = "locked/";
+    let outputs = output_arguments.resolve(inputs, directory_in_hint)?;
     let mut sources = Vec::new();
     for path in paths {
         // `-o` names either one file, or a directory in which a name that is taken gets a number.
         let destination = match outputs.named() {
-            Some(named) => named.clone(),
+            Some(file) => file.clone(),
             None => OutputDestination::Numbered(outputs.directory().join(default_sealed_name(path))),
         };
         sources.push(ImageSource::file(path).with_destination(destination));

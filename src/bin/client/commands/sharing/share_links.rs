@@ -7,7 +7,7 @@ use image_cloud_client::sharing::DecryptedShareLink;
 use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CommandError, with_user_flag};
-use crate::support::output::{OutputFormat, date, json_line, new_table, print_line, print_table};
+use crate::support::output::{OutputFormat, format_date, json_line, new_table, print_line, print_table};
 use crate::support::report::notify;
 use crate::support::user_identity::UserIdentityArguments;
 
@@ -47,14 +47,16 @@ fn links_table(links: &[DecryptedShareLink]) -> Table {
     let mut table = new_table();
     table.set_header(["", "FOR", "IMAGES", "VIEWS LEFT", "EXPIRES", "LAST OPENED", "LINK"]);
     for link in links {
-        let DecryptedShareLink { number, name, pictures, url, until, opened, .. } = link;
+        let DecryptedShareLink {
+            number, name, pictures: images, url, until: expires_at, opened: last_opened_at, ..
+        } = link;
         table.add_row([
             number.to_string(),
             name.clone().unwrap_or_else(|| "?".to_owned()),
-            pictures.clone(),
+            images.clone(),
             format_views_left(link),
-            date(*until),
-            opened.map_or_else(|| "never".to_owned(), date),
+            format_date(*expires_at),
+            last_opened_at.map_or_else(|| "never".to_owned(), format_date),
             url.clone().unwrap_or_default(),
         ]);
     }
@@ -75,8 +77,9 @@ fn format_views_left(link: &DecryptedShareLink) -> String {
 
 /// Formats the remaining views of a user or a link, e.g. "2 of 3".
 pub fn format_balance(balance: &ViewBalance) -> String {
-    // An unlimited link is one that was granted `MAX_VIEWS`.
-    if balance.granted < MAX_VIEWS {
+    // An unlimited link is granted `MAX_VIEWS`.
+    let was_always_limited = balance.granted < MAX_VIEWS;
+    if was_always_limited {
         format!("{} of {}", balance.left, balance.granted)
     } else if DecryptedShareLink::is_unlimited(balance) {
         "unlimited".to_owned()

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::support::batch::Batch;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_job::extension_warning;
-use crate::support::output::{date, format_size};
+use crate::support::output::{format_date, format_size};
 use crate::support::progress::{explain_timeout, show_count};
 use crate::support::report::{Report, Reporter, warn};
 
@@ -49,7 +49,7 @@ impl<'a> SharePrinter<'a> {
     }
 
     /// Prints an event and counts it for the summary. An image can go to both users and links, so their counts are not
-    /// added up: `raise_successes` keeps the highest one.
+    /// added up: `raise_success_count_to` keeps the highest one.
     pub fn print(&self, event: ShareEvent<'_>) {
         let bar = &self.runner.bar;
         match event {
@@ -59,13 +59,13 @@ impl<'a> SharePrinter<'a> {
             }
             ShareEvent::Image(image) => {
                 let earlier_images = self.reported_images.fetch_add(1, Ordering::Relaxed);
-                self.runner.raise_successes(earlier_images + 1);
+                self.runner.raise_success_count_to(earlier_images + 1);
                 self.print_report(self.image_report(image));
             }
             ShareEvent::Link(link) => {
                 match &link.change {
-                    LinkChange::Created => self.runner.raise_successes(link.image_count),
-                    LinkChange::Extended(images) => self.runner.raise_successes(images.len()),
+                    LinkChange::Created => self.runner.raise_success_count_to(link.image_count),
+                    LinkChange::Extended(images) => self.runner.raise_success_count_to(images.len()),
                     _ => {}
                 }
                 self.print_report(self.link_report(link));
@@ -109,19 +109,19 @@ impl<'a> SharePrinter<'a> {
         }
         // `report_failure_once` recorded the failed images with a generic exit code, because events have none. Replace
         // those errors with the real ones.
-        self.runner.refine_failures(image_errors);
+        self.runner.replace_latest_errors(image_errors);
 
         // The last general error fails the command, and the earlier ones are listed as its causes.
-        if let Some(mut last) = general_errors.pop() {
-            let shared = outcome.images.len();
-            let is_partial_batch = input_count > 1 && shared < input_count;
-            // `shared` does not count the images that went only to a share link.
+        if let Some(mut last_error) = general_errors.pop() {
+            let shared_count = outcome.images.len();
+            let is_partial_batch = input_count > 1 && shared_count < input_count;
+            // `shared_count` omits the images that went only to a share link, so it is shown only without links.
             let is_count_complete = outcome.links.is_empty();
             if is_partial_batch && is_count_complete && !self.reporter.is_json {
-                warn(format!("stopped after {shared} of {input_count} images; hint: share the others again"));
+                warn(format!("stopped after {shared_count} of {input_count} images; hint: share the others again"));
             }
-            last.causes = general_errors.into_iter().filter_map(|error| error.message).collect();
-            self.runner.defer(last);
+            last_error.causes = general_errors.into_iter().filter_map(|error| error.message).collect();
+            self.runner.defer_error(last_error);
         }
         self.runner.finish()
     }
@@ -158,11 +158,11 @@ impl<'a> SharePrinter<'a> {
     }
 
     fn link_report(&self, link: &SharedLink) -> Report {
-        let SharedLink { number, recipient, url, views, until, image_count, .. } = link;
+        let SharedLink { number, recipient, url, views, until: expires_at, image_count, .. } = link;
         let view_limit = views.map_or_else(|| "unlimited views".to_owned(), |views| pluralize(views, "view", "views"));
-        let terms = format!("{view_limit}, expires {}", date(*until));
+        let terms = format!("{view_limit}, expires {}", format_date(*expires_at));
         let fields = json!({
-            "link": number, "recipient": recipient, "url": url, "views": views, "expires_unix_ms": until,
+            "link": number, "recipient": recipient, "url": url, "views": views, "expires_unix_ms": expires_at,
             "image_count": image_count
         });
         let report = match &link.change {
@@ -179,7 +179,7 @@ impl<'a> SharePrinter<'a> {
             LinkChange::Renewed => Report::new("link_reset", fields)
                 .message(format!(
                     "the share link for {recipient} now expires {}; its views are unchanged:",
-                    date(*until)
+                    format_date(*expires_at)
                 ))
                 .output(url),
             // `LinkChange::Reset`. The enum is non-exhaustive, so it needs a wildcard.

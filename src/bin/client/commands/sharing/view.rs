@@ -22,6 +22,7 @@ use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 use crate::support::user_identity::UserIdentityArguments;
 
+/// The cover is the Access Denied image that an encrypted file shows in an ordinary image viewer.
 const DEFAULT_COVER_NAME: &str = "viewable_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
@@ -71,10 +72,11 @@ pub async fn run(
 
     let directory = prepare_output_directory(arguments.output.as_deref(), inputs.total())?;
     let outputs = BatchOutputs::new(directory, arguments.force.into(), inputs.files());
-    // Any readable header identifies the cluster. If there is none, the command fails with the first image's error.
-    let readable = inputs.images.iter().find(|image| inputs.header(image).is_ok());
-    let sample = readable.unwrap_or(first);
-    let viewer = open_viewer(&inputs.header(sample)?, arguments, target).await?;
+    // The viewer needs the cluster ID, which is in every image's header. If no header is readable, reading the first
+    // one again returns its error.
+    let readable_image = inputs.images.iter().find(|image| inputs.header(image).is_ok());
+    let sample_image = readable_image.unwrap_or(first);
+    let viewer = open_viewer(&inputs.header(sample_image)?, arguments, target).await?;
 
     let resumable_batch = ViewBatch::open(&viewer, inputs, &outputs)?;
     if resumable_batch.is_resumed() {
@@ -87,7 +89,7 @@ pub async fn run(
     };
     // Only headers are sent to the cluster, so there are no transfers to show.
     let transfer_client = None;
-    let mut result = batch.print_reports(reporter, transfer_client, view_one).await;
+    let mut result = batch.run_and_print_reports(reporter, transfer_client, view_one).await;
     if resumable_batch.has_pending_images()
         && let Err(CommandError { message: Some(message), .. }) = &mut result
     {
@@ -103,8 +105,8 @@ fn prepare_output_directory(output: Option<&Path>, image_count: usize) -> Result
     let Some(path) = output else { return Ok(current_directory) };
     let is_directory = ensure_output_directory(path)?;
     if !is_directory {
-        let example_directory = "opened/";
-        return Err(single_output_error(path, image_count, example_directory));
+        let directory_in_hint = "opened/";
+        return Err(single_output_error(path, image_count, directory_in_hint));
     }
     Ok(path)
 }
@@ -133,8 +135,8 @@ async fn view_single(
     Ok(build_report(&found.input, image, &viewed))
 }
 
-/// Saves the cover for a user without keys, and returns the name of the new file. The cover is the Access Denied image
-/// that an encrypted file shows in an ordinary viewer, so this copies the file itself.
+/// Saves the cover for a user without keys, and returns the name of the new file. The encrypted file already looks like
+/// its cover, so it is simply copied.
 ///
 /// The name is the same as when the cluster denies a view. Never overwrites a file or writes to a pipe.
 fn write_cover(file: &SealedImageFile, output: Option<&Path>) -> Result<Option<String>, OutputWriteError> {
@@ -193,8 +195,10 @@ fn with_repeat_hint(mut error: CommandError) -> CommandError {
 /// Formats the remaining views, e.g. "2 of 3 views left". The owner has no balance.
 pub fn format_views_left(balance: Option<ViewBalance>) -> String {
     match balance {
-        // A link that is or was unlimited has a total of at least `MAX_VIEWS`, which is not worth showing.
-        Some(ViewBalance { left, granted: MAX_VIEWS.., .. }) => format!("{} left", pluralize(left, "view", "views")),
+        // An unlimited share link is granted `MAX_VIEWS`. That total is not a real quota, so it is not shown.
+        Some(ViewBalance { left, granted, .. }) if granted >= MAX_VIEWS => {
+            format!("{} left", pluralize(left, "view", "views"))
+        }
         Some(ViewBalance { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),
         None => "the owner's views are not counted".to_owned(),
     }

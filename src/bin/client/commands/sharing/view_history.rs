@@ -21,7 +21,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_arguments::EncryptedImagesArgument;
 use crate::support::image_batch::{ImageBatch, Planner};
-use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
+use crate::support::output::{OutputFormat, TableLayout, format_date, json_line, new_table, print_line, print_table};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -49,6 +49,22 @@ pub struct ImageQueryArguments {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub output: OutputFormat,
+}
+
+impl ImageQueryArguments {
+    /// Opens the user's session, and resolves the arguments to images. `verb` starts the summary, e.g. "checked".
+    pub async fn plan(
+        &self,
+        verb: &'static str,
+        target: &ClusterConnectionArguments,
+    ) -> Result<(UserSession, ImageBatch), CommandError> {
+        let planner = Planner::new(verb, target);
+        let scan = self.images.paths().scan_sealed(&self.user.keys.store, target)?;
+        let scan = planner.check(scan)?;
+        let session = self.user.open(target).await?;
+        let batch = planner.plan_for_owner(scan, &session).await?;
+        Ok((session, batch))
+    }
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -101,7 +117,8 @@ pub async fn views(arguments: &ViewHistoryArguments, target: &ClusterConnectionA
         let header = batch.inputs.header(image)?;
         Ok(session.audit_report(&header).await?.audit)
     };
-    let audits = batch.table_rows(arguments.query.output, fetch).await;
+    let audits = batch.collect_rows_or_print_json(arguments.query.output, fetch).await;
+    // JSON results have already been printed, and leave nothing for the table.
     if audits.is_empty() {
         return batch.runner.finish();
     }
@@ -134,11 +151,11 @@ fn history_table(audits: &[(String, Vec<ImageAuditEntry>)], names: &UserNames, f
             let row = [
                 image.clone(),
                 entry.number.to_string(),
-                date(entry.at),
+                format_date(entry.at),
                 names.display_name(entry.by),
                 entry.node.to_string(),
                 describe_action(entry, names),
-                entry.right.map_or_else(String::new, |right| format!("{} of {}", right.left, right.granted)),
+                entry.right.map_or_else(String::new, |balance| format!("{} of {}", balance.left, balance.granted)),
             ];
             table.add_row(&row[first_column..]);
         }
@@ -167,7 +184,7 @@ fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
         }
         ImageRightsAction::Revoke { user } => format!("revoked {}'s access", names.display_name(*user)),
         ImageRightsAction::Expire { at: None } => "removed expiration".to_owned(),
-        ImageRightsAction::Expire { at: Some(at) } => format!("set expiration to {}", date(*at)),
+        ImageRightsAction::Expire { at: Some(at) } => format!("set expiration to {}", format_date(*at)),
         ImageRightsAction::Burn => "burned".to_owned(),
         ImageRightsAction::Lease { views, .. } => format!("leased {}", pluralize(*views, "view", "views")),
         ImageRightsAction::Return { views, .. } => {
@@ -191,6 +208,7 @@ pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionA
     }
     let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await?;
     let catalog = session.identity.catalog_entries()?;
+    // A narrow terminal may hide these columns.
     let expiry_column = 3;
     let entries_column = 4;
     print_table(|layout| images_table(&images, &catalog, &names, layout), &[entries_column, expiry_column])
@@ -207,21 +225,21 @@ fn images_table(images: &[OwnedImage], catalog: &[CatalogEntry], names: &UserNam
         for (user, balance) in rights {
             balances.push(format!("{}: {}", names.display_name(*user), format_balance(balance)));
         }
-        let expiry = expires.map_or_else(|| "never".to_owned(), date);
+        let expiry = expires.map_or_else(|| "never".to_owned(), format_date);
         let name = catalog_by_id.get(image).map_or_else(|| "-".to_owned(), |entry| describe_file_names(entry));
         table.add_row([layout.id(image), name, balances.join("\n"), expiry, entries.to_string()]);
     }
     table
 }
 
-/// Returns the original's name and the sealed file's name, since an original may be sealed several times for different
-/// recipients.
+/// Returns the original's name and the encrypted file's name. Both are needed, because an original may be encrypted
+/// several times for different recipients.
 fn describe_file_names(entry: &CatalogEntry) -> String {
     let mut text = entry.name.escape_debug().to_string();
     if let Some(path) = &entry.file
-        && let Some(sealed_name) = path.file_name()
+        && let Some(encrypted_name) = path.file_name()
     {
-        text += &format!("\nin {}", sealed_name.to_string_lossy().escape_debug());
+        text += &format!("\nin {}", encrypted_name.to_string_lossy().escape_debug());
     }
     text
 }
@@ -236,7 +254,7 @@ pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArgumen
         })?;
         Ok(report)
     };
-    batch.show_each(check, |image, report| print_verified(&batch, image, &report, query.output)).await;
+    batch.run_and_show(check, |image, report| print_verified(&batch, image, &report, query.output)).await;
     batch.runner.finish()
 }
 
@@ -260,20 +278,4 @@ fn print_verified(
         report.link
     );
     print_line(&batch.with_label(image, &verdict))
-}
-
-impl ImageQueryArguments {
-    /// Opens the user's session, and resolves the arguments to images. `verb` starts the summary, e.g. "checked".
-    pub async fn plan(
-        &self,
-        verb: &'static str,
-        target: &ClusterConnectionArguments,
-    ) -> Result<(UserSession, ImageBatch), CommandError> {
-        let planner = Planner::new(verb, target);
-        let scan = self.images.paths().scan_sealed(&self.user.keys.store, target)?;
-        let scan = planner.check(scan)?;
-        let session = self.user.open(target).await?;
-        let batch = planner.plan_for_owner(scan, &session).await?;
-        Ok((session, batch))
-    }
 }

@@ -67,8 +67,8 @@ async fn become_administrator(
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let joined = join_as_administrator(code, &arguments.keys.store()?).await?;
-    let trusted = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
-    let warning = warning_if_not_default(joined.cluster, &joined.nodes, &trusted, target).await;
+    let joined_credentials = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
+    let warning = warning_if_not_default(joined.cluster, &joined.nodes, &joined_credentials, target).await;
     let message = "joined the cluster as an administrator; hint: run `client status`, `client 1 5` or `demo --attach`";
     let fields = json!({ "name": null, "user": null, "cluster": joined.cluster, "nodes": joined.nodes });
     reporter.print(&Report::new("joined", fields).message(message.to_owned()).warnings(warning))
@@ -81,7 +81,7 @@ async fn register(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let settings = target.with_timeout(ClientSettings::from_invitation(invitation).await?);
-    let trusted = settings.credentials.clone();
+    let joined_credentials = settings.credentials.clone();
     let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
 
@@ -103,41 +103,43 @@ async fn register(
     record_invitation(&store, cluster_identity.cluster_id)?;
 
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
-    let warning = warning_if_not_default(cluster_identity.cluster_id, &urls, &trusted, target).await;
+    let warning = warning_if_not_default(cluster_identity.cluster_id, &urls, &joined_credentials, target).await;
     let is_default_cluster = warning.is_none();
-    let connection = if is_default_cluster { "; `client` will now connect to it automatically" } else { "" };
+    let default_note = if is_default_cluster { "; `client` will now connect to it automatically" } else { "" };
     let fields =
         json!({ "name": name, "user": identity.user(), "cluster": cluster_identity.cluster_id, "nodes": urls });
-    let message = format!("{name} joined the cluster{connection}; hint: {}", backup_hint(name));
+    let message = format!("{name} joined the cluster{default_note}; hint: {}", backup_hint(name));
     reporter.print(&Report::new("joined", fields).message(message).warnings(warning))
 }
 
-/// Returns a warning if later commands will not use the cluster at `urls` by default. Another cluster, such as a local
+/// Returns a warning if later commands will not use the joined cluster by default. Another cluster, such as a local
 /// one, may take precedence.
 async fn warning_if_not_default(
-    joined: ClusterId,
-    urls: &[String],
-    trusted: &ClientCredentials,
+    joined_id: ClusterId,
+    joined_urls: &[String],
+    joined_credentials: &ClientCredentials,
     target: &ClusterConnectionArguments,
 ) -> Option<String> {
-    let settings = match target.settings() {
+    let default_settings = match target.settings() {
         Ok(settings) => settings,
+        // No default cluster can be selected, so the reason becomes the warning.
         Err(error) => return error.message,
     };
-    let has_same_ca = settings.credentials.authorities == trusted.authorities;
-    let has_common_node = settings.nodes.iter().any(|node| urls.contains(&node.url));
+    let has_same_ca = default_settings.credentials.authorities == joined_credentials.authorities;
+    let has_common_node = default_settings.nodes.iter().any(|node| joined_urls.contains(&node.url));
     if has_same_ca && has_common_node {
         return None;
     }
     // One cluster can have several addresses, e.g. loopback addresses on its own machine. So the default cluster may
     // still be the joined one, which its ID reveals.
-    if let Ok(default) = Cluster::new(ClientSettings { request_deadline: DEFAULT_CLUSTER_TIMEOUT, ..settings })
-        && default.identity().await.is_ok_and(|identity| identity.cluster_id == joined)
+    if let Ok(default_cluster) =
+        Cluster::new(ClientSettings { request_deadline: DEFAULT_CLUSTER_TIMEOUT, ..default_settings })
+        && default_cluster.identity().await.is_ok_and(|identity| identity.cluster_id == joined_id)
     {
         return None;
     }
     Some(format!(
         "`client` defaults to a different cluster; hint: pass --cluster {:.12} to use this one",
-        joined.to_string()
+        joined_id.to_string()
     ))
 }

@@ -140,7 +140,7 @@ fn import(input: &Path, keys: &KeyUnlockArguments, reporter: Reporter) -> Result
 
 async fn reset(
     name_or_id: &str,
-    yes: bool,
+    is_confirmed: bool,
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
@@ -151,7 +151,7 @@ async fn reset(
     let user = cluster.user(signer, new_request_id(), name_or_id).await?.ok_or_else(no_such_user)?;
     let name = &user.name;
     // Prompt only in interactive use.
-    if !yes && stdin().is_terminal() {
+    if !is_confirmed && stdin().is_terminal() {
         let consequence = format!(
             "{name}'s keys are revoked, and the next person to register as {name} within a week gets all of \
              {name}'s permissions"

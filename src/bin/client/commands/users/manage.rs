@@ -18,7 +18,7 @@ use crate::commands::users::register::parse_name;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
+use crate::support::output::{OutputFormat, TableLayout, format_date, json_line, new_table, print_line, print_table};
 use crate::support::user_identity::UserIdentityArguments;
 
 /// The signer argument of a request that is sent without a user's signature.
@@ -100,7 +100,7 @@ fn users_table(users: &[User], layout: TableLayout) -> Table {
         let state = if user.is_expelled {
             "banned".to_owned()
         } else if let Some(reset_at) = user.reset {
-            format!("keys reset {}", date(reset_at))
+            format!("keys reset {}", format_date(reset_at))
         } else {
             String::new()
         };
@@ -132,7 +132,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     // Wait for the user to join only in interactive use.
     let should_wait = stdout().is_terminal() && arguments.output != OutputFormat::Json;
     // A user whose keys were reset already has a record, so joining shows only as a change to that record.
-    let before = match name {
+    let previous_record = match name {
         Some(name) if should_wait => cluster.user(UNSIGNED, new_request_id(), name).await?,
         _ => None,
     };
@@ -149,17 +149,18 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
         diagnostic!(
             "Send this invitation code to {name}, who should run `client join` and paste it. It is single-use, valid \
              only for {name}, and expires {}.",
-            date(invitation.until)
+            format_date(invitation.until)
         );
         if should_wait {
-            wait_for_join(name, before.as_ref(), &cluster, invitation.until).await?;
+            wait_for_join(name, previous_record.as_ref(), &cluster, invitation.until).await?;
         }
         return Ok(());
     }
-    print_line(&invitation.invitation)?;
+    let secret = &invitation.invitation;
+    print_line(secret)?;
     diagnostic!(
         "Anyone who has this secret can register once, until {}. Give it to one person, in a file that only they can read.",
-        date(invitation.until)
+        format_date(invitation.until)
     );
     Ok(())
 }
@@ -182,10 +183,10 @@ fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnection
     Ok(())
 }
 
-/// Polls until `name` has joined or the invitation expires. `before` is the user's record from before the invitation.
+/// Polls until `name` has joined or the invitation expires. `previous_record` predates the invitation.
 async fn wait_for_join(
     name: &str,
-    before: Option<&User>,
+    previous_record: Option<&User>,
     cluster: &Cluster,
     expires_at: UnixMillis,
 ) -> Result<(), CommandError> {
@@ -194,7 +195,7 @@ async fn wait_for_join(
         sleep(JOIN_POLL_INTERVAL).await;
         // Ignore errors: the nodes may be restarting.
         if let Ok(Some(user)) = cluster.user(UNSIGNED, new_request_id(), name).await
-            && has_joined(before, &user)
+            && has_joined(previous_record, &user)
         {
             diagnostic!("{name} has joined");
             return Ok(());
@@ -206,10 +207,10 @@ async fn wait_for_join(
     ))
 }
 
-/// Whether the user has registered since `before`: either the user is new, or registering again has updated the `reset`
-/// time. Changed keys would not prove a registration, because keys can also be rotated.
-fn has_joined(before: Option<&User>, user: &User) -> bool {
-    before.is_none_or(|before| before.reset != user.reset)
+/// Whether the user is new or has registered again. Registering again updates the `reset` time. The keys are not
+/// compared, because a key rotation changes them too.
+fn has_joined(previous_record: Option<&User>, user: &User) -> bool {
+    previous_record.is_none_or(|previous| previous.reset != user.reset)
 }
 
 pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {

@@ -1,4 +1,7 @@
 //! `client register`: creates a user account.
+//!
+//! Invitations come in two forms. This command takes the *secret* that `client invite` prints. The *code* that
+//! `client invite NAME` prints is for `client join`.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +19,7 @@ use crate::support::report::notify;
 use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 
 /// The length of an invitation secret, which is 32 characters in Base64.
-const INVITATION_BYTES: usize = 24;
+const INVITATION_SECRET_BYTES: usize = 24;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -51,16 +54,16 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RegisterUserArguments { name, invitation_file, keys, .. } = arguments;
     let invitation = match invitation_file {
-        Some(path) => Some(read_invitation(path)?),
+        Some(path) => Some(read_invitation_secret(path)?),
         None => None,
     };
     let cluster = target.open()?;
-    let cluster_info = fetch_cluster_identity(&cluster).await?;
+    let cluster_identity = fetch_cluster_identity(&cluster).await?;
     let store = keys.store()?;
 
     let mut options = RegistrationOptions { name, invitation, passphrase: None };
     // Check that the name can be registered before prompting for a passphrase.
-    sharing::check_registration(&cluster, &cluster_info, &store, &options).await?;
+    sharing::check_registration(&cluster, &cluster_identity, &store, &options).await?;
     // `--passphrase-file` implies `--passphrase`.
     if arguments.passphrase || keys.passphrase_file.is_some() {
         options.passphrase = Some(keys.new_passphrase(name)?);
@@ -68,8 +71,8 @@ pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionAr
 
     let prompt_passphrase = |name: &str| keys.passphrase(name);
     let (identity, registration) =
-        sharing::register(&cluster, &cluster_info, &store, options, &prompt_passphrase).await?;
-    store.remember_cluster(&cluster, &cluster_info)?;
+        sharing::register(&cluster, &cluster_identity, &store, options, &prompt_passphrase).await?;
+    store.remember_cluster(&cluster, &cluster_identity)?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&registration)?);
     }
@@ -78,9 +81,9 @@ pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionAr
 }
 
 /// Reads the invitation secret from the `--invitation-file`.
-fn read_invitation(path: &Path) -> Result<String, CommandError> {
+fn read_invitation_secret(path: &Path) -> Result<String, CommandError> {
     let text = read_secret(path)?;
-    if let Some(invitation) = find_invitation(&text) {
+    if let Some(invitation) = find_invitation_secret(&text) {
         return Ok(invitation);
     }
 
@@ -93,9 +96,10 @@ fn read_invitation(path: &Path) -> Result<String, CommandError> {
     Err(CommandError::new(CliExitCode::Usage, message))
 }
 
-/// Extracts the invitation from `text`, since users may paste the entire output of `client invite`.
-fn find_invitation(text: &str) -> Option<String> {
-    let is_invitation = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == INVITATION_BYTES);
+/// Extracts the secret from `text`, since users may paste the entire output of `client invite`.
+fn find_invitation_secret(text: &str) -> Option<String> {
+    let is_invitation =
+        |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == INVITATION_SECRET_BYTES);
     text.split(|character: char| character.is_whitespace() || "\"'“”".contains(character))
         .find(is_invitation)
         .map(str::to_owned)
@@ -121,8 +125,8 @@ mod tests {
             format!("\"{invitation}\"\r\n"),
             format!("{invitation}\nAnyone who has this secret can register once"),
         ] {
-            assert_eq!(find_invitation(&text).as_ref(), Some(&invitation), "{text}");
+            assert_eq!(find_invitation_secret(&text).as_ref(), Some(&invitation), "{text}");
         }
-        assert_eq!(find_invitation("Anyone who has this secret can register once"), None);
+        assert_eq!(find_invitation_secret("Anyone who has this secret can register once"), None);
     }
 }

@@ -38,11 +38,11 @@ struct WhoamiResult {
 }
 
 pub async fn run(arguments: &WhoamiArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let UserSession { cluster, about, identity } = arguments.user.open(target).await?;
-    let registered = cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await?;
-    let keys = identity.signer().keys();
-    let is_expelled = registered.as_ref().is_some_and(|registered| registered.is_expelled);
-    let mut key_is_current = registered.is_some_and(|registered| registered.keys == keys);
+    let UserSession { cluster, about: cluster_identity, identity } = arguments.user.open(target).await?;
+    let record = cluster.user(Some(identity.signer()), new_request_id(), &identity.user().to_string()).await?;
+    let local_keys = identity.signer().keys();
+    let is_expelled = record.as_ref().is_some_and(|record| record.is_expelled);
+    let mut key_is_current = record.is_some_and(|record| record.keys == local_keys);
 
     // The user's record still shows keys that an administrator has reset. To detect that, send a request that requires
     // a valid signature. Any such request will do, so this one reads the first inbox item.
@@ -60,8 +60,8 @@ pub async fn run(arguments: &WhoamiArguments, target: &ClusterConnectionArgument
     let result = WhoamiResult {
         name: identity.name().to_owned(),
         user: identity.user(),
-        key: keys.id(),
-        cluster: about.cluster_id,
+        key: local_keys.id(),
+        cluster: cluster_identity.cluster_id,
         key_is_current,
         is_expelled,
         has_passphrase: identity.file().is_encrypted(),

@@ -31,7 +31,8 @@ pub async fn query(cluster: &Cluster, overview: &ClusterOverview) -> NodesByBuck
 async fn query_node(cluster: &Cluster, row: &NodeOverview) -> Option<(String, NodeId)> {
     let address = row.address.as_ref()?;
     let Ok(Some(bucket)) = timeout(QUERY_TIMEOUT, cluster.blob_bucket_at(address)).await else { return None };
-    Some((bucket, row.node?))
+    let node = row.node?;
+    Some((bucket, node))
 }
 
 /// Returns one line for each bucket, each preceded by a line break.
