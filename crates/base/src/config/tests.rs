@@ -67,6 +67,26 @@ fn out_of_range_duration_error_names_key() {
     parse("[jobs]\nsimulated_delay_ms = 0\n").unwrap();
 }
 
+/// A node converts every `_s` key to a `Duration`, which panics on these values.
+#[test]
+fn unrepresentable_seconds_are_rejected() {
+    let defaults = toml::Value::try_from(ClusterConfig::default()).unwrap();
+    let mut checked = 0;
+    for (section, keys) in defaults.as_table().unwrap() {
+        let Some(keys) = keys.as_table() else { continue };
+        for key in keys.keys().filter(|key| key.ends_with("_s")) {
+            for value in ["-1", "nan", "inf", "1e20"] {
+                let line = format!("{section}.{key} = {value}");
+                let Err(error) = parse(&line) else { panic!("accepted {line}") };
+                assert!(error.to_string().contains(key), "{line}: {error}");
+            }
+            checked += 1;
+        }
+    }
+    assert!(checked >= 10, "{checked}");
+    parse("failures.every_s = 999999999999\nhttp.drain_s = 0").unwrap();
+}
+
 /// The configured nodes form the initial membership, so the member limit applies to them.
 #[test]
 fn node_count_above_member_limit_is_rejected() {

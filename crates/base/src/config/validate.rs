@@ -32,6 +32,10 @@ pub(super) const MAX_MS: u64 = 3_600_000;
 /// Upper bound for `http.upload_s` (one hour).
 const MAX_UPLOAD_SECONDS: f64 = 3600.0;
 
+/// Upper bound for settings in seconds that users may set to a huge value to mean "never". It is the largest power of
+/// ten that a `Duration` can hold.
+const MAX_DURATION_SECONDS: f64 = 1e19;
+
 /// Upper bound for all other settings in seconds (one year).
 const MAX_SECONDS: f64 = 31_536_000.0;
 
@@ -253,6 +257,8 @@ fn check_failures(failures: &FailureConfig) -> Result<(), ConfigError> {
 fn check_seconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     check_range("jobs.finish_s", config.jobs.finish_s, 0.0..=MAX_SECONDS)?;
     check_range("log.snapshot_s", config.log.snapshot_s, 1.0..=MAX_SECONDS)?;
+    check_range("failures.every_s", config.failures.every_s, 0.0..=MAX_DURATION_SECONDS)?;
+    check_range("http.drain_s", config.http.drain_s, 0.0..=MAX_DURATION_SECONDS)?;
     check_range("http.upload_s", config.http.upload_s, 0.1..=MAX_UPLOAD_SECONDS)?;
     check_range("http.connection_s", config.http.connection_s, 1.0..=MAX_SECONDS)
 }
