@@ -98,9 +98,7 @@ impl<'a> SealedImageReader<'a> {
             None => return Err(ImageError::NotALockedPicture),
         }
         let probe = probe(file, limits)?;
-        // `WIDTHS` is in ascending order, and has only multiples of 16.
-        let has_plausible_width = probe.width >= WIDTHS[0] && probe.width.is_multiple_of(16);
-        if probe.animated || !has_plausible_width {
+        if probe.animated || !is_plausible_width(probe.width) {
             return Err(ImageError::NotSealed);
         }
 
@@ -115,7 +113,8 @@ impl<'a> SealedImageReader<'a> {
 
         let banner_rows = read_locator(&samples).ok_or(ImageError::NotSealed)?;
         let (width, height) = (decoded.info.width, decoded.info.height);
-        if banner_rows >= height {
+        // Decoding applies the file's orientation tag, which can swap the width and the height.
+        if !is_plausible_width(width) || banner_rows >= height {
             return Err(ImageError::NotSealed);
         }
         let layout = SealedImageLayout { width, banner_rows, data_rows: height - banner_rows };
@@ -289,6 +288,12 @@ fn find_segments(mut chunks: PngChunkIter<'_>, layout: &SealedImageLayout) -> Op
     let segment_count = (layout.data_rows as usize).div_ceil(layout.rows_per_segment());
     let banner_chunks = idat_ranges.len().checked_sub(segment_count)?;
     Some(idat_ranges.split_off(banner_chunks))
+}
+
+/// Returns whether a sealed image could be `width` pixels wide.
+fn is_plausible_width(width: u32) -> bool {
+    // `WIDTHS` is in ascending order, and has only multiples of 16.
+    width >= WIDTHS[0] && width.is_multiple_of(16)
 }
 
 /// Returns the banner height in rows from the locator, a marker in the first 16 samples of every sealed image.

@@ -140,6 +140,24 @@ fn losslessly_reencoded_file_can_be_unsealed() {
     }
 }
 
+/// An orientation tag can swap the sides, so the decoded width need not be the one in the file's header.
+#[test]
+fn narrow_file_is_rejected_in_every_orientation() {
+    let mut sealed = decode(&seal_image(&rgb_png(20, 20, 1), FORMS[0])).to_rgb8();
+    // These samples hold the banner's height. A height of 1 leaves an odd number of data rows.
+    let samples: &mut [u8] = &mut sealed;
+    samples[8..16].copy_from_slice(&[0, 0, 0, 0, 0, 0, 0, 1]);
+    for width in 8..=16 {
+        let mut strip = image::RgbImage::new(width, 512);
+        image::imageops::replace(&mut strip, &sealed, 0, 0);
+        let rotated = encode(&DynamicImage::from(strip).rotate270(), ImageFormat::Png);
+        for orientation in 1..=8 {
+            let file = insert_chunk(&rotated, b"eXIf", &super::metadata::exif(orientation));
+            assert!(unseal_image(&file).is_err(), "width {width}, orientation {orientation}");
+        }
+    }
+}
+
 fn encode_jpeg(image: &DynamicImage, quality: u8) -> Vec<u8> {
     let mut file = Vec::new();
     let encoder = image::codecs::jpeg::JpegEncoder::new_with_quality(&mut file, quality);
