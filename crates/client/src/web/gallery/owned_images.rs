@@ -260,8 +260,9 @@ pub async fn revoke_views(
 ) -> JsonResult<()> {
     let session = &gallery.session;
     let links = share_links(&gallery).await?;
-    let single_image_link = links.iter().find(|link| link.id == recipient && link.rights.len() == 1);
-    if let Some(link) = single_image_link {
+    let has_only_this_image = |link: &DecryptedShareLink| link.rights.len() == 1 && link.rights.contains_key(&image);
+    let link_to_close = links.iter().find(|link| link.id == recipient && has_only_this_image(link));
+    if let Some(link) = link_to_close {
         session.withdraw_share_link(link).await.map_err(api_error)?;
         return Ok(Json(()));
     }
