@@ -1,6 +1,6 @@
 //! Compatibility tests: the wire, log and snapshot formats of a released cluster version never change.
 //!
-//! `levels/7` to `levels/12` hold fixtures written by releases 0.1.0 to 0.6.0: a node's log containing every ledger
+//! `levels/7` to `levels/13` hold fixtures written by releases 0.1.0 to 0.7.0: a node's log containing every ledger
 //! command that the release writes, a backup taken at the end of that log, and the serde formats of all types. Never
 //! edit or regenerate these files. Each release with a new cluster version adds a directory.
 
@@ -32,7 +32,7 @@ use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCom
 use image_cloud_base::protocol::{backup, codec};
 use image_cloud_core::ledger::{
     ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
-    WithdrawnBlobTable,
+    WithdrawnBlobTable, WriteHistory,
 };
 use image_cloud_node::raft::ExportedState;
 use image_cloud_node::raft::messages::{
@@ -47,13 +47,14 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 
 /// Each released cluster version, the length of its fixture log, and the output of `client hash` at the end of that
 /// log.
-const RELEASED_VERSIONS: [(u16, u64, &str); 6] = [
+const RELEASED_VERSIONS: [(u16, u64, &str); 7] = [
     (7, 50, "1616a1060fb5048d01656ce7d98f6ca75da84ec42e7ad54cc8bd30ce0c5ebe2e"),
     (8, 45, "262aeab0f8b86883ddda37a17eb162e9864ab6c8dfcd39d145c50b06cb2f6548"),
     (9, 57, "2f8259b411b828d35359d3b324c974be3bf2cb1d0b7d4980a3868914d3153901"),
     (10, 53, "482f0d1a4a7a4614eaf49b4a9f178041809e063aa002f4a86274ffba93e7dc49"),
     (11, 53, "e3029b5b726ab657e5e7227da71fa461d7810ae5032bd7be4fb4ce9dc25043cc"),
     (12, 66, "02a1741f576dd482ee89a80adf98d4453e48a851aee2111cb6a23011ce8b52b4"),
+    (13, 74, "a570afe0bec7df854a14780482df1fe82c8a036cf2b74d69cd32fb038210edd3"),
 ];
 
 fn fixture(version: u16, name: &str) -> PathBuf {
@@ -242,6 +243,10 @@ fn released_serde_formats_are_unchanged() {
         WithdrawnBlobTable,
         UploadTable,
         ImageTombstoneTable,
+        LedgerError,
+        LedgerCommandOutput,
+        Result<LedgerCommandOutput, LedgerCommandRejection>,
+        WriteHistory,
     );
     let mut mismatches = Vec::new();
     for (group, formats) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {

@@ -10,8 +10,8 @@
 //! 2. An addition is not sent, logged or stored until the cluster version enables it. This also applies to rules that
 //!    all nodes must agree on, such as the effect of a ledger command or a ledger limit.
 //!
-//! A release without such additions needs no new version. Versions 7 to 12 are frozen (`tests/levels/`). Version 13 may
-//! change until 0.7.0 is released. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
+//! A release without such additions needs no new version. Versions 7 to 13 are frozen (`tests/levels/`), so the next
+//! addition needs version 14. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
 
 use std::fmt;
 
