@@ -124,7 +124,7 @@ impl SecretDirectory {
         loop {
             let file = open_private_file(&path).map_err(io_error(&path))?;
             file.lock().map_err(io_error(&path))?;
-            let locked_id = open_file_id(&file).map_err(io_error(&path))?;
+            let locked_id = open_file_id(&file, &path).map_err(io_error(&path))?;
             let is_still_at_path = file_id(&path).is_ok_and(|id| id == locked_id);
             if is_still_at_path {
                 check_permissions(&path, file_mode(&file), PRIVATE_FILE_MODE)?;

@@ -6,6 +6,7 @@
 //! - Syncing needs a handle with write access, and `set_len` a handle that is not in append mode.
 //! - A directory cannot be opened with `File::open`, or renamed while a file in it is open.
 //! - [`read_exact_at`] and [`write_all_at`] move the file's cursor.
+//! - Operations on one handle and its duplicates take turns, so a read waits for another thread's sync.
 
 #[cfg(any(windows, test))]
 mod sddl;
@@ -38,8 +39,32 @@ pub const OPEN_FILES_PREVENT_DIRECTORY_RENAME: bool = cfg!(windows);
 pub struct FileId {
     /// Identifies the file system.
     pub device: u64,
-    /// Identifies the file within its file system: the inode number on Unix.
-    index: u64,
+    key: FileKey,
+}
+
+/// Identifies a file within its file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum FileKey {
+    /// The inode number on Unix, and the file index on Windows.
+    Index(u64),
+    /// The hash of the canonical path, for a file without an index. It does not reveal hard links or a replaced file.
+    #[cfg(any(windows, test))]
+    PathHash([u8; 32]),
+}
+
+#[cfg(any(windows, test))]
+impl FileKey {
+    /// WebDAV, sshfs and some shared folders have no file indexes, and report 0 or all ones for every file.
+    fn from_windows_index(index: u64, path: &Path) -> io::Result<FileKey> {
+        if index != 0 && index != u64::MAX {
+            return Ok(FileKey::Index(index));
+        }
+        // Some of these file systems cannot resolve a path either, or do not correct its case.
+        let full_path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let lowercase_path = full_path.to_string_lossy().to_lowercase();
+        let hash = blake3::hash(lowercase_path.as_bytes());
+        Ok(FileKey::PathHash(hash.into()))
+    }
 }
 
 /// Changes when a file is written or replaced.
@@ -80,7 +105,7 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// as that of a network share after a suspend, does not count.
 pub fn is_displaced(file: &File, path: &Path) -> bool {
     // Some file systems renumber their files, so an ID saved when the file was opened could be outdated. Read both now.
-    match (file_id(path), open_file_id(file)) {
+    match (file_id(path), open_file_id(file, path)) {
         (Ok(id_at_path), Ok(id_of_open_file)) => id_at_path != id_of_open_file,
         (Err(error), _) | (_, Err(error)) => {
             matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle)

@@ -37,7 +37,7 @@ fn id_follows_the_file_and_version_follows_its_contents() {
     let file = create_private_file(&first).unwrap();
     fs::write(&second, "").unwrap();
     let replaced = file_version(&second).unwrap();
-    let id = open_file_id(&file).unwrap();
+    let id = open_file_id(&file, &first).unwrap();
     assert_ne!(id, file_id(&second).unwrap());
     rename(&first, &second).unwrap();
     assert_eq!(id, file_id(&second).unwrap());
@@ -94,4 +94,20 @@ fn file_is_displaced_while_its_path_names_no_file_or_another() {
 fn file_system_without_directory_sync_is_not_an_error() {
     assert!(!try_sync_directory(Path::new("/proc")).unwrap());
     sync_directory(Path::new("/proc")).unwrap();
+}
+
+#[test]
+fn files_without_an_index_are_identified_by_path() {
+    let root = tempfile::tempdir().unwrap();
+    fs::create_dir(root.path().join("folder")).unwrap();
+    fs::write(root.path().join("a.png"), "").unwrap();
+    fs::write(root.path().join("b.png"), "").unwrap();
+    let key = |index, name: &str| FileKey::from_windows_index(index, &root.path().join(name)).unwrap();
+
+    assert_eq!(key(7, "a.png"), key(7, "b.png"));
+    for index in [0, u64::MAX] {
+        assert_ne!(key(index, "a.png"), key(index, "b.png"));
+        assert_eq!(key(index, "a.png"), key(index, "folder/../a.png"));
+        assert_eq!(key(index, "unresolved.png"), key(index, "Unresolved.PNG"));
+    }
 }

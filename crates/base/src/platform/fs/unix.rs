@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, Timespec, Timestamps, UTIME_NOW, futimens, renameat_with};
 use rustix::io::Errno;
 
-use super::{FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, path_from_environment, xdg_data_home};
+use super::{
+    FileId, FileKey, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, path_from_environment, xdg_data_home,
+};
 
 /// Creates a directory and any missing parents, accessible only to this user. The directory may already exist.
 pub fn create_private_directories(path: &Path) -> io::Result<()> {
@@ -134,8 +136,8 @@ pub fn file_id(path: &Path) -> io::Result<FileId> {
     Ok(id_from_metadata(&fs::metadata(path)?))
 }
 
-/// Identifies an open file.
-pub fn open_file_id(file: &File) -> io::Result<FileId> {
+/// Identifies an open file. Only Windows needs the path at which it was opened.
+pub fn open_file_id(file: &File, _path: &Path) -> io::Result<FileId> {
     Ok(id_from_metadata(&file.metadata()?))
 }
 
@@ -147,7 +149,7 @@ pub fn file_version(path: &Path) -> io::Result<FileVersion> {
 }
 
 fn id_from_metadata(metadata: &Metadata) -> FileId {
-    FileId { device: metadata.dev(), index: metadata.ino() }
+    FileId { device: metadata.dev(), key: FileKey::Index(metadata.ino()) }
 }
 
 /// Whether `path` is a pipe or a character device, such as a terminal.

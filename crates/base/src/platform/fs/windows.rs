@@ -18,8 +18,8 @@ use windows_permissions::utilities::current_process_sid;
 use windows_permissions::{LocalBox, SecurityDescriptor, wrappers};
 
 use super::{
-    FileId, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, is_private_mode, path_from_environment, sddl,
-    xdg_data_home,
+    FileId, FileKey, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, is_private_mode, path_from_environment,
+    sddl, xdg_data_home,
 };
 
 // Access rights. `READ_CONTROL` allows reading the security descriptor, and `WRITE_DAC` changing the access list.
@@ -227,18 +227,21 @@ fn write_dacl(file: &mut File, object_type: SeObjectType, list: &str) -> io::Res
 }
 
 pub fn file_id(path: &Path) -> io::Result<FileId> {
-    open_file_id(&open_with_access(path, NO_EXTRA_ACCESS)?)
+    let file = open_with_access(path, NO_EXTRA_ACCESS)?;
+    open_file_id(&file, path)
 }
 
-pub fn open_file_id(file: &File) -> io::Result<FileId> {
+pub fn open_file_id(file: &File, path: &Path) -> io::Result<FileId> {
     let information = winapi_util::file::information(file)?;
-    Ok(FileId { device: information.volume_serial_number(), index: information.file_index() })
+    let key = FileKey::from_windows_index(information.file_index(), path)?;
+    Ok(FileId { device: information.volume_serial_number(), key })
 }
 
 pub fn file_version(path: &Path) -> io::Result<FileVersion> {
     let file = open_with_access(path, NO_EXTRA_ACCESS)?;
     let metadata = file.metadata()?;
-    Ok(FileVersion { id: open_file_id(&file)?, bytes: metadata.len(), changed_at: metadata.last_write_time().into() })
+    let id = open_file_id(&file, path)?;
+    Ok(FileVersion { id, bytes: metadata.len(), changed_at: metadata.last_write_time().into() })
 }
 
 /// Decides by name, because opening a named pipe would use up its connection.
