@@ -4,7 +4,7 @@ mod shell_syntax;
 
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -16,7 +16,7 @@ pub use shell_syntax::ShellSyntax;
 use crate::logging::invalid_filters_in_env;
 use crate::output::{deferred_error, print_parser_message, print_result, write_diagnostic};
 use crate::platform::console;
-use crate::terminal::{escape_for, terminal_width};
+use crate::terminal::{StandardStream, escape_for, terminal_width};
 use crate::units::format::wrap_text;
 
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
@@ -24,6 +24,7 @@ const HINT_SEPARATOR: &str = "; hint: ";
 
 /// Runs a binary's `main`. A command that succeeds but could not write its result exits with code 1.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
+    console::detect_terminals();
     for filter in invalid_filters_in_env() {
         print_warning(format_args!("ignoring {filter:?} in RUST_LOG; hint: use LEVEL or MODULE=LEVEL, e.g. debug"));
     }
@@ -66,13 +67,13 @@ pub fn format_warning(message: impl Display) -> String {
 
 /// Prepares text for stderr. On a terminal, it is escaped and wrapped.
 pub fn fit_terminal(text: &str) -> String {
-    wrap_for_terminal(&escape_for(&io::stderr(), text))
+    wrap_for_terminal(&escape_for(StandardStream::Stderr, text))
 }
 
 /// Wraps text between words, if both output streams are a terminal.
 pub fn wrap_for_terminal(text: &str) -> String {
     let Some(columns) = terminal_width() else { return text.to_owned() };
-    if !io::stderr().is_terminal() {
+    if !StandardStream::Stderr.is_terminal() {
         return text.to_owned();
     }
     text.split('\n').map(|line| wrap_text("", line, columns.into())).collect::<Vec<_>>().join("\n")

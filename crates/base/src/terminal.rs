@@ -1,20 +1,18 @@
 //! What a terminal can show, and escaping of text that a terminal would interpret.
 
-use std::io::IsTerminal;
-
-pub use crate::platform::console::terminal_width;
+pub use crate::platform::console::{StandardStream, detect_terminals, terminal_width};
 
 /// Whether `stream` is a terminal that understands escape codes, unlike an editor's shell or build window.
-pub fn accepts_escape_codes(stream: &impl IsTerminal) -> bool {
+pub fn accepts_escape_codes(stream: StandardStream) -> bool {
     stream.is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }
 
-pub fn accepts_color(stream: &impl IsTerminal) -> bool {
+pub fn accepts_color(stream: StandardStream) -> bool {
     accepts_escape_codes(stream) && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Makes control characters visible if `stream` is a terminal. Tabs and line endings are kept.
-pub fn escape_for(stream: &impl IsTerminal, text: &str) -> String {
+pub fn escape_for(stream: StandardStream, text: &str) -> String {
     if stream.is_terminal() { escape(text) } else { text.to_owned() }
 }
 
@@ -49,6 +47,7 @@ mod tests {
     fn control_characters_are_escaped_only_for_terminals() {
         let text = "é\u{1b}]0;title\u{7}\u{9b}2J\u{7f}\ra\tb\r\nc\n";
         assert_eq!(escape(text), "é␛]0;title␇\u{fffd}2J\u{fffd}␍a\tb\r\nc\n");
-        assert_eq!(escape_for(&tempfile::tempfile().unwrap(), text), text);
+        let is_escaped = escape_for(StandardStream::Stdout, text) != text;
+        assert_eq!(is_escaped, StandardStream::Stdout.is_terminal());
     }
 }

@@ -4,13 +4,14 @@ mod completion;
 mod terminal;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, BufRead, IsTerminal, Read};
+use std::io::{self, BufRead, Read};
 use std::path::PathBuf;
 
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::diagnostic;
 use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::fs::os_string_from_bytes;
+use image_cloud_base::terminal::StandardStream;
 
 use crate::commands::shell::ShellArguments;
 
@@ -30,7 +31,7 @@ const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Returns whether stdin and stdout are both terminals.
 pub fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stdout().is_terminal()
+    StandardStream::Stdin.is_terminal() && StandardStream::Stdout.is_terminal()
 }
 
 /// Runs commands from stdin, continuing after failures.

@@ -4,7 +4,6 @@
 //! Both commands first prepare the node's files. The node then runs as usual, while [`finish_in_background`] completes
 //! its setup. `code` replaces or revokes the join code.
 
-use std::io::{IsTerminal, stdout};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +16,7 @@ use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
 use image_cloud_base::platform::net::is_local;
 use image_cloud_base::protocol::join::PastedCode;
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::units::format::{format_duration, pluralize};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::joining::read_code::read_code;
@@ -237,5 +237,5 @@ fn print_next_steps(id: NodeId, node: &ConfiguredNode, member_count: usize) {
 
 /// Whether stdout is redirected to the same place as the log on stderr. The secret join code must not end up there.
 fn is_stdout_logged() -> bool {
-    !stdout().is_terminal() && is_stdout(Path::new(STDERR_PATH))
+    !StandardStream::Stdout.is_terminal() && is_stdout(Path::new(STDERR_PATH))
 }

@@ -6,6 +6,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{mem, thread};
 
+use crate::platform::console::detect_terminals;
+
 /// Capacity of a queue: about 30,000 lines.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 
@@ -46,6 +48,8 @@ impl LogQueue {
     /// # Errors
     /// Fails if the thread cannot be started.
     pub fn start(mut destination: impl Write + Send + 'static) -> io::Result<LogQueue> {
+        // The destination may be a standard stream.
+        detect_terminals();
         let shared = Arc::<Shared>::default();
         let queue = LogQueue(Arc::new(CloseOnDrop(shared.clone())));
         thread::Builder::new().name("output".to_owned()).spawn(move || shared.write_records(&mut destination))?;

@@ -1,6 +1,6 @@
 //! Reads an invitation code or a join code from a file, a pipe or the terminal, but never from an argument.
 
-use std::io::{self, IsTerminal, Read, stdin};
+use std::io::{self, Read, stdin};
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use image_cloud_base::config::decode_text;
 use image_cloud_base::config::secrets::read_secret;
 use image_cloud_base::platform::console::TerminalLineReader;
 use image_cloud_base::protocol::join::{ParseCodeError, PastedCode};
+use image_cloud_base::terminal::StandardStream;
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;
@@ -30,7 +31,7 @@ pub async fn read_code(file: Option<&Path>, prompt: impl Fn(&str)) -> Result<Pas
     let input = match file {
         Some(path) if path == Path::new("-") => read_piped(),
         Some(path) => return read_code_file(path),
-        None if stdin().is_terminal() => read_paste(prompt).await,
+        None if StandardStream::Stdin.is_terminal() => read_paste(prompt).await,
         None => read_piped(),
     };
     let text = input.map_err(|source| JoinError::Input { path: "standard input".into(), source })?;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, IsTerminal, Seek, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf, is_separator};
 
 use image_cloud_base::fs::sync_parent_of_user_output;
@@ -16,6 +16,7 @@ use image_cloud_base::platform::console::STDOUT_PATH;
 use image_cloud_base::platform::fs::{
     copy_permissions, create_private_file, is_stream, remove_file, rename, sync_file,
 };
+use image_cloud_base::terminal::StandardStream;
 use parking_lot::Mutex;
 use thiserror::Error;
 
@@ -131,7 +132,7 @@ impl OutputDestination {
     /// Like [`check`](Self::check), but rejects a terminal. Use it for binary output such as images.
     pub fn check_binary(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
         let destination = OutputDestination::check(path, overwrite)?;
-        if destination == OutputDestination::Stdout && io::stdout().is_terminal() {
+        if destination == OutputDestination::Stdout && StandardStream::Stdout.is_terminal() {
             return Err(OutputWriteError::Terminal);
         }
         Ok(destination)

@@ -9,6 +9,7 @@ use image_cloud_base::platform::process::{Signal, SignalKind, ignores_hangup};
 pub use image_cloud_base::signals::ShutdownSignal;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
+use image_cloud_base::terminal::detect_terminals;
 
 /// Broadcasts the first signal received.
 pub struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
@@ -24,6 +25,7 @@ pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
 /// Like [`listen`], and treats the end of stdin as SIGTERM. The parent process holds stdin open, so stdin ends when
 /// the parent exits.
 pub(crate) fn listen_with_parent() -> std::io::Result<ShutdownSignalWatcher> {
+    detect_terminals();
     listen_with(|sender| {
         std::thread::spawn(move || {
             // This blocks until stdin is closed.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use image_cloud_base::cli::fit_terminal;
 use image_cloud_base::diagnostic;
+use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::queued_terminal::QueuedTerminal;
@@ -43,7 +44,7 @@ impl ProgressDisplay {
 
     /// `length` is the position of a full bar: milliseconds in a timed run, and requests otherwise.
     fn with_length(length: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
-        let is_drawn = visibility == ProgressBarVisibility::Shown && !ProgressDrawTarget::stderr().is_hidden();
+        let is_drawn = visibility == ProgressBarVisibility::Shown && accepts_escape_codes(StandardStream::Stderr);
         let target = if is_drawn {
             ProgressDrawTarget::term_like_with_hz(Box::new(QueuedTerminal::default()), FRAMES_PER_SECOND)
         } else {

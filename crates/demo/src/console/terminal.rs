@@ -1,11 +1,10 @@
 //! Styles text for stdout, with color if that is a terminal.
 
 use std::fmt::Display;
-use std::io::IsTerminal;
 
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::output::write_result;
-use image_cloud_base::terminal::{accepts_color, terminal_width};
+use image_cloud_base::terminal::{StandardStream, accepts_color, terminal_width};
 
 /// Whether to emit ANSI color escape sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +41,7 @@ pub fn paint(text: &str, style: TerminalTextStyle, color: ColorMode) -> String {
 
 /// Returns `true` if stdout is a terminal.
 pub fn is_terminal() -> bool {
-    std::io::stdout().is_terminal()
+    StandardStream::Stdout.is_terminal()
 }
 
 /// Returns the terminal width, or `usize::MAX` if there is no terminal.
@@ -52,7 +51,7 @@ pub fn columns() -> usize {
 
 /// Enables color if stdout is a terminal, unless `NO_COLOR` is set or `TERM` is `dumb`.
 pub fn detect_color_mode() -> ColorMode {
-    if accepts_color(&std::io::stdout()) { ColorMode::On } else { ColorMode::Off }
+    if accepts_color(StandardStream::Stdout) { ColorMode::On } else { ColorMode::Off }
 }
 
 /// Writes a live status to stdout. Returns `false` if that fails, which does not fail the run.

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use image_cloud_base::cli::format_error;
 use image_cloud_base::output::print_result;
+use image_cloud_base::terminal::detect_terminals;
 use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{self, LessonSelection};
@@ -46,6 +47,7 @@ pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
 /// Streams lines from stdin. The reader thread is detached; otherwise the process could not exit until the user pressed
 /// Enter.
 fn read_lines() -> Receiver<String> {
+    detect_terminals();
     let (sender, lines) = channel(1);
     std::thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {

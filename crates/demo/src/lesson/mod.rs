@@ -21,13 +21,13 @@ mod partition;
 mod print;
 mod transcript;
 
-use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use image_cloud_base::cli::print_error;
 use image_cloud_base::output::wait_for_diagnostics;
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::fault_buttons::DashboardButtonSet;
 use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
@@ -121,7 +121,7 @@ async fn run_command(arguments: &LessonArguments) -> Result<u8> {
 }
 
 fn is_interactive() -> bool {
-    terminal::is_terminal() && std::io::stdin().is_terminal()
+    terminal::is_terminal() && StandardStream::Stdin.is_terminal()
 }
 
 /// Writes the election walkthrough page and prints its path.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::{cpu_quota, system_idle_time};
+use image_cloud_node::actor::process_stats;
 use serde::{Deserialize, Serialize};
-use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+use sysinfo::System;
 
 use crate::cluster::usage::BusyTime;
 
@@ -66,7 +67,6 @@ struct Sample {
 fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) -> ProcessorUsage {
     let mut system = System::new();
     let mut usage = ProcessorUsage::default();
-    let pid = Pid::from_u32(std::process::id());
     // `total_cpu_ms` can start at zero, because `BusyTime::add` takes its first reading as the baseline.
     let mut last = Sample { at_ms: now_ms(), total_cpu_ms: 0, total_idle_time: system_idle_time() };
     let mut last_quota = cpu_quota();
@@ -74,7 +74,7 @@ fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) 
         let at_ms = now_ms();
         let total_idle_time = system_idle_time();
         let new_idle_ms = idle_ms_since(&last, at_ms, total_idle_time, &mut system);
-        if let Some(total_cpu_ms) = process_cpu_ms(&mut system, pid)
+        if let Some(total_cpu_ms) = process_cpu_ms()
             && let Some(new_idle_ms) = new_idle_ms
         {
             usage.generator.add(at_ms, total_cpu_ms.saturating_sub(last.total_cpu_ms));
@@ -98,11 +98,9 @@ fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) 
     }
 }
 
-fn process_cpu_ms(system: &mut System, pid: Pid) -> Option<u64> {
-    let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
-    let remove_dead_processes = false;
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), remove_dead_processes, kind);
-    Some(system.process(pid)?.accumulated_cpu_time())
+fn process_cpu_ms() -> Option<u64> {
+    let usage = process_stats::try_usage()?;
+    Some(usage.cpu.as_millis() as u64)
 }
 
 /// Returns the idle time of all cores between the `last` sample and `at_ms`.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::terminal::accepts_escape_codes;
+use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
 use image_cloud_client::node_runner::StdinHandles;
@@ -57,7 +57,7 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
 
     // A terminal shows the notice as part of its footer. A file or pipe gets it once.
     let mut screen = None;
-    if accepts_escape_codes(&std::io::stdout()) {
+    if accepts_escape_codes(StandardStream::Stdout) {
         screen = Some(Screen::default());
     } else {
         let is_output_open = terminal::print(&format!("\n{notice}\n"));

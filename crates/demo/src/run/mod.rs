@@ -23,7 +23,7 @@ pub mod team_arguments;
 use anyhow::Result;
 use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::terminal::accepts_escape_codes;
+use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
 use image_cloud_client::web::dashboard::with_report_path;
 
 use self::instruments::Measurements;
@@ -133,7 +133,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         let is_interrupted = signals.run_until_interrupted(keep_alive).await.is_err();
         if is_interrupted {
             // A terminal still shows the results in its footer, but in a log, later events have buried the summary.
-            let repeated_summary = if accepts_escape_codes(&std::io::stdout()) { "" } else { &summary };
+            let repeated_summary = if accepts_escape_codes(StandardStream::Stdout) { "" } else { &summary };
             print_result(&format!("\nstopping\n{repeated_summary}"));
         }
     }

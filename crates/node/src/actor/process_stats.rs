@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::platform::process::own_usage;
 use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
 use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
@@ -21,13 +22,21 @@ pub struct ResourceUsage {
 
 /// Returns the current resource usage of this process, or zeros if it is unavailable.
 pub fn usage() -> ResourceUsage {
+    try_usage().unwrap_or_default()
+}
+
+/// Returns the current resource usage of this process.
+pub fn try_usage() -> Option<ResourceUsage> {
+    if let Some(usage) = own_usage() {
+        return Some(ResourceUsage { cpu: usage.cpu_time, memory_bytes: usage.resident_bytes });
+    }
     let pid = Pid::from_u32(std::process::id());
     let mut system = System::new();
-    let kind = ProcessRefreshKind::nothing().with_cpu().with_memory();
+    let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu().with_memory();
     let remove_dead_processes = false;
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), remove_dead_processes, kind);
-    let Some(process) = system.process(pid) else { return ResourceUsage::default() };
-    ResourceUsage { cpu: Duration::from_millis(process.accumulated_cpu_time()), memory_bytes: process.memory() }
+    let process = system.process(pid)?;
+    Some(ResourceUsage { cpu: Duration::from_millis(process.accumulated_cpu_time()), memory_bytes: process.memory() })
 }
 
 static LATEST: Mutex<ResourceUsage> = Mutex::new(ResourceUsage { cpu: Duration::ZERO, memory_bytes: 0 });

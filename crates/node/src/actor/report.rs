@@ -2,13 +2,12 @@
 //!
 //! In a terminal, the output is *concise*: `detail!` lines are omitted, and `narrator.rs` shows a summary instead.
 
-use std::io::IsTerminal;
-
 use image_cloud_base::id::NodeId;
 use image_cloud_base::output::log_to_stdout;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::now;
 use image_cloud_core::election::{ElectionEffect, RaftElectionToggle};
 use image_cloud_core::failure_detector::FailureDetectorEffect;
@@ -110,7 +109,7 @@ impl NodeActor {
     }
 
     fn report_victory(&self, result: &ElectionResult) {
-        let is_shown_by_narrator = is_concise() && std::io::stdout().is_terminal();
+        let is_shown_by_narrator = is_concise() && StandardStream::Stdout.is_terminal();
         if !is_shown_by_narrator {
             log_to_stdout(&result.to_string());
         }

@@ -4,7 +4,6 @@
 //! default action, because it then means that the terminal was closed. Windows has no SIGHUP, so a new log level
 //! needs a restart there.
 
-use std::io::{IsTerminal, stdin};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
 use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use image_cloud_base::task::spawn_blocking;
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::{format_utc, now, unix_millis};
 use image_cloud_base::timer::Ticker;
 use log::LevelFilter;
@@ -54,7 +54,7 @@ pub async fn run_housekeeping(
     node: Arc<Node>,
     mut reloader: CertificateReloader,
 ) {
-    let mut sighup = if stdin().is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
+    let mut sighup = if StandardStream::Stdin.is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
     let mut ticker = Ticker::new(HEALTH_CHECK_INTERVAL);
     let mut last_reload = now();
     let secrets_directory = options.config.secrets_directory();

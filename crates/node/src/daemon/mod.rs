@@ -26,14 +26,14 @@ mod standby;
 mod startup;
 mod wiring;
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use env_logger::{Target, WriteStyle};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::logging::{filters_from_env, quiet_libraries};
 use image_cloud_base::output::QueuedStderr;
-use image_cloud_base::terminal::accepts_color;
+use image_cloud_base::terminal::{StandardStream, accepts_color};
 use log::{Level, LevelFilter};
 
 use crate::console;
@@ -54,10 +54,10 @@ pub fn init_logging(level: Option<LevelFilter>) {
     logger.target(Target::Pipe(Box::new(QueuedStderr)));
     // `env_logger` writes to the queue instead of stderr, so it cannot detect by itself whether to use colors.
     let is_color_disabled = std::env::var_os("RUST_LOG_STYLE").is_some_and(|style| style == "never");
-    if accepts_color(&std::io::stderr()) && !is_color_disabled {
+    if accepts_color(StandardStream::Stderr) && !is_color_disabled {
         logger.write_style(WriteStyle::Always);
     }
-    if std::io::stderr().is_terminal() && !has_module_filters() {
+    if StandardStream::Stderr.is_terminal() && !has_module_filters() {
         console::IS_TERMINAL.store(true, Ordering::Relaxed);
         logger.format(|out, record| {
             if console::is_concise() {

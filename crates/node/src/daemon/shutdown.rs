@@ -16,6 +16,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::signals::{ShutdownSignal, ShutdownSignalListener};
+use image_cloud_base::terminal::detect_terminals;
 use image_cloud_base::time::now;
 use tokio::sync::{Mutex, mpsc};
 
@@ -149,6 +150,7 @@ impl ParentProcess {
     /// Starts reading stdin on a detached thread. Tokio's stdin would block runtime shutdown until the next line
     /// arrives.
     pub fn listen() -> ParentProcess {
+        detect_terminals();
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_STDIN_LINES);
         std::thread::spawn(move || {
             for line in std::io::stdin().lines() {

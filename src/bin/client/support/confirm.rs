@@ -1,10 +1,9 @@
 //! Interactive prompts that Ctrl-C can interrupt.
 
-use std::io::{IsTerminal, stdin};
-
 use image_cloud_base::cli::fit_terminal;
 use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::console::TerminalLineReader;
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_client::joining::read_code::read_line;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -12,7 +11,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 /// Prompts for confirmation and fails unless the user confirms. If stdin is not a terminal, fails with an error that
 /// states `consequence` and suggests `--yes`.
 pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError> {
-    if !stdin().is_terminal() {
+    if !StandardStream::Stdin.is_terminal() {
         return Err(CommandError::new(CliExitCode::Failure, format!("{consequence}; hint: pass --yes to confirm")));
     }
     write_diagnostic(fit_terminal(&format!("{consequence}. {prompt} [y/N]")) + " ");

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use image_cloud_base::cli::{ShellSyntax, format_error};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
-use image_cloud_base::terminal::escape_for;
+use image_cloud_base::terminal::{StandardStream, escape_for};
 use image_cloud_client::ClientError;
 use image_cloud_client::api::describe_command_error;
 use image_cloud_client::sharing::output_file::OutputWriteError;
@@ -167,7 +167,7 @@ impl CommandError {
             let lines: Vec<_> = self.causes.iter().chain([message]).map(format_error).collect();
             return Some(lines.join("\n"));
         }
-        Some(escape_for(&io::stderr(), &json!({ "error": self.to_json() }).to_string()))
+        Some(escape_for(StandardStream::Stderr, &json!({ "error": self.to_json() }).to_string()))
     }
 
     /// Returns the value of the `error` field in JSON output.

@@ -1,7 +1,5 @@
 //! Prints results to stdout, as a table or as JSON.
 
-use std::io::{self, IsTerminal};
-
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
@@ -10,7 +8,7 @@ pub use super::output_format::OutputFormat;
 
 use image_cloud_base::output::{StdoutError, write_result};
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::terminal::{escape_for, terminal_width};
+use image_cloud_base::terminal::{StandardStream, escape_for, terminal_width};
 use image_cloud_base::time;
 use image_cloud_base::units::format;
 
@@ -26,10 +24,10 @@ pub fn print_line(text: &str) -> Result<(), CommandError> {
 
 /// Writes bytes to stdout, like [`print_line`].
 pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
-    if !io::stdout().is_terminal() {
+    if !StandardStream::Stdout.is_terminal() {
         return print_unescaped(bytes);
     }
-    let escaped = escape_for(&io::stdout(), &String::from_utf8_lossy(bytes));
+    let escaped = escape_for(StandardStream::Stdout, &String::from_utf8_lossy(bytes));
     print_unescaped(escaped.as_bytes())
 }
 
@@ -147,7 +145,7 @@ fn value_to_string(value: &Value) -> String {
 pub fn new_table() -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
-    if !image_cloud_base::terminal::accepts_color(&io::stdout()) {
+    if !image_cloud_base::terminal::accepts_color(StandardStream::Stdout) {
         table.force_no_tty();
     }
     table

@@ -1,7 +1,7 @@
 //! The terminal on Linux and macOS.
 
 use std::fs::File;
-use std::io::{self, BufRead, Read, stdin, stdout};
+use std::io::{self, BufRead, IsTerminal, Read, stdin, stdout};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -15,6 +15,11 @@ use super::MAX_LINE_LENGTH;
 /// Runs a binary's `main`. Unlike Windows, Unix needs no setup to get a stack of 8 MiB and ANSI escape sequences.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     main()
+}
+
+#[expect(clippy::disallowed_methods, reason = "the one query behind `StandardStream`")]
+pub fn is_terminal(stream: impl IsTerminal) -> bool {
+    stream.is_terminal()
 }
 
 /// Returns the terminal width in columns, or `None` if stdout is not a terminal.

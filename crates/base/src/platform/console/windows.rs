@@ -1,18 +1,24 @@
 //! The Windows console.
 
 use std::fs::File;
-use std::io::{self, BufRead, Read, stdin, stdout};
+use std::io::{self, BufRead, IsTerminal, Read, stdin, stdout};
 use std::os::windows::io::AsHandle;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::mpsc;
+use std::time::Duration;
 use std::{panic, thread};
 
 use crossterm_winapi::{Console, ConsoleMode, Handle, InputRecord};
 
-use super::{MAX_LINE_LENGTH, STDIN_PATH};
+use super::{MAX_LINE_LENGTH, STDIN_PATH, STDOUT_PATH};
+use crate::platform::fs::{file_id, open_file_id};
 
 /// The stack of the main thread on Linux and macOS. Windows reserves 1 MiB, which debug builds can exceed.
 const MAIN_STACK_BYTES: usize = 8 << 20;
+
+/// How long the query of a pipe may take. It takes microseconds unless it has to wait for the pipe's lock.
+const PIPE_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 // Flags of `SetConsoleMode`. The first two are for input handles and the last is for output handles, so values repeat.
 const ENABLE_LINE_INPUT: u32 = 0x2;
@@ -33,8 +39,34 @@ pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     }
 }
 
-/// Returns the terminal width in columns, or `None` if stdout is not a terminal.
+/// Pipes must be queried too, because the terminals of Git Bash and Cygwin are pipes. But another process may share the
+/// pipe, and already be blocked on it. So a separate thread queries it, and a blocked pipe does not count as a terminal.
+#[expect(clippy::disallowed_methods, reason = "the one query behind `StandardStream`")]
+pub fn is_terminal(stream: impl IsTerminal + AsHandle + Send + 'static) -> bool {
+    if !is_pipe(&stream) {
+        return stream.is_terminal();
+    }
+    let (sender, receiver) = mpsc::sync_channel(1);
+    // If the thread cannot start, the sender is dropped, which ends the wait.
+    let _ = thread::Builder::new().spawn(move || sender.send(stream.is_terminal()));
+    receiver.recv_timeout(PIPE_QUERY_TIMEOUT).unwrap_or(false)
+}
+
+/// Unlike other queries, that of a handle's type does not wait for a pipe's lock.
+fn is_pipe(stream: &impl AsHandle) -> bool {
+    let Ok(file) = duplicate(stream) else { return false };
+    winapi_util::file::typ(&file).is_ok_and(|file_type| file_type.is_pipe())
+}
+
+fn duplicate(stream: &impl AsHandle) -> io::Result<File> {
+    stream.as_handle().try_clone_to_owned().map(File::from)
+}
+
+/// Returns the console's width in columns, or `None` if stdout is not a console.
 pub fn terminal_width() -> Option<u16> {
+    if is_pipe(&stdout()) {
+        return None;
+    }
     terminal_size::terminal_size_of(stdout()).map(|(width, _)| width.0)
 }
 
@@ -50,20 +82,18 @@ fn add_mode(handle: io::Result<Handle>, flags: u32) -> io::Result<()> {
 
 /// Opens a file, or stdin for [`STDIN_PATH`], for reading.
 pub fn open_input(path: &Path) -> io::Result<File> {
-    if path == Path::new(STDIN_PATH) {
-        stdin().as_handle().try_clone_to_owned().map(File::from)
-    } else {
-        File::open(path)
-    }
+    if path == Path::new(STDIN_PATH) { duplicate(&stdin()) } else { File::open(path) }
 }
 
 /// Whether `path` names the file that stdout writes to, unless that is the null device.
 pub fn is_stdout(path: &Path) -> bool {
-    if !path.is_file() {
+    if !path.is_file() || is_pipe(&stdout()) {
         return false;
     }
-    let Ok(file) = same_file::Handle::from_path(path) else { return false };
-    same_file::Handle::stdout().is_ok_and(|output| file == output)
+    let Ok(id_at_path) = file_id(path) else { return false };
+    let Ok(output) = duplicate(&stdout()) else { return false };
+    // The real path of stdout is unknown, so on a file system without file indexes, no file matches.
+    open_file_id(&output, Path::new(STDOUT_PATH)).is_ok_and(|id| id == id_at_path)
 }
 
 /// Reads lines from stdin, which must be a terminal, without blocking.

@@ -40,8 +40,8 @@ pub fn peak_memory_bytes() -> Option<u64> {
 /// systems, this assumes `nohup` if the output is redirected, because `nohup` always redirects it.
 #[cfg(not(target_os = "linux"))]
 pub fn ignores_hangup() -> bool {
-    use std::io::IsTerminal;
-    !std::io::stdout().is_terminal() && !std::io::stderr().is_terminal()
+    use super::console::StandardStream;
+    !StandardStream::Stdout.is_terminal() && !StandardStream::Stderr.is_terminal()
 }
 
 /// Returns the total idle time of all cores.
@@ -51,15 +51,43 @@ pub fn ignores_hangup() -> bool {
 #[cfg(windows)]
 pub fn system_idle_time() -> Option<Duration> {
     let (idle, ..) = winsafe::GetSystemTimes().ok()?;
-    // Windows counts in ticks of 100 ns, so ten ticks make a microsecond.
-    let ticks = (u64::from(idle.dwHighDateTime) << 32) | u64::from(idle.dwLowDateTime);
-    Some(Duration::from_micros(ticks / 10))
+    Some(to_duration(idle))
 }
 
 /// Returns `None`, because `sysinfo` measures the idle time on systems other than Windows.
 #[cfg(not(windows))]
 pub fn system_idle_time() -> Option<Duration> {
     None
+}
+
+/// The resources that this process uses.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnUsage {
+    pub cpu_time: Duration,
+    pub resident_bytes: u64,
+}
+
+/// Measures this process. On Windows, `sysinfo` would list all processes to find it.
+#[cfg(windows)]
+pub fn own_usage() -> Option<OwnUsage> {
+    let process = winsafe::HPROCESS::GetCurrentProcess();
+    let (_created_at, _exited_at, kernel_time, user_time) = process.GetProcessTimes().ok()?;
+    let cpu_time = to_duration(kernel_time) + to_duration(user_time);
+    let memory = process.GetProcessMemoryInfo().ok()?;
+    Some(OwnUsage { cpu_time, resident_bytes: memory.WorkingSetSize as u64 })
+}
+
+/// Returns `None`, because `sysinfo` measures a single process on systems other than Windows.
+#[cfg(not(windows))]
+pub fn own_usage() -> Option<OwnUsage> {
+    None
+}
+
+#[cfg(windows)]
+fn to_duration(time: winsafe::FILETIME) -> Duration {
+    // Windows counts in ticks of 100 ns, so ten ticks make a microsecond.
+    let ticks = (u64::from(time.dwHighDateTime) << 32) | u64::from(time.dwLowDateTime);
+    Duration::from_micros(ticks / 10)
 }
 
 /// Returns a path that starts this program again. On Linux, that works even after a build has replaced its file.

@@ -2,14 +2,13 @@
 
 mod buckets;
 
-use std::io;
 use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color, Table};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
-use image_cloud_base::terminal::{accepts_escape_codes, escape_for, terminal_width};
+use image_cloud_base::terminal::{StandardStream, accepts_escape_codes, escape_for, terminal_width};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 
@@ -82,7 +81,7 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
 
         let buckets = buckets::query(&cluster, &overview).await;
         let should_clear =
-            arguments.watch && arguments.output == OutputFormat::Table && accepts_escape_codes(&io::stdout());
+            arguments.watch && arguments.output == OutputFormat::Table && accepts_escape_codes(StandardStream::Stdout);
         let text = match arguments.output {
             OutputFormat::Json => {
                 overview.remove_former_members();
@@ -109,7 +108,7 @@ fn has_reachable_node(overview: &ClusterOverview) -> bool {
 fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
     let table = fit_table(|layout| status_table(overview, layout), &OPTIONAL_COLUMNS, width);
     let footer = split_hints(render_footer(overview));
-    format!("{}\n{table}{}", overview.heading(), escape_for(&io::stdout(), &footer))
+    format!("{}\n{table}{}", overview.heading(), escape_for(StandardStream::Stdout, &footer))
 }
 
 fn status_table(overview: &ClusterOverview, layout: TableLayout) -> Table {
@@ -156,7 +155,7 @@ fn node_row(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout:
     let address = row.address.as_deref().unwrap_or("-").trim_start_matches("http://");
     vec![
         cell_or_dash(row.node.map(|node| node.to_string())),
-        Cell::new(escape_for(&io::stdout(), address)),
+        Cell::new(escape_for(StandardStream::Stdout, address)),
         state_cell(row, layout),
         Cell::new(describe_role(row, coordinator, layout)),
         cell_or_dash(status.map(|status| status.term.to_string())),

@@ -1,12 +1,13 @@
 //! `client keys`: rotates, exports, imports and resets a user's keys.
 
-use std::io::{IsTerminal, Write, stdin};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::sync_parent_of_user_output;
 use image_cloud_base::platform::console::STDIN_PATH;
 use image_cloud_base::platform::fs::{create_private_file, sync_file};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::UserIdentity;
 use image_cloud_client::observe::ClusterOverview;
@@ -151,7 +152,7 @@ async fn reset(
     let user = cluster.user(signer, new_request_id(), name_or_id).await?.ok_or_else(no_such_user)?;
     let name = &user.name;
     // Prompt only in interactive use.
-    if !is_confirmed && stdin().is_terminal() {
+    if !is_confirmed && StandardStream::Stdin.is_terminal() {
         let consequence = format!(
             "{name}'s keys are revoked, and the next person to register as {name} within a week gets all of \
              {name}'s permissions"

@@ -1,12 +1,12 @@
 //! `client users`, `invite` and `expel`: list, invite and ban users.
 
-use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
 use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::{UnixMillis, User};
+use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::new_request_id;
@@ -130,7 +130,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     let name = arguments.name.as_deref();
 
     // Wait for the user to join only in interactive use.
-    let should_wait = stdout().is_terminal() && arguments.output != OutputFormat::Json;
+    let should_wait = StandardStream::Stdout.is_terminal() && arguments.output != OutputFormat::Json;
     // A user whose keys were reset already has a record, so joining shows only as a change to that record.
     let previous_record = match name {
         Some(name) if should_wait => cluster.user(UNSIGNED, new_request_id(), name).await?,
@@ -218,7 +218,7 @@ pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArg
     let no_such_user = || SharingError::NoSuchUser { name: arguments.user.clone() };
     let user = cluster.user(UNSIGNED, new_request_id(), &arguments.user).await?.ok_or_else(no_such_user)?;
     // Prompt only in interactive use.
-    if !arguments.yes && stdin().is_terminal() {
+    if !arguments.yes && StandardStream::Stdin.is_terminal() {
         let consequence = format!(
             "{} will no longer be able to open any image, and no one will be able to open {0}'s images",
             user.name
