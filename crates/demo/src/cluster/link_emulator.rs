@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::platform::net;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::sleep_precisely_until;
 use parking_lot::Mutex;
@@ -149,7 +150,7 @@ async fn accept_connections(listener: TcpListener, node: SocketAddr, link: Arc<M
 
 /// Connects a client to the node, and forwards data until both directions have ended.
 async fn relay(client: TcpStream, node_address: SocketAddr, link: Arc<Mutex<Link>>) -> io::Result<()> {
-    let node = TcpStream::connect(node_address).await?;
+    let node = net::connect(node_address).await?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
     let (from_client, to_client) = client.into_split();
