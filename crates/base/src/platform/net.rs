@@ -26,6 +26,13 @@ const USES_PORT_CHECK: bool = cfg!(windows);
 const BIND_RETRIES: u32 = 3;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(5);
 
+/// The next step if [`listen`] fails with [`ErrorKind::PermissionDenied`], which is error 10013 on Windows.
+pub const FORBIDDEN_PORT_HINT: &str = if cfg!(windows) {
+    "check whether Windows has reserved the port (`netsh interface ipv4 show excludedportrange protocol=tcp`)"
+} else {
+    "check whether you may use the port (those below 1024 usually need root)"
+};
+
 fn bind(address: SocketAddr) -> io::Result<Socket> {
     let default_protocol = None;
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, default_protocol)?;

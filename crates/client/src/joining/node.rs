@@ -11,6 +11,7 @@
 //! members, and also assigns a node ID if the request describes a joining node.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
@@ -353,9 +354,12 @@ fn bind(
             }
         }
     }
+    let remedy = match first_error.kind() {
+        io::ErrorKind::PermissionDenied => net::FORBIDDEN_PORT_HINT,
+        _ => "stop the node if it is running",
+    };
     Err(JoinError::Network(format!(
-        "cannot listen on {host}:{first_port}: {first_error}; hint: stop the node if it is running, or choose another \
-         port with --port"
+        "cannot listen on {host}:{first_port}: {first_error}; hint: {remedy}, or choose another port with --port"
     )))
 }
 
@@ -364,13 +368,15 @@ fn bind_ports(
     host: IpAddr,
     http_port: u16,
     members: &[ConfiguredNode],
-) -> Result<(MemberAddresses, [TcpListener; 2]), String> {
+) -> io::Result<(MemberAddresses, [TcpListener; 2])> {
     let http_address = SocketAddr::new(host, http_port);
-    let addresses = MemberAddresses::from_http(&http_address.into()).ok_or("the port is too high")?;
+    let Some(addresses) = MemberAddresses::from_http(&http_address.into()) else {
+        return Err(io::Error::other("the port is too high"));
+    };
     if let Some(member) = members.iter().find(|member| member.addresses().overlaps(&addresses)) {
-        return Err(format!("it is the address of node {}", member.id));
+        return Err(io::Error::other(format!("it is the address of node {}", member.id)));
     }
-    let listen = |port| net::listen(SocketAddr::new(host, port), LISTEN_BACKLOG).map_err(|error| error.to_string());
+    let listen = |port| net::listen(SocketAddr::new(host, port), LISTEN_BACKLOG);
     let sockets = [listen(http_port)?, listen(addresses.peer.port())?];
     Ok((addresses, sockets))
 }

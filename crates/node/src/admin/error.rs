@@ -8,6 +8,7 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::data_lock::DataInUseError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::net::FORBIDDEN_PORT_HINT;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::units::format::{format_size, pluralize};
 use thiserror::Error;
@@ -113,7 +114,9 @@ pub enum NodeError {
 fn listen_hint(error: &io::Error, flag: &str) -> String {
     let remedy = match error.kind() {
         io::ErrorKind::AddrNotAvailable => "this computer does not have that address, so connect it to the network",
-        _ => "stop the process that is using it",
+        io::ErrorKind::AddrInUse => "stop the process that is using it",
+        io::ErrorKind::PermissionDenied => FORBIDDEN_PORT_HINT,
+        _ => "check this computer's network settings and resource limits",
     };
     format!("{remedy}, or choose another address with {flag} or in the configuration")
 }
@@ -175,5 +178,18 @@ impl NodeError {
     /// Returns whether the node was removed from the cluster, in which case restarting it will not help.
     pub const fn is_removal(&self) -> bool {
         matches!(self, NodeError::Removed { .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listen_hint_blames_a_process_only_if_the_port_is_in_use() {
+        let hint = |kind: io::ErrorKind| listen_hint(&kind.into(), "--listen");
+        assert!(hint(io::ErrorKind::AddrInUse).starts_with("stop the process"));
+        assert!(hint(io::ErrorKind::PermissionDenied).starts_with(FORBIDDEN_PORT_HINT));
+        assert!(!hint(io::ErrorKind::Unsupported).contains("process"));
     }
 }
