@@ -103,6 +103,11 @@ impl PauseDetector {
         Arrival { earlier_pauses: self.pauses, is_stale_on_arrival: false }
     }
 
+    /// Returns the arrival of something that may have waited through a pause, even if draining has ended.
+    pub fn stale_arrival(&self) -> Arrival {
+        Arrival { earlier_pauses: self.pauses, is_stale_on_arrival: true }
+    }
+
     /// Returns the arrival of a connection that was just taken from an accept queue.
     pub fn connection_arrival(&self) -> Arrival {
         Arrival { earlier_pauses: self.pauses, is_stale_on_arrival: self.is_draining() }

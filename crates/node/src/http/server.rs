@@ -60,7 +60,7 @@ pub struct RunningHttpServer {
     /// Cloned by each connection, so the reference count tracks the open connections.
     tracker: Arc<()>,
     /// A second handle to the listener, for emptying its accept queue after a pause.
-    listener_clone: Arc<TcpListener>,
+    accept_queue: Arc<pause::AcceptQueue>,
 }
 
 /// Resource limits of a server. See [`HttpServerSettings`](super::HttpServerSettings).
@@ -100,9 +100,9 @@ impl RunningHttpServer {
         limits: &HttpServerLimits,
         app: Arc<dyn Fn() -> BoxedApp + Send + Sync>,
     ) -> io::Result<RunningHttpServer> {
-        let listener_clone = Arc::new(listener.try_clone()?);
-        listener_clone.set_nonblocking(true)?;
-        pause::register_listener(&listener_clone);
+        let accept_queue = pause::register_listener(&listener)?;
+        // The server's threads must not keep the listener open after `stop`.
+        let weak_accept_queue = Arc::downgrade(&accept_queue);
 
         let tracker = Arc::new(());
         let connection_tracker = tracker.clone();
@@ -119,7 +119,7 @@ impl RunningHttpServer {
             .disable_signals()
             .shutdown_timeout(SHUTDOWN_TIMEOUT.as_secs())
             .on_connect(move |connection, data| {
-                let arrival = pause::observe().connection_arrival();
+                let arrival = pause::connection_arrival(&weak_accept_queue);
                 data.insert(arrival);
                 if let Some(state) = ConnectionState::start(connection, max_age, connection_tracker.clone()) {
                     data.insert(state);
@@ -137,12 +137,12 @@ impl RunningHttpServer {
                 crate::supervisor::Supervisor::current().fail(format!("the HTTP server failed: {error}"));
             }
         });
-        Ok(RunningHttpServer { handle, tracker, listener_clone })
+        Ok(RunningHttpServer { handle, tracker, accept_queue })
     }
 
     /// Closes the listener and waits up to `SHUTDOWN_TIMEOUT` for in-flight responses.
     pub async fn stop(self) {
-        drop(self.listener_clone);
+        drop(self.accept_queue);
         let graceful = true;
         // The call itself starts the shutdown. Its future is not awaited, because actix-web checks for closed
         // connections only once per second. The loop below checks more often.
