@@ -473,3 +473,15 @@ impl From<MembershipChangeError> for ProblemDetails {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forwarded_change_keeps_the_format_of_cluster_version_13() {
+        let released = r#"{"request":{"change":"remove","node":3},"if_membership":7}"#;
+        let change: ConditionalChange = serde_json::from_str(released).unwrap();
+        assert_eq!(serde_json::to_string(&change).unwrap(), released);
+    }
+}
