@@ -41,17 +41,14 @@ async fn main() {
 /// Measures the cost of an open dashboard on an idle three-node cluster.
 async fn bench_idle_cluster(duration: Duration) {
     let cluster = TestCluster::start(3, "").await;
-    let mut command = cluster.client_command("dashboard --port 0");
-    let mut dashboard = command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
-    let mut lines = tokio::io::BufReader::new(dashboard.stdout.take().unwrap());
-    let mut address = String::new();
-    tokio::io::AsyncBufReadExt::read_line(&mut lines, &mut address).await.unwrap();
+    let dashboard = cluster.client_command("dashboard --port 0").spawn();
+    let address = dashboard.stdout_line("http://").await;
     let cpu_per_node = || cluster.pids().into_iter().map(cpu_seconds).sum::<f64>() / 3.0;
     let before = cpu_per_node();
     sleep(duration).await;
     let baseline = cpu_per_node() - before;
 
-    let pid = dashboard.id().unwrap();
+    let pid = dashboard.id();
     let (poller, before) = (tokio::spawn(poll_page(address)), cpu_per_node());
     // By the midpoint, the dashboard's history buffer is full, so its memory should stop growing.
     sleep(duration / 2).await;

@@ -157,9 +157,10 @@ async fn put(db: &Cluster, key: String, bytes: usize) {
 fn time_tcp_copy(from: u16, to: u16) -> f64 {
     let executable = std::env::current_exe().unwrap();
     let address = format!("{}:9000", address(to));
-    let mut receiver = command_on(to, &executable).args(["late", "--receive", &address]).spawn().unwrap();
-    let output = command_on(from, &executable).args(["late", "--send", &address]).output().unwrap();
-    assert!(receiver.wait().unwrap().success() && output.status.success());
+    let home = tempfile::tempdir().unwrap();
+    let receiver = command_on(to, &executable, &home).args(["late", "--receive", &address]).spawn();
+    let output = command_on(from, &executable, &home).args(["late", "--send", &address]).output();
+    assert!(receiver.wait().status.success() && output.status.success());
     String::from_utf8(output.stdout).unwrap().trim().parse().unwrap()
 }
 

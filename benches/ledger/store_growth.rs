@@ -9,6 +9,7 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, MAX_OPERATIONS, route};
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientSettings, Cluster};
+use testkit::program::quote;
 use testkit::wait_for;
 use tokio::task::LocalSet;
 
@@ -43,7 +44,7 @@ pub fn run(system: &BenchmarkedSystem) {
             servers.refresh_leader().await;
             let BenchmarkedCluster::Ours { cluster, leader } = &mut servers else { return };
             let started_at = now();
-            cluster.run_client_ok(&format!("backup {} --force", cluster.directory().join("copy.icb").display())).await;
+            cluster.run_client_ok(&format!("backup {} --force", quote(cluster.directory().join("copy.icb")))).await;
             let backup = now().since(started_at).as_secs_f64();
             let follower = *leader % 3 + 1;
             cluster.kill(follower);

@@ -15,7 +15,6 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,8 +30,8 @@ use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_node::http::{ServerCertificate, server_config};
+use testkit::program::{Process, Program, quote};
 use testkit::{TestCluster, test_png, wait_for};
-use tokio::io::AsyncReadExt;
 
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested};
 
@@ -81,30 +80,29 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
     let (mut curl, mut direct, mut relayed, mut memory) = (f64::MAX, f64::MAX, f64::MAX, 0.0);
     for _ in 0..rounds {
         let destination = fixture.create_empty_dir("curl");
-        let mut command = tokio::process::Command::new("curl");
-        command.args([
+        let command = Program::at("curl", &destination).args([
             "-sk",
             "--fail",
             &format!("{baseline_url}/[1-{files}]"),
             "-o",
             &format!("{}/#1", destination.display()),
         ]);
-        curl = time_command(&mut command, &mut 0.0).await.min(curl);
+        curl = time_command(command, &mut 0.0).await.min(curl);
 
         let destination = fixture.create_empty_dir("direct");
         let fetch =
-            |destination: &Path| fixture.client_command(&format!("fetch all --user bob -o {}", destination.display()));
-        direct = time_command(&mut fetch(&destination), &mut memory).await.min(direct);
+            |destination: &Path| fixture.client_command(&format!("fetch all --user bob -o {}", quote(destination)));
+        direct = time_command(fetch(&destination), &mut memory).await.min(direct);
         assert_eq!(fs::read_dir(&destination).unwrap().count(), files);
         fixture.offer_all().await;
 
         let owner = fixture.open_session("alice").await;
         let presence = UserPresence { addresses: vec![UNREACHABLE_ADDRESS.parse().unwrap()], node: Some(node) };
         owner.send_inbox_request(&InboxRequest::Appear(presence)).await.unwrap();
-        relayed = time_command(&mut fetch(&fixture.create_empty_dir("relayed")), &mut memory).await.min(relayed);
+        relayed = time_command(fetch(&fixture.create_empty_dir("relayed")), &mut memory).await.min(relayed);
         fixture.offer_all().await;
         // Restart Alice's server so that it announces her real addresses again.
-        alice.kill().await.unwrap();
+        alice.kill();
         alice = fixture.serve();
         node = wait_for("Alice is back online", async || {
             let presence = recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence)?;
@@ -123,7 +121,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
     };
     print_target("direct vs curl", curl / direct, DIRECT_TARGET);
     print_target("relayed vs direct", direct / relayed, RELAY_TARGET);
-    let serve_memory = peak_mib(alice.id().unwrap()).unwrap_or_default();
+    let serve_memory = peak_mib(alice.id()).unwrap_or_default();
     for (subcommand, mebibytes) in [("fetch", memory), ("serve", serve_memory)] {
         println!(
             "  {subcommand}: {mebibytes:.1} MiB, {}",
@@ -142,28 +140,19 @@ impl P2pTransferFixture {
     async fn start(files: usize, bytes: usize) -> P2pTransferFixture {
         let mut fixture = P2pTransferFixture { cluster: TestCluster::start(3, "").await, files: Vec::new() };
         for name in ["alice", "bob", "carol"] {
-            assert!(
-                fixture
-                    .client_command(&format!("register {name}"))
-                    .stdout(Stdio::null())
-                    .stderr(Stdio::null())
-                    .status()
-                    .await
-                    .unwrap()
-                    .success()
-            );
+            assert!(fixture.client_command(&format!("register {name}")).output().status.success());
         }
         let originals = fixture.create_empty_dir("originals");
-        let mut share = format!("share --to bob=1 --user alice -o {}/", fixture.create_empty_dir("alice").display());
+        let mut share = format!("share --to bob=1 --user alice -o {}/", quote(fixture.create_empty_dir("alice")));
         for number in 1..=files {
             let original = originals.join(format!("{number}.png"));
             fs::write(&original, test_png(number as u8)).unwrap();
-            share += &format!(" {}", original.display());
+            share += &format!(" {}", quote(&original));
         }
         if files == 1 {
             share = share.replace("alice/ ", "alice/locked_1.png ");
         }
-        assert!(fixture.client_command(&share).stderr(Stdio::null()).status().await.unwrap().success());
+        assert!(fixture.client_command(&share).output().status.success());
         for number in 1..=files {
             let path = fixture.path("alice").join(format!("locked_{number}.png"));
             let mut file = SealedImageFile::parse(fs::read(&path).unwrap().into(), ImageSizeLimits::default()).unwrap();
@@ -198,14 +187,13 @@ impl P2pTransferFixture {
         path
     }
 
-    fn client_command(&self, arguments: &str) -> tokio::process::Command {
-        self.cluster.client_command(&format!("{arguments} --keys {}", self.path("keys").display()))
+    fn client_command(&self, arguments: &str) -> Program {
+        self.cluster.client_command(&format!("{arguments} --keys {}", quote(self.path("keys"))))
     }
 
     /// Starts `client serve` for Alice.
-    fn serve(&self) -> tokio::process::Child {
-        let mut serve = self.client_command("serve --user alice --page-port 0");
-        serve.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap()
+    fn serve(&self) -> Process {
+        self.client_command("serve --user alice --page-port 0").spawn()
     }
 
     async fn open_session(&self, name: &str) -> UserSession {
@@ -218,20 +206,19 @@ impl P2pTransferFixture {
 }
 
 /// Runs a command and returns the elapsed seconds. Raises `memory` to the process's peak, in MiB, if that is higher.
-async fn time_command(command: &mut tokio::process::Command, memory: &mut f64) -> f64 {
+async fn time_command(command: Program, memory: &mut f64) -> f64 {
     let start = now();
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let pid = child.id().unwrap();
+    let mut child = command.spawn();
+    let pid = child.id();
     let status = loop {
-        if let Ok(status) = tokio::time::timeout(Duration::from_millis(5), child.wait()).await {
-            break status.unwrap();
+        if let Some(status) = child.exit_status() {
+            break status;
         }
+        tokio::time::sleep(Duration::from_millis(1)).await;
         *memory = peak_mib(pid).unwrap_or_default().max(*memory);
     };
     let elapsed = now().since(start).as_secs_f64();
-    let mut stderr = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut stderr).await.unwrap();
-    assert!(status.success(), "{command:?}: {status}, {stderr}");
+    assert!(status.success(), "{status}: {}", child.stderr());
     elapsed
 }
 

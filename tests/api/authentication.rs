@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{
@@ -20,6 +20,7 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_node::transport::NodeTlsConfig;
 use image_cloud_node::transport::dial::{DialTarget, dial};
 use testkit::files::{RESTRICT_FILE_COMMAND, make_world_readable, write_private};
+use testkit::program::Program;
 use testkit::users::TestUser;
 use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,11 +30,13 @@ use tokio::net::{TcpListener, TcpStream};
 const LONG_FAILURE_BODY: &str = "{\"duration_ms\":60000}";
 
 fn client(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_client")).args(arguments).stdin(Stdio::null()).output().unwrap()
+    let home = tempfile::tempdir().unwrap();
+    Program::new("client", &home).args(arguments).output()
 }
 
 fn cloud_node(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_cloud-node")).args(arguments).stdin(Stdio::null()).output().unwrap()
+    let home = tempfile::tempdir().unwrap();
+    Program::new("cloud-node", &home).args(arguments).output()
 }
 
 fn path_str(path: &Path) -> &str {
@@ -104,7 +107,8 @@ async fn data_directories_are_owner_only() {
 #[ignore = "needs root, to run a node as another user"]
 async fn world_readable_directory_warns_at_startup() {
     use std::os::unix::fs::PermissionsExt;
-    use std::os::unix::process::CommandExt;
+
+    use testkit::program::quote;
 
     const NOBODY_UID: u32 = 65534;
     let mut cluster = TestCluster::configure(1, "");
@@ -116,9 +120,12 @@ async fn world_readable_directory_warns_at_startup() {
     for directory in node_dir.ancestors().take(3) {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o777)).unwrap();
     }
-    cluster.spawn_with_command(1, Command::new(binary).args(["1", "--config", path_str(&config)]).uid(NOBODY_UID));
+    cluster.spawn_with_command(
+        1,
+        Program::at(binary, cluster.directory()).args(["1", "--config", path_str(&config)]).uid(NOBODY_UID),
+    );
     cluster.wait_until_stable().await;
-    wait_for_log(&cluster, 1, &format!("chmod 700 {}", node_dir.display())).await;
+    wait_for_log(&cluster, 1, &format!("chmod 700 {}", quote(&node_dir))).await;
 }
 
 /// Each kind of non-member is rejected with a distinct log message, and the node keeps running.
@@ -380,6 +387,8 @@ async fn insecure_http_warns_and_always_requires_token() {
 async fn invited_users_authenticate_by_signature() {
     let mut cluster = TestCluster::configure(1, "");
     cluster.spawn_with_args(1, &["--insecure-http"]);
+    wait_for_log(&cluster, 1, "→ Active").await;
+    wait_for_log(&cluster, 1, "cluster version set").await;
     let identity = testkit::users::cluster_identity(&cluster).await;
     assert!(identity.needs_invitation);
     let (url, http, token) = (cluster.url(1), testkit::http::client(), cluster.admin_token());

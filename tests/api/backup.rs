@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::protocol::backup;
 use testkit::node_runner::cloud_node;
+use testkit::program::quote;
 use testkit::{SharingFixture, test_png};
 
 fn list_blobs(directory: &Path) -> Vec<PathBuf> {
@@ -17,8 +18,8 @@ async fn backups_account_for_every_image() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
     let (cluster, blobs) = (&fixture.cluster, fixture.cluster.directory().join("data/kept"));
     let back_up =
-        async |name, flags| cluster.run_client(&format!("backup {} {flags}", fixture.path(name).display())).await;
-    let restore = |name, flags: &str| cloud_node(cluster, &format!("restore {} {flags}", fixture.path(name).display()));
+        async |name, flags| cluster.run_client(&format!("backup {} {flags}", quote(fixture.path(name)))).await;
+    let restore = |name, flags: &str| cloud_node(cluster, &format!("restore {} {flags}", quote(fixture.path(name))));
     fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
     fixture.run_ok("share @photo.png @hill.png --to bob=1 --user alice").await;
 
@@ -61,8 +62,7 @@ async fn backups_account_for_every_image() {
         assert!(code == 6 && output.contains(expected), "{expected}: {output}");
     }
     let elsewhere = fixture.path("elsewhere");
-    let (code, output) =
-        restore("damaged.icb", &format!("--images-only --skip-damaged --data {}", elsewhere.display()));
+    let (code, output) = restore("damaged.icb", &format!("--images-only --skip-damaged --data {}", quote(&elsewhere)));
     assert!(code == 0 && output.contains(", 1 missing"), "{output}");
     assert_eq!(fs::read_dir(elsewhere.join("kept")).unwrap().count(), 2, "expected the intact blob and cluster.id");
 

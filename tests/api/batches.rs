@@ -9,7 +9,6 @@ use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde_json::{Value, json};
 use testkit::{SharingFixture, test_png, wait_for};
-use tokio::io::{AsyncBufReadExt, BufReader};
 
 async fn start_with_photos(paths: &[&str]) -> SharingFixture {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
@@ -157,14 +156,12 @@ async fn killed_encrypt_resumes_and_keeps_its_inputs() {
     let namesake = fixture.read("trip/locked_a.png");
     let arguments = fixture.expand_args("encrypt @trip - --owner alice --to bob=1 -o @trip/ --force --json");
     // The last input never arrives, so the batch cannot finish.
-    let mut command = fixture.cluster.client_command(&arguments);
-    let mut first = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut results = BufReader::new(first.stdout.take().unwrap()).lines();
-    let first_result = results.next_line().await.unwrap().unwrap();
-    first.kill().await.unwrap();
+    let mut first = fixture.cluster.client_command(&arguments).stdin(Stdio::piped()).spawn();
+    let first_result = first.stdout_line("").await;
+    first.kill();
 
     let stdin = fs::File::open(fixture.path("photo.png")).unwrap();
-    let repeat = fixture.cluster.client_command(&arguments).stdin(stdin).output().await.unwrap();
+    let repeat = fixture.cluster.client_command(&arguments).stdin(stdin).output_async().await;
     assert!(String::from_utf8_lossy(&repeat.stdout).starts_with(&first_result), "{repeat:?}");
     assert_eq!(counters(&fixture, "trip", "left").await, [1; 5]);
     assert!(fixture.read("trip/locked_a.png") == namesake);

@@ -1,27 +1,22 @@
 //! Online cluster key rotation. Older images can still be unsealed unless their key was retired, in which case the
 //! error names the key.
 
-use std::process::{Command, Output, Stdio};
-
 use image_cloud_base::protocol::job::route;
 use image_cloud_image::{ImageSizeLimits, inspect};
+use testkit::program::Program;
 use testkit::{TestCluster, test_png};
 
 fn run(binary: &str, cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
-    let mut command = Command::new(binary);
-    command.current_dir(cluster.directory()).args(arguments).stdin(Stdio::null()).env_remove("RUST_LOG");
-    let Output { status, stdout, stderr } = command.output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (status.code().unwrap(), text(stdout), text(stderr))
+    Program::new(binary, cluster.directory()).args(arguments).run().into_parts()
 }
 
 fn run_key_command(cluster: &TestCluster, arguments: &[&str]) -> (i32, String, String) {
-    run(env!("CARGO_BIN_EXE_cloud-node"), cluster, &[&["key"], arguments, &["--config", "cluster.toml"]].concat())
+    run("cloud-node", cluster, &[&["key"], arguments, &["--config", "cluster.toml"]].concat())
 }
 
 fn decrypt(cluster: &TestCluster, file: &str) -> (i32, String, String) {
     let arguments = ["decrypt", file, "--cluster-key", "data/cluster/cluster.key", "-o", "opened.png", "--force"];
-    run(env!("CARGO_BIN_EXE_client"), cluster, &arguments)
+    run("client", cluster, &arguments)
 }
 
 /// Seals an image on a running node, saves it as `name`, and returns the ID of the key used.

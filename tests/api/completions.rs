@@ -2,17 +2,15 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-use testkit::binary_paths;
-use testkit::empty_home::{CommandOutcome, run_in_home};
+use testkit::program::{CommandOutcome, Program};
 
 /// Each binary, one of its subcommands, and a long flag of that subcommand.
 const BINARIES: [(&str, &str, &str); 3] =
     [("client", "share", "link"), ("cloud-node", "up", "detach"), ("demo", "lesson", "page")];
 
 fn run(binary: &str, home: &Path, arguments: &str) -> CommandOutcome {
-    run_in_home(Command::new(binary_paths::binary(binary)), home, arguments, "")
+    Program::new(binary, home).words(arguments).run()
 }
 
 /// Loads `script` in Bash and returns the candidates for the last of `words`.
@@ -29,7 +27,7 @@ fn complete_in_bash(home: &Path, script: &str, words: &[&str]) -> Vec<String> {
         words[last - 1],
     );
     fs::write(home.join("complete.bash"), input).unwrap();
-    let candidates = run_in_home(Command::new("bash"), home, "complete.bash", "").expect_success();
+    let candidates = Program::at("bash", home).arg("complete.bash").run().expect_success();
     candidates.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -100,11 +98,9 @@ fn unwritable_man_page_directory_is_an_error() {
 
 #[test]
 fn short_help_fits_two_screens_and_names_only_real_options() {
+    let home = tempfile::tempdir().unwrap();
     for name in ["client", "cloud-node", "demo"] {
-        let [short, long] = ["-h", "--help"].map(|flag| {
-            let binary = std::path::Path::new(env!("CARGO_BIN_EXE_client")).with_file_name(name);
-            String::from_utf8(Command::new(binary).arg(flag).output().unwrap().stdout).unwrap()
-        });
+        let [short, long] = ["-h", "--help"].map(|flag| run(name, home.path(), flag).stdout);
         assert!(short.lines().count() <= 50 && short.lines().all(|line| line.chars().count() <= 80), "{short}");
         let (options, examples) = short.split_once("Examples:\n").unwrap();
         assert_eq!(examples.lines().take_while(|line| !line.is_empty()).count(), 3, "{short}");

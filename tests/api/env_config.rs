@@ -1,23 +1,14 @@
 //! Tests for configuring nodes through `NODE_ID` and related environment variables, and for `cloud-node config`.
 
 use std::fs;
-use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 use testkit::TestCluster;
+use testkit::program::Program;
 
 /// Builds a `cloud-node` command that runs in the cluster's directory with the given environment variables.
-fn cloud_node(cluster: &TestCluster, env_vars: &[(&str, &str)], arguments: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
-    command.current_dir(cluster.directory()).args(arguments.split_whitespace());
-    command.env_remove("RUST_LOG").envs(env_vars.iter().copied());
-    command
-}
-
-/// Runs the command and returns its exit code, stdout and stderr.
-fn run(command: &mut Command) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = command.output().unwrap();
-    (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+fn cloud_node(cluster: &TestCluster, env_vars: &[(&str, &str)], arguments: &str) -> Program {
+    Program::new("cloud-node", cluster.directory()).words(arguments).envs(env_vars.iter().copied())
 }
 
 /// Three nodes form a cluster without a configuration file, and `cloud-node config` prints an equivalent one.
@@ -32,8 +23,8 @@ async fn cluster_starts_from_env_vars_alone() {
         let peers = Value::Object(peer_urls.collect()).to_string();
         let timings = [("HEARTBEAT_MS", "120"), ("ELECTION_MIN_MS", "900"), ("ELECTION_MAX_MS", "1600")];
         let env_vars = [&[("NODE_ID", &*node), ("PORT", &*port), ("PEERS_JSON", &*peers)][..], &timings].concat();
-        cluster.spawn_with_command(id, &mut cloud_node(&cluster, &env_vars, ""));
-        config = run(&mut cloud_node(&cluster, &env_vars, "config")).1;
+        cluster.spawn_with_command(id, cloud_node(&cluster, &env_vars, ""));
+        config = cloud_node(&cluster, &env_vars, "config").run().stdout;
     }
     cluster.wait_until_stable().await;
     fs::write(cluster.directory().join("cluster.toml"), config).unwrap();
@@ -41,7 +32,7 @@ async fn cluster_starts_from_env_vars_alone() {
 
     // Restart a node with the printed configuration.
     cluster.stop(2).await;
-    cluster.spawn_with_command(2, &mut cloud_node(&cluster, &[], "2 --config cluster.toml"));
+    cluster.spawn_with_command(2, cloud_node(&cluster, &[], "2 --config cluster.toml"));
     cluster.wait_until_stable().await;
     assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
     assert_eq!(cluster.log(3).matches("HEARTBEAT_MS=120").count(), 1, "each variable should be logged once");
@@ -51,19 +42,20 @@ async fn cluster_starts_from_env_vars_alone() {
 #[test]
 fn node_id_argument_and_flags_override_env_vars() {
     let cluster = TestCluster::without_config_file(3);
-    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "invalid")], ""));
+    let (code, _, stderr) = cloud_node(&cluster, &[("PORT", "invalid")], "").run().into_parts();
     assert!(code == 2 && stderr.contains("<NODE>") && stderr.contains("Usage"), "{stderr}");
-    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("PORT", "invalid"), ("PEERS_JSON", "{")], ""));
+    let (code, _, stderr) = cloud_node(&cluster, &[("PORT", "invalid"), ("PEERS_JSON", "{")], "").run().into_parts();
     assert!(code == 2 && stderr.contains("PEERS_JSON is set but NODE_ID is not"), "{stderr}");
-    let (code, config, _) = run(&mut cloud_node(&cluster, &[("CLOUD_WORKERS", "")], "config"));
+    let (code, config, _) = cloud_node(&cluster, &[("CLOUD_WORKERS", "")], "config").run().into_parts();
     assert!(code == 0 && config.contains("workers = 0 "), "an empty variable should be treated as unset: {config}");
 
     let node_2_env = [("NODE_ID", "2"), ("PORT", "21102"), ("HEARTBEAT_MS", "90")];
-    let (code, config, stderr) = run(&mut cloud_node(&cluster, &node_2_env, "config 1 --workers 3"));
+    let (code, config, stderr) = cloud_node(&cluster, &node_2_env, "config 1 --workers 3").run().into_parts();
     assert!(code == 0 && stderr.contains("NODE_ID=2, PORT=21102: the command line specifies node 1"), "{stderr}");
     assert!(config.contains("raft_heartbeat_ms = 400 ") && !config.contains("21102"), "{config}");
 
-    let (code, config, stderr) = run(&mut cloud_node(&cluster, &node_2_env, "config --listen 127.0.0.1:21103 -o json"));
+    let (code, config, stderr) =
+        cloud_node(&cluster, &node_2_env, "config --listen 127.0.0.1:21103 -o json").run().into_parts();
     assert!(code == 0 && stderr.contains("ignoring PORT=21102: --listen specifies 127.0.0.1:21103"), "{stderr}");
     let config: Value = serde_json::from_str(&config).unwrap();
     let node = json!({"value": {"id": 2, "http": "127.0.0.1:21103"}, "origin": "--listen"});
@@ -71,6 +63,6 @@ fn node_id_argument_and_flags_override_env_vars() {
     assert_eq!(config["election.raft_heartbeat_ms"], json!({"value": 90, "origin": "HEARTBEAT_MS"}));
     assert_eq!(config["secrets"], json!({"value": null, "origin": "default"}));
 
-    let (code, _, stderr) = run(&mut cloud_node(&cluster, &[("NODE_ID", "1"), ("PEERS_JSON", "{2:x}")], ""));
+    let (code, _, stderr) = cloud_node(&cluster, &[("NODE_ID", "1"), ("PEERS_JSON", "{2:x}")], "").run().into_parts();
     assert!(code == 2 && stderr.starts_with("error: PEERS_JSON: "), "{stderr}");
 }

@@ -3,12 +3,13 @@
 use image_cloud_base::config::secrets::{cluster_name_from_ca, read_certificates};
 use image_cloud_base::protocol::job::route;
 use testkit::TestCluster;
+use testkit::program::quote;
 
 /// Client 0.1.0 discards the whole event list if it contains an unknown kind.
 #[tokio::test(flavor = "multi_thread")]
 async fn released_clients_receive_only_event_kinds_they_can_parse() {
     let cluster = TestCluster::single("").await;
-    cluster.run_client_ok(&format!("backup {}", cluster.directory().join("backup.icb").display())).await;
+    cluster.run_client_ok(&format!("backup {}", quote(cluster.directory().join("backup.icb")))).await;
     let fetch_event_kinds = async |customize: fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder,
                                    cluster_name: &str| {
         let get = testkit::http::client().get(cluster.url(1) + "/api/v1/events?since=1");

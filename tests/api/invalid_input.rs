@@ -2,16 +2,18 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::files::{RESTRICT_DIRECTORY_COMMAND, make_world_readable, with_forward_slashes};
+use testkit::program::Program;
 use testkit::{TestCluster, test_png};
 
 fn cloud_node(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_cloud-node")).args(arguments).stdin(Stdio::null()).output().unwrap()
+    let home = tempfile::tempdir().unwrap();
+    Program::new("cloud-node", &home).args(arguments).output()
 }
 
 /// Asserts that the process exited with `code`, did not panic, and printed each of `expected` to stderr.
@@ -64,12 +66,8 @@ fn unknown_config_key_and_missing_file_are_usage_errors() {
 #[test]
 fn config_next_to_bundle_is_loaded() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let start = || {
-        let mut node = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
-        // The invalid worker count makes the node exit early.
-        node.args(["1", "--secrets", "node-1", "--workers", "99999"]).current_dir(temp_dir.path());
-        node.env_remove("CLOUD_CONFIG").env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
-    };
+    // The invalid worker count makes the node exit early.
+    let start = || Program::new("cloud-node 1 --secrets node-1 --workers 99999", &temp_dir).output();
     assert_exit(&start(), 2, &["no node list is configured", "cluster.toml", "--config", "99999"]);
     fs::write(temp_dir.path().join("cluster.toml"), "[jobs]\nworker = 3\n").unwrap();
     assert_exit(&start(), 2, &["cluster.toml", "line 2", "worker"]);

@@ -16,6 +16,7 @@ mod http_conformance;
 mod invalid_input;
 mod join_codes;
 mod join_errors;
+mod launcher;
 mod observability;
 mod openapi;
 mod output;

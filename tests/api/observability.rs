@@ -4,6 +4,7 @@ use std::fs;
 
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ResourceWarningKind;
+use testkit::program::{Program, quote};
 use testkit::signals::Signal;
 use testkit::{SharingFixture, TestCluster, wait_for};
 
@@ -34,12 +35,7 @@ async fn read_only_token_is_limited_to_monitoring() {
     assert_eq!(events.matches("token_refused").count(), 1, "only the first rejection should be logged: {events}");
 
     let old_token = cluster.admin_token();
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_cloud-node"))
-        .args(["key", "new-token", "--secrets"])
-        .arg(cluster.directory().join("data/cluster"))
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    Program::new("cloud-node key new-token --secrets data/cluster", cluster.directory()).run().expect_success();
     wait_for("the old tokens are rejected", async || {
         let statuses = [get_status(&cluster, "/metrics", read_only_token.trim()).await];
         (statuses == [403] && get_status(&cluster, "/metrics", old_token.secret()).await == 403).then_some(())
@@ -106,7 +102,7 @@ async fn admin_can_reset_lost_keys() {
     fs::rename(fixture.path("keys"), fixture.path("lost")).unwrap();
     assert_ne!(fixture.run_client("register alice").await.0, 0, "a registered name must not be taken over");
     fixture.cluster.run_client_ok("keys reset alice").await;
-    let with_lost_keys = format!("inbox --user alice --keys {}", fixture.path("lost").display());
+    let with_lost_keys = format!("inbox --user alice --keys {}", quote(fixture.path("lost")));
     let (code, _, stderr) = fixture.cluster.run_client(&with_lost_keys).await;
     assert!(code == 5 && stderr.contains("revoked by a key reset"), "{stderr}");
     let (_, stdout, stderr) =
@@ -126,8 +122,8 @@ async fn admin_can_reset_lost_keys() {
         .cluster
         .run_client(&format!(
             "rights {} --user alice --keys {}",
-            fixture.path("locked.png").display(),
-            fixture.path("lost").display()
+            quote(fixture.path("locked.png")),
+            quote(fixture.path("lost"))
         ))
         .await;
     assert_eq!(code, 5, "{stderr}");

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::protocol::backup::route::BACKUP;
@@ -22,6 +21,7 @@ use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF
 use reqwest::redirect::Policy;
 use serde_json::{Value, json};
 use testkit::json_schema::CompiledSchema;
+use testkit::program::Program;
 use testkit::users::TestUser;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -526,7 +526,7 @@ fn query_parameters_of_every_handler_are_documented() {
 async fn openapi_command_prints_served_document() {
     let cluster = TestCluster::single("").await;
     let served_document = testkit::http::get(cluster.url(1) + job::OPENAPI).await.unwrap().text().await.unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_cloud-node")).arg("openapi").output().unwrap();
+    let output = Program::new("cloud-node openapi", cluster.home()).output();
     assert!(output.status.success());
     assert_eq!(String::from_utf8(output.stdout).unwrap(), served_document + "\n");
 }

@@ -2,20 +2,13 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use image_cloud_base::platform::fs::os_string_from_bytes;
-use testkit::empty_home::{is_single_error, set_home};
-use testkit::{SharingFixture, binary_paths};
+use testkit::SharingFixture;
+use testkit::program::{Program, is_single_error};
 
 const BINARIES: [&str; 3] = ["client", "cloud-node", "demo"];
-
-fn command(line: &str, home: &Path) -> Command {
-    let mut words = line.split(' ');
-    let mut command = Command::new(binary_paths::binary(words.next().unwrap()));
-    set_home(command.args(words), home);
-    command
-}
 
 /// Returns commands that print a result and need no cluster.
 fn commands_with_results() -> Vec<String> {
@@ -51,7 +44,7 @@ fn lost_result_is_an_error() {
     let home = tempfile::tempdir().unwrap();
     for line in commands_with_results() {
         let full_disk = File::options().write(true).open("/dev/full").unwrap();
-        let output = command(&line, home.path()).stdout(full_disk).output().unwrap();
+        let output = Program::new(&line, home.path()).stdout(full_disk).output();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{line}: {stderr}");
         assert!(is_single_error(&stderr) && stderr.contains("cannot write to stdout"), "{line}: {stderr}");
@@ -62,7 +55,7 @@ fn lost_result_is_an_error() {
 fn closed_pipe_is_not_reported() {
     let home = tempfile::tempdir().unwrap();
     for line in commands_with_results() {
-        let output = command(&line, home.path()).stdout(closed_pipe()).output().unwrap();
+        let output = Program::new(&line, home.path()).stdout(closed_pipe()).output();
         assert_success(&line, &output);
         assert!(output.stderr.is_empty(), "{line}: {output:?}");
     }
@@ -77,12 +70,11 @@ fn lost_diagnostic_changes_neither_exit_code_nor_result() {
             .map(String::from),
     );
     for line in lines {
-        let mut command = command(&line, home.path());
         // An invalid filter makes every command warn.
-        command.env("RUST_LOG", "client=loud");
-        let usual = command.output().unwrap();
+        let warning_command = || Program::new(&line, home.path()).env("RUST_LOG", "client=loud");
+        let usual = warning_command().output();
         assert!(usual.stderr.starts_with(b"warning: "), "{line}: {usual:?}");
-        let lost = command.stderr(closed_pipe()).output().unwrap();
+        let lost = warning_command().stderr(closed_pipe()).output();
         assert_eq!(lost.status, usual.status, "{line}");
         assert_eq!(lost.stdout, usual.stdout, "{line}");
     }
@@ -102,9 +94,9 @@ async fn sharing_works_in_a_latin_1_directory() {
         "view locked_photo.png --user bob -o seen.png --json",
         "revoke photo.png bob --user alice",
     ] {
-        let mut command = fixture.cluster.client_command(line);
-        command.current_dir(&directory).env("CLOUD_KEYS", directory.join("keys"));
-        assert_success(line, &command.output().await.unwrap());
+        let command =
+            fixture.cluster.client_command(line).current_dir(&directory).env("CLOUD_KEYS", directory.join("keys"));
+        assert_success(line, &command.output_async().await);
     }
 }
 
@@ -118,9 +110,8 @@ fn nodes_accept_latin_1_paths() {
         "cloud-node config --data ~/data",
         "demo --nodes 1 --clients 1 --requests 1 --failures none --no-page --images . --out ~/run",
     ] {
-        let mut command = command(line, &home);
-        command.env("TMPDIR", &home).env("CLOUD_COVER", "~/cover.png");
-        assert_success(line, &command.output().unwrap());
+        let command = Program::new(line, &home).env("TMPDIR", &home).env("CLOUD_COVER", "~/cover.png");
+        assert_success(line, &command.output());
     }
     assert_eq!(fs::read_dir(&parent).unwrap().count(), 1, "a command wrote to an inexact path");
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::json;
 use testkit::local_pages::{PageServerProcess, assert_routes_require_code, path_variants, raw_status};
+use testkit::program::quote;
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -149,7 +150,7 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
     }
     // The cluster key unseals any sealed PNG, including one written by `share`.
     let key = fixture.cluster.directory().join("data/cluster/cluster.key");
-    fixture.run_ok(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", key.display())).await;
+    fixture.run_ok(&format!("decrypt @locked_1.png --cluster-key {} -o @opened.png", quote(&key))).await;
     assert!(fixture.read("opened.png") == test_png(1));
 }
 

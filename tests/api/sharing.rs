@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, RequestId};
@@ -11,8 +10,10 @@ use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::time::now;
 use image_cloud_client::sharing::SealedImageFile;
 use image_cloud_image::{ImageSizeLimits, read_header};
+use testkit::binary_paths::binary;
 use testkit::files::{with_forward_slashes, write_private};
 use testkit::p2p::open_session;
+use testkit::program::{Program, quote};
 use testkit::signals::Signal;
 use testkit::{SharingFixture, TestCluster, WAIT_TIMEOUT, test_png};
 
@@ -122,14 +123,12 @@ async fn run_doc_examples(page: &str) {
     fs::write(directory.path().join("photo.jpg"), photo.into_inner()).unwrap();
     let client = format!(
         "client() {{ {} \"$@\" --config {}/cluster.toml; }}",
-        env!("CARGO_BIN_EXE_client"),
-        cluster.directory().display()
+        quote(binary("client")),
+        quote(cluster.directory())
     );
     let script = format!("set -ex\n{client}\n{}\n", lines.join("\n"));
-    let mut shell = tokio::process::Command::new("bash");
-    shell.arg("-c").arg(script).current_dir(directory.path()).env("CLOUD_KEYS", directory.path().join("keys"));
-    let output = shell.env_remove("CLOUD_NODES").output().await.unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let shell = Program::at("bash", &directory).arg("-c").arg(script);
+    shell.env("CLOUD_KEYS", directory.path().join("keys")).run().expect_success();
 }
 
 /// The journal entry is written before the request is sent, so after any failure the client retries with the same
@@ -287,16 +286,15 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
         if index == 0 {
             signal_followers(Signal::STOP);
         }
-        let mut client = fixture.cluster.client_command(&fixture.expand_args(&view));
-        let mut client = client.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+        let mut client = fixture.cluster.client_command(&fixture.expand_args(&view)).spawn();
         // The whole operation takes a few milliseconds, so poll faster than `wait_for`.
         let deadline = now() + WAIT_TIMEOUT;
-        while !has_pending_entry() && client.try_wait().unwrap().is_none() {
+        while !has_pending_entry() && client.exit_status().is_none() {
             assert!(now() < deadline, "view {index}: the client neither sent its request nor exited");
             std::thread::sleep(Duration::from_micros(500));
         }
         tokio::time::sleep(Duration::from_millis(index)).await;
-        client.kill().await.unwrap();
+        client.kill();
         if index == 0 {
             signal_followers(Signal::CONT);
             fixture.cluster.wait_until_stable().await;
@@ -412,14 +410,13 @@ async fn key_rotation_preserves_access_and_names_are_unique() {
     let old_keys_dir = fixture.path("elsewhere");
     fixture
         .cluster
-        .run_client_ok(&format!("keys import {} --keys {}", fixture.path("old.toml").display(), old_keys_dir.display()))
+        .run_client_ok(&format!("keys import {} --keys {}", quote(fixture.path("old.toml")), quote(&old_keys_dir)))
         .await;
-    let view =
-        format!("view --input {} --user bob --keys {}", fixture.path("sealed.png").display(), old_keys_dir.display());
-    let (code, _, stderr) = fixture.cluster.run_client(&format!("{view} -o {}", fixture.path("b.png").display())).await;
+    let view = format!("view --input {} --user bob --keys {}", quote(fixture.path("sealed.png")), quote(&old_keys_dir));
+    let (code, _, stderr) = fixture.cluster.run_client(&format!("{view} -o {}", quote(fixture.path("b.png")))).await;
     assert!(code == 5 && stderr.contains("replaced"), "{code}: {stderr}");
 
-    let register_args = format!("register Bob --keys {}", fixture.path("third").display());
+    let register_args = format!("register Bob --keys {}", quote(fixture.path("third")));
     let (code, _, stderr) = fixture.cluster.run_client(&register_args).await;
     assert!(code == 1 && stderr.contains("name is already taken"), "{code}: {stderr}");
     let duplicate_error = fixture.run_expecting(1, "register Alice").await;

@@ -9,6 +9,7 @@ use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec};
 use image_cloud_demo::cluster::link_emulator::{EmulatedLink, LinkShape};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use testkit::program::quote;
 use testkit::{TestCluster, test_png};
 
 /// A busy machine can miss a short time limit, so a test repeats with its limits and sizes multiplied by these factors.
@@ -72,7 +73,7 @@ async fn encrypt_too_slowly(config: &str, flag: &str, bytes: u64) -> String {
     let (node, link) = start(config).await;
     let photo = node.directory().join("photo.png");
     std::fs::write(&photo, job(bytes).image).unwrap();
-    let command = format!("encrypt {0} -o {0}.out --nodes http://{1} {flag}", photo.display(), link.address);
+    let command = format!("encrypt {0} -o {0}.out --nodes http://{1} {flag}", quote(&photo), link.address);
     let (code, _, stderr) = node.run_client(&command).await;
     assert_ne!(code, 0, "{stderr}");
     stderr

@@ -8,7 +8,7 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::users::{TestUser, unique_request_id};
 use testkit::{SharingFixture, TestCluster, test_png};
 
-const QUOTA_CONFIG: &str = "[limits]\nkept_user_mib = 1\nkept_free_mib = 0\n";
+const QUOTA_CONFIG: &str = "[limits]\nkept_user_mib = 1\n";
 
 /// Uploads a blob that is a quarter of the quota.
 async fn upload(cluster: &TestCluster, user: &TestUser, byte: u8) -> Result<(), ProblemDetails> {

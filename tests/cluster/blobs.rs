@@ -3,11 +3,11 @@
 use std::fs;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use image_cloud_base::protocol::backup_archive;
 use image_cloud_base::protocol::blobs::{BlobStatus, route};
+use testkit::program::quote;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::users::{TestUser, unique_request_id};
 use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png, wait_for};
@@ -55,7 +55,7 @@ async fn recipient_fetches_images_while_owner_is_offline() {
     // A stolen disk, even with the cluster key on it, does not reveal the images.
     let key = fixture.cluster.directory().join("data/cluster/cluster.key");
     for file in list_blobs(&directory) {
-        let (file, key) = (file.display().to_string(), key.display());
+        let (file, key) = (quote(&file), quote(&key));
         let (code, _, output) = fixture.run_client(&format!("decrypt {file} --cluster-key {key} -o @stolen.png")).await;
         assert!(code != 0 && !fixture.path("stolen.png").exists(), "{output}");
     }
@@ -92,8 +92,7 @@ async fn recipient_fetches_images_while_owner_is_offline() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_limits_reject_uploads_with_clear_error() {
-    let fixture =
-        SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nkept_user_mib = 1\nkept_free_mib = 0\n").await;
+    let fixture = SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nkept_user_mib = 1\n").await;
     let file_names: Vec<String> = (1..=9).map(|seed| format!("{seed}.png")).collect();
     for (name, seed) in file_names.iter().zip(1..) {
         fs::write(fixture.path(name), test_png(seed)).unwrap();
@@ -106,8 +105,9 @@ async fn storage_limits_reject_uploads_with_clear_error() {
         let output = fixture.run_expecting(1, &format!("share {} --to bob=1 --user alice", image_args.join(" "))).await;
         assert!(output.contains("client withdraw") && output.contains("--no-keep"), "{output}");
     }
+    // No disk has an exbibyte free.
     let disk_full_fixture =
-        SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nkept_free_mib = 1048576\n").await;
+        SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nkept_free_mib = 1099511627776\n").await;
     let output = disk_full_fixture.run_expecting(1, "share @photo.png --to bob=1 --user alice").await;
     assert!(output.contains("free up disk space") && output.contains("encrypted but not offered"), "{output}");
     assert!(disk_full_fixture.run_ok("inbox --user bob").await.contains("No pending requests or offers"));
@@ -132,9 +132,7 @@ async fn node_replicates_missing_blobs() {
     fixture.cluster.spawn_unconfigured(4, &[]);
     wait_for("node 4 has the blob again", async || file.exists().then_some(())).await;
     // Node 4 also fetches a rotated cluster key automatically.
-    let mut rotate = Command::new(&fixture.cluster.binary);
-    let command = rotate.args(["key", "rotate", "--config", "cluster.toml"]).current_dir(fixture.cluster.directory());
-    assert!(command.output().unwrap().status.success());
+    fixture.cluster.command("cloud-node key rotate").run().expect_success();
     let read_key =
         |data_dir: &str| fs::read(fixture.cluster.directory().join(data_dir).join("cluster/cluster.key")).unwrap();
     wait_for("node 4 has the new key", async || (read_key("elsewhere-4") == read_key("data")).then_some(())).await;
@@ -279,10 +277,7 @@ fn backdate(directory: &Path) {
 /// Restores the stopped node from a backup and starts it.
 async fn restore(fixture: &mut SharingFixture, backup: &str) {
     fixture.cluster.wipe(1);
-    let mut command = Command::new(&fixture.cluster.binary);
-    command.arg("restore").arg(fixture.path(backup)).args(["1", "--config", "cluster.toml"]);
-    let output = command.current_dir(fixture.cluster.directory()).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    fixture.cluster.command(&format!("cloud-node restore {} 1", quote(fixture.path(backup)))).run().expect_success();
     fixture.cluster.spawn(1);
     fixture.cluster.wait_until_stable().await;
 }
@@ -295,9 +290,9 @@ async fn wait_for_log(fixture: &SharingFixture, text: &str) {
 async fn new_cluster_or_older_backup_does_not_delete_blobs() {
     let mut fixture = SharingFixture::start(&["alice", "bob"]).await;
     let directory = fixture.cluster.directory().join("data/kept");
-    fixture.cluster.run_client_ok(&format!("backup {}", fixture.path("older.icb").display())).await;
+    fixture.cluster.run_client_ok(&format!("backup {}", quote(fixture.path("older.icb")))).await;
     fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
-    fixture.cluster.run_client_ok(&format!("backup {}", fixture.path("newer.icb").display())).await;
+    fixture.cluster.run_client_ok(&format!("backup {}", quote(fixture.path("newer.icb")))).await;
     fixture.cluster.stop(1).await;
     backdate(&directory);
 
@@ -367,7 +362,7 @@ async fn album_edits_after_restore_do_not_expose_images() {
             .count()
     };
     let trip_url = fixture.run_client("album Trip @photo.png @private.png --link Grandma=3 --user alice").await.1;
-    fixture.cluster.run_client_ok(&format!("backup {}", fixture.path("backup.icb").display())).await;
+    fixture.cluster.run_client_ok(&format!("backup {}", quote(fixture.path("backup.icb")))).await;
     fixture.run_ok("album Trip --remove private.png --user alice").await;
     fixture.run_ok("album Family @private.png --link Mum=1 --user alice").await;
     fixture.cluster.stop(1).await;

@@ -4,13 +4,9 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::process::Command;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::route as kv;
-use image_cloud_client::node_runner::NodeProcesses;
-use testkit::binary_paths::binary;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 const PANIC_DIRECTORY: &str = "CLOUD_PANIC_DIR";
@@ -43,12 +39,9 @@ async fn disk_fault_fails_the_write_and_exits_with_the_reason() {
     let directory = cluster.directory().canonicalize().unwrap();
     for errno in [EIO, ENOSPC, EROFS] {
         let fault = directory.join(format!("fault-{errno}"));
-        let environment = [
-            ("LD_PRELOAD", testkit::ld_preload::file_io_library()),
-            ("WATCHED_ROOT", directory.join("data/node-1/raft")),
-            ("FAULT_FROM", fault.clone()),
-        ];
-        cluster.spawn_with_env(1, &environment);
+        let node = cluster.node_command(1).preload(&[testkit::ld_preload::file_io_library()]);
+        let environment = [("WATCHED_ROOT", directory.join("data/node-1/raft")), ("FAULT_FROM", fault.clone())];
+        cluster.spawn_with_command(1, node.envs(environment));
         cluster.wait_until_stable().await;
         wait_for("a write succeeds", async || try_write(&cluster, 1).await.then_some(())).await;
 
@@ -113,14 +106,11 @@ async fn node_with_full_output_pipes_works_and_exits() {
     let mut filler = pipe.try_clone().unwrap();
     // Blocks until `_unread` is dropped.
     std::thread::spawn(move || filler.write_all(&vec![b'\n'; 4 << 20]));
-    let mut command = Command::new(binary("cloud-node"));
-    command.args(["1", "--config"]).arg(cluster.directory().join("cluster.toml"));
-    command.env(PANIC_DIRECTORY, cluster.directory()).stdout(pipe.try_clone().unwrap()).stderr(pipe);
-    let mut processes = NodeProcesses::default();
-    processes.start(NodeId(1), &mut command).unwrap();
+    let command = cluster.node_command(1).env(PANIC_DIRECTORY, cluster.directory());
+    let mut node = command.stdout(pipe.try_clone().unwrap()).stderr(pipe).spawn();
 
     wait_for("the election is recorded", async || cluster.status(1).await?.cause).await;
     assert!(try_write(&cluster, 1).await);
     request_failure(&cluster, "actor");
-    assert_eq!(wait_for("the node exits", async || processes.reap_node(NodeId(1))).await.code(), Some(1));
+    assert_eq!(wait_for("the node exits", async || node.exit_status()).await.code(), Some(1));
 }

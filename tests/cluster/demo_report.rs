@@ -3,45 +3,20 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Output};
 
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output, report_schema, wait_for};
 use testkit::files::with_forward_slashes;
 use testkit::json_schema::find_violation;
-use testkit::signals::{Signal, send_signal};
-
-/// A demo process that is killed on drop.
-struct DemoProcess(Option<Child>);
-
-impl DemoProcess {
-    fn start(command: &mut Command) -> DemoProcess {
-        DemoProcess(Some(command.spawn().unwrap()))
-    }
-
-    fn signal(&self, signal: Signal) {
-        send_signal(self.0.as_ref().unwrap().id(), signal);
-    }
-
-    fn wait_with_output(mut self) -> Output {
-        self.0.take().unwrap().wait_with_output().unwrap()
-    }
-}
-
-impl Drop for DemoProcess {
-    fn drop(&mut self) {
-        if let Some(mut child) = self.0.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
+use testkit::program::Program;
+use testkit::signals::Signal;
 
 #[test]
 fn run_succeeds_writes_valid_report_and_cleans_up() {
     let sandbox = DemoSandbox::new();
     let args = ["--clients", "8", "--requests", "30", "--op", "mix", "--threshold", "success_rate>=1"];
-    let output = sandbox.demo_command(&args).output().unwrap();
+    // With the delay, the run lasts long enough for a failure on any computer.
+    let output = sandbox.demo_command(&args).words("--delay 50ms --workers 4").output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     assert!(combined_output(&output).contains("[COORDINATOR]"), "each election should be printed as it happens");
     let text = String::from_utf8(output.stdout).unwrap();
@@ -107,7 +82,7 @@ fn assert_csv_matches_report(sandbox: &DemoSandbox) {
 fn timed_run_applies_and_reports_its_conditions() {
     let sandbox = DemoSandbox::new();
     let args = "--duration 1s --rate 20 --delay 0,0,200ms --workers 1,2,8 --placement round-robin --failures none";
-    let output = sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()).output().unwrap();
+    let output = sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()).output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let report = sandbox.report();
     assert_eq!(find_violation(&report_schema(), &report), None);
@@ -122,7 +97,7 @@ fn timed_run_applies_and_reports_its_conditions() {
 }
 
 fn compare(before: &Path, after: &Path) -> (Option<i32>, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_demo")).arg("compare").args([before, after]).output().unwrap();
+    let output = Program::new("demo compare", before.parent().unwrap()).args([before, after]).output();
     (output.status.code(), combined_output(&output))
 }
 
@@ -174,10 +149,10 @@ fn compare_reports_differences_and_rejects_invalid_runs() {
 fn killed_or_interrupted_tour_cleans_up() {
     for (signal, code) in [(Signal::INT, Some(130)), (Signal::KILL, None)] {
         let sandbox = DemoSandbox::new();
-        let tour = DemoProcess::start(&mut sandbox.tour_command());
+        let tour = sandbox.tour_command().spawn();
         wait_for("nodes start", || sandbox.count_node_processes() > 0);
         tour.signal(signal);
-        let output = tour.wait_with_output();
+        let output = tour.wait();
         assert_eq!(output.status.code(), code, "{}", combined_output(&output));
         sandbox.assert_cleaned_up();
     }
@@ -200,7 +175,7 @@ fn schema_validator_detects_violations() {
 fn emulated_links_count_as_transfer_time() {
     let sandbox = DemoSandbox::new();
     let args = "--clients 2 --requests 3 --failures none --latency 60 --bandwidth 500,500,100".split(' ');
-    let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output().unwrap();
+    let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output();
     let text = combined_output(&output);
     assert!(output.status.success() && text.contains("TIME PER REQUEST"), "{text}");
     let report = sandbox.report();
@@ -217,7 +192,7 @@ fn emulated_links_count_as_transfer_time() {
 fn failed_threshold_exits_99_and_writes_report() {
     let sandbox = DemoSandbox::new();
     let args = "--nodes 1 --clients 2 --requests 3 --failures none --verify 2 --threshold max<0.001ms".split(' ');
-    let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output().unwrap();
+    let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output();
     assert_eq!(output.status.code(), Some(99), "{}", combined_output(&output));
     let report = sandbox.report();
     assert_eq!((&report["thresholds"][0]["ok"], &report["verification"]["checked"]), (&false.into(), &2.into()));
@@ -228,8 +203,7 @@ fn failed_threshold_exits_99_and_writes_report() {
 #[cfg_attr(windows, ignore = "needs SIGINT")]
 fn sigint_during_load_exits_130_with_partial_report() {
     let sandbox = DemoSandbox::new();
-    let demo =
-        DemoProcess::start(&mut sandbox.demo_command(&["--failures", "none", "--requests", "100000", "--op", "label"]));
+    let demo = sandbox.demo_command(&["--failures", "none", "--requests", "100000", "--op", "label"]).spawn();
     wait_for("nodes start", || sandbox.count_node_processes() == 3);
     let log = sandbox.output_dir().join("node-1.log");
     wait_for("the load starts", || {
@@ -237,7 +211,7 @@ fn sigint_during_load_exits_130_with_partial_report() {
         text.contains("Active")
     });
     demo.signal(Signal::INT);
-    let output = demo.wait_with_output();
+    let output = demo.wait();
     // If SIGINT arrives between the first election and the first request, no report is written.
     assert_eq!(output.status.code(), Some(130), "{}", combined_output(&output));
     if sandbox.output_dir().join("report.json").exists() {
@@ -251,13 +225,13 @@ fn sigint_during_load_exits_130_with_partial_report() {
 fn hangup_saves_a_report_with_the_open_requests() {
     let sandbox = DemoSandbox::new();
     let args = "--nodes 2 --rate 20 --duration 60s --delay 0,20s --placement round-robin --failures none --op label";
-    let demo = DemoProcess::start(&mut sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()));
+    let demo = sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()).spawn();
     let csv = sandbox.output_dir().join("requests.csv");
     wait_for("the first row is written", || fs::metadata(&csv).is_ok_and(|metadata| metadata.len() > 0));
     // Under `nohup`, the demo inherits the wish to ignore SIGHUP.
     let is_ignored = image_cloud_base::platform::process::ignores_hangup();
     demo.signal(if is_ignored { Signal::TERM } else { Signal::HUP });
-    let output = demo.wait_with_output();
+    let output = demo.wait();
     assert_eq!(output.status.code(), Some(143), "{}", combined_output(&output));
     let report = sandbox.report();
     assert_eq!(find_violation(&report_schema(), &report), None);
@@ -268,10 +242,10 @@ fn hangup_saves_a_report_with_the_open_requests() {
 #[test]
 fn killed_demo_cleans_up() {
     let sandbox = DemoSandbox::new();
-    let demo = DemoProcess::start(&mut sandbox.demo_command(&["--failures", "none"]));
+    let demo = sandbox.demo_command(&["--failures", "none", "--duration", "10m"]).spawn();
     wait_for("nodes start", || sandbox.count_node_processes() == 3);
     demo.signal(Signal::KILL);
-    assert!(!demo.wait_with_output().status.success());
+    assert!(!demo.wait().status.success());
     sandbox.assert_cleaned_up();
 }
 
@@ -280,9 +254,8 @@ async fn hint_to_attach_works_after_options_that_need_own_nodes() {
     let cluster = testkit::TestCluster::single("").await;
     let sandbox = DemoSandbox::new();
     let run = |options: &str| {
-        let mut command = sandbox.demo_command(&["--clients", "1", "--requests", "1", "--failures", "none"]);
-        command.args(options.split(' ')).env("CLOUD_CONFIG", cluster.directory().join("cluster.toml"));
-        let output = command.output().unwrap();
+        let command = sandbox.demo_command(&["--clients", "1", "--requests", "1", "--failures", "none"]);
+        let output = command.words(options).env("CLOUD_CONFIG", cluster.directory().join("cluster.toml")).output();
         assert!(output.status.success(), "{}", combined_output(&output));
         combined_output(&output)
     };
@@ -296,7 +269,7 @@ async fn hint_to_attach_works_after_options_that_need_own_nodes() {
 fn demo_attaches_to_running_cluster() {
     let (first_sandbox, second_sandbox) = (DemoSandbox::new(), DemoSandbox::new());
     let args = ["--clients", "2", "--requests", "2", "--failures", "none", "--keep-running"];
-    let first_demo = DemoProcess::start(&mut first_sandbox.demo_command(&args));
+    let first_demo = first_sandbox.demo_command(&args).spawn();
     wait_for("the first report is written", || first_sandbox.output_dir().join("report.json").exists());
     let report = first_sandbox.report();
     let addresses: Vec<&str> =
@@ -304,7 +277,7 @@ fn demo_attaches_to_running_cluster() {
 
     let attach = addresses.join(",");
     let args = ["--attach", &attach, "--clients", "3", "--requests", "5", "--op", "label"];
-    let output = second_sandbox.demo_command(&args).output().unwrap();
+    let output = second_sandbox.demo_command(&args).output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let second_report = second_sandbox.report();
     assert_eq!(second_report["totals"]["successful"], 15);
@@ -325,6 +298,10 @@ fn demo_attaches_to_running_cluster() {
     for out in [first_sandbox.output_dir(), second_sandbox.output_dir()] {
         for file in fs::read_dir(out).unwrap() {
             let path = file.unwrap().path();
+            // The lock file is empty, and Windows lets nobody read it while the demo runs.
+            if fs::metadata(&path).unwrap().len() == 0 {
+                continue;
+            }
             let bytes = fs::read(&path).unwrap();
             let text = String::from_utf8_lossy(&bytes);
             let has_secret = secrets.iter().any(|secret| text.contains(secret));
@@ -338,7 +315,7 @@ fn demo_attaches_to_running_cluster() {
         return first_sandbox.assert_cleaned_up();
     }
     first_demo.signal(Signal::INT);
-    let output = first_demo.wait_with_output();
+    let output = first_demo.wait();
     assert_eq!(
         output.status.code(),
         Some(0),
@@ -364,7 +341,7 @@ fn invalid_arguments_are_usage_errors() {
     ];
     for (arguments, code, reason) in cases {
         let sandbox = DemoSandbox::new();
-        let output = sandbox.demo_command(arguments).output().unwrap();
+        let output = sandbox.demo_command(arguments).output();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", combined_output(&output));
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(error.contains(reason) && !error.contains("panicked"), "{arguments:?}: {error}");

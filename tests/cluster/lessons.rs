@@ -6,7 +6,7 @@ use testkit::demo::{DemoSandbox, combined_output};
 #[test]
 fn inside_lesson_writes_self_contained_page() {
     let sandbox = DemoSandbox::new();
-    let output = sandbox.base_command(&["lesson", "inside"]).output().unwrap();
+    let output = sandbox.base_command(&["lesson", "inside"]).output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let stdout = String::from_utf8(output.stdout).unwrap();
     let page = std::fs::read_to_string(stdout.lines().last().unwrap()).unwrap();
@@ -18,7 +18,7 @@ fn inside_lesson_writes_self_contained_page() {
 #[test]
 fn lessons_are_listed_without_terminal() {
     let sandbox = DemoSandbox::new();
-    let output = sandbox.base_command(&["lesson"]).output().unwrap();
+    let output = sandbox.base_command(&["lesson"]).output();
     assert_eq!(output.status.code(), Some(2), "{}", combined_output(&output));
     let stdout = String::from_utf8(output.stdout).unwrap();
     for lesson in ["election", "log", "crash", "partition", "integration", "all", "inside"] {

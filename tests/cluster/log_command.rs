@@ -1,8 +1,7 @@
 //! Tests of `client log` and `cloud-node log`, which print the entries of the replicated log.
 
-use std::process::Command;
-
 use serde_json::Value;
+use testkit::program::{Program, quote};
 use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -17,9 +16,7 @@ async fn matching_rows(cluster: &TestCluster, needle: &str) -> Vec<Value> {
 
 fn dump_log_from_disk(cluster: &TestCluster, id: u16) -> String {
     let directory = cluster.directory().join(format!("data/node-{id}"));
-    let output = Command::new(env!("CARGO_BIN_EXE_cloud-node")).arg("log").arg(directory).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+    Program::new("cloud-node log", cluster.home()).arg(directory).run().expect_success()
 }
 
 /// A partitioned leader holds an uncommitted entry. The log shows it on that node until the partition heals.
@@ -63,20 +60,10 @@ async fn log_output_is_redacted_and_leaves_files_unchanged() {
     std::fs::write(&image, test_png(1)).unwrap();
     let keys = directory.join("keys");
     for command in [
-        format!("register alice --keys {}", keys.display()),
-        format!("register bob --keys {}", keys.display()),
-        format!(
-            "encrypt {} --user alice --to bob=3 -o {} --keys {}",
-            image.display(),
-            sealed.display(),
-            keys.display()
-        ),
-        format!(
-            "view {} --user bob -o {} --keys {}",
-            sealed.display(),
-            directory.join("seen.png").display(),
-            keys.display()
-        ),
+        format!("register alice --keys {}", quote(&keys)),
+        format!("register bob --keys {}", quote(&keys)),
+        format!("encrypt {} --user alice --to bob=3 -o {} --keys {}", quote(&image), quote(&sealed), quote(&keys)),
+        format!("view {} --user bob -o {} --keys {}", quote(&sealed), quote(directory.join("seen.png")), quote(&keys)),
     ] {
         cluster.run_client_ok(&command).await;
     }

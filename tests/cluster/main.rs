@@ -22,3 +22,4 @@ mod raft;
 mod rights;
 mod share_links;
 mod standby;
+mod windows_pipes;

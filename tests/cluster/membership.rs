@@ -10,6 +10,7 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
 use testkit::files::copy_dir;
 use testkit::membership::{assert_exited_as_removed, change_membership, follower, voters, wait_until_responsive};
+use testkit::program::quote;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -117,7 +118,7 @@ async fn invalid_membership_changes_are_rejected() {
     let wrong_id_args = format!("members add 5 {node_4_address} --peer {}", cluster.peer_address(4));
     assert_rejected(&cluster, &wrong_id_args, 1, "node 4").await;
     let missing_token_args =
-        format!("members add 4 {node_4_address} --admin-token-file {}/none", cluster.directory().display());
+        format!("members add 4 {node_4_address} --admin-token-file {}/none", quote(cluster.directory()));
     assert_rejected(&cluster, &missing_token_args, 3, "none").await;
     let post = testkit::http::client().post(cluster.url(1) + route::MEMBERS).header("content-type", "application/json");
     let unauthenticated = post.body("{\"change\":\"remove\",\"node\":2}").send().await.unwrap();
@@ -277,7 +278,10 @@ async fn hints_admit_a_node_that_missed_the_bootstrap() {
     cluster.wait_until_stable().await;
     cluster.spawn(3);
 
-    let command = wait_for("node 3 gives a hint", async || first_command(cluster.log(3).split_once("ALARM")?.1)).await;
+    let command = wait_for("node 3 gives a hint", async || {
+        cluster.log(3).lines().filter(|line| line.contains("ALARM")).find_map(first_command)
+    })
+    .await;
     let command =
         wait_for("that command gives a hint", async || first_command(&cluster.run_client(&command).await.1)).await;
     // Unlike the default ports, a test's peer port does not follow from its HTTP port.

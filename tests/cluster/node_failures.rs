@@ -8,6 +8,7 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
+use testkit::program::quote;
 use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -296,7 +297,7 @@ async fn debug_log_shows_the_multicast_and_the_state_sync() {
         cluster.spawn_with_env(id, &[("RUST_LOG", "debug".into())]);
     }
     cluster.wait_until_stable().await;
-    cluster.run_client_ok(&format!("1 2 --out {}/results", cluster.directory().display())).await;
+    cluster.run_client_ok(&format!("1 2 --out {}/results", quote(cluster.directory()))).await;
     wait_for("the logs name the messages", async || {
         let logs = [cluster.log(1), cluster.log(2)];
         let is_multicast = logs.iter().all(|log| log.contains("EncryptionRequest"));

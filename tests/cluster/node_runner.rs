@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::NodeProcesses;
-use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, log_output};
+use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening};
+use testkit::program::{CommandOutcome, quote};
 use testkit::{TestCluster, wait_for};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::time::timeout;
 
 /// If `down` runs during a rolling restart, no node is started again.
 #[tokio::test]
@@ -39,7 +38,7 @@ fn next_commands_name_the_cluster_that_was_started() {
     let cluster = TestCluster::configure(1, "");
     let _guard = ClusterShutdownGuard(&cluster);
     let data = cluster.directory().join("data");
-    let (code, output) = cloud_node(&cluster, &format!("up --detach --data {}", data.display()));
+    let (code, output) = cloud_node(&cluster, &format!("up --detach --data {}", quote(&data)));
     assert!(code == 0 && output.contains(&format!("set CLOUD_DATA to {}", data.display())), "{output}");
     assert!(!cloud_node(&cluster, "up --detach").1.contains("CLOUD_DATA"));
 }
@@ -47,12 +46,9 @@ fn next_commands_name_the_cluster_that_was_started() {
 #[tokio::test]
 async fn killing_runner_stops_its_nodes() {
     let cluster = TestCluster::configure(1, "");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
-    command.arg("up").arg("--config").arg(cluster.directory().join("cluster.toml"));
-    let mut runner = command.stderr(Stdio::null()).spawn().unwrap();
+    let mut runner = cluster.command("cloud-node up").spawn();
     wait_for("the node is listening", async || is_listening(&cluster, 1).then_some(())).await;
-    runner.kill().unwrap();
-    runner.wait().unwrap();
+    runner.kill();
     wait_for("the node has exited", async || (!is_listening(&cluster, 1)).then_some(())).await;
 }
 
@@ -62,13 +58,8 @@ async fn job_before_bootstrap_reports_missing_nodes() {
     let cluster = TestCluster::configure(3, "");
     let _guard = ClusterShutdownGuard(&cluster);
     assert_eq!(cloud_node(&cluster, "up --nodes 1 --detach").0, 0);
-    let mut client = cluster.client_command("1 5").stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let mut stderr_lines = BufReader::new(client.stderr.take().unwrap()).lines();
-    let line = timeout(Duration::from_secs(10), stderr_lines.next_line())
-        .await
-        .expect("the client should report the missing nodes immediately")
-        .unwrap()
-        .unwrap();
+    let client = cluster.client_command("1 5").timeout(Duration::from_secs(10)).spawn();
+    let line = client.stderr_line("").await;
     assert!(line.contains("waiting for node 2, node 3"), "{line}");
 }
 
@@ -132,9 +123,7 @@ async fn client_rejects_foreign_cluster_on_same_port() {
     let config_path = cluster.directory().join("cluster.toml");
     let [own_address, foreign_address] = [&cluster, &other].map(|cluster| cluster.http_address(1).to_string());
     fs::write(&config_path, fs::read_to_string(&config_path).unwrap().replace(&own_address, &foreign_address)).unwrap();
-    let result =
-        Command::new(env!("CARGO_BIN_EXE_client")).args(["set", "color", "red", "--config"]).arg(&config_path).output();
-    let (code, output) = log_output("client set", result.unwrap());
+    let (code, _, output) = cluster.run_client("set color red").await;
     assert!(code == 5 && output.contains("belongs to a different cluster"), "{code} {output}");
     assert_eq!(other.run_client("get color").await.0, 3, "the other cluster must not be written to");
 }
@@ -147,21 +136,18 @@ async fn runner_exits_when_any_part_of_its_data_is_gone() {
     {
         let cluster = TestCluster::configure(1, "");
         let _guard = ClusterShutdownGuard(&cluster);
-        let log_path = cluster.directory().join("up.log");
-        let read_log = || fs::read_to_string(&log_path).unwrap();
-        let mut command = tokio::process::Command::from(testkit::node_runner::command(&cluster, "up"));
-        let mut runner = command.stderr(fs::File::create(&log_path).unwrap()).kill_on_drop(true).spawn().unwrap();
-        wait_for("the node is ready", async || read_log().contains("press Ctrl-C").then_some(())).await;
+        let runner = cluster.command("cloud-node up").spawn();
+        runner.stderr_line("press Ctrl-C").await;
 
         fs::rename(cluster.directory().join(part), cluster.directory().join("trash")).unwrap();
         if leaves_directory {
             fs::create_dir(cluster.directory().join(part)).unwrap();
         }
-        let status = wait_for("the runner has exited", async || runner.try_wait().unwrap()).await;
-        assert_eq!(status.code(), Some(1), "{part}: {}", read_log());
-        assert!(read_log().contains("was deleted or moved"), "{part}: {}", read_log());
+        let (code, _, log) = CommandOutcome::from(runner.wait_async().await).into_parts();
+        assert_eq!(code, 1, "{part}: {log}");
+        assert!(log.contains("was deleted or moved"), "{part}: {log}");
         assert!(!is_listening(&cluster, 1), "{part}");
-        assert!(read_log().contains("which otherwise starts"), "{part}: {}", read_log());
+        assert!(log.contains("which otherwise starts"), "{part}: {log}");
         assert_eq!(cluster.directory().join("data/node-1/node.toml").exists(), part == "data/run", "{part}");
     }
 }

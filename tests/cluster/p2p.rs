@@ -4,7 +4,6 @@
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::protocol::inbox::UserPresence;
@@ -148,16 +147,15 @@ async fn fetch_resumes_after_either_side_is_killed() {
         let step = (contents.len() as u64 - downloaded) / (kills - kill_index + 1);
         let kill_offset = downloaded + rng.random_range(1..=2 * step);
         let fetch_args = fixture.expand_args("fetch 2 --user bob -o @bob");
-        let mut bob =
-            fixture.cluster.client_command(&fetch_args).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
-        while partial_len() < kill_offset && bob.try_wait().unwrap().is_none() {
+        let mut bob = fixture.cluster.client_command(&fetch_args).spawn();
+        while partial_len() < kill_offset && bob.exit_status().is_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         if kill_index % 2 == 0 {
-            bob.kill().await.unwrap();
+            bob.kill();
         } else {
-            alice.kill().await.unwrap();
-            let exit_code = bob.wait().await.unwrap().code();
+            alice.kill();
+            let exit_code = bob.wait_async().await.status.code();
             assert!(matches!(exit_code, Some(0 | 4)), "{exit_code:?}");
             alice = serve(&fixture, "alice").await;
         }
@@ -288,11 +286,12 @@ async fn full_disk_preserves_partial_download() {
     let (directory, fault_file) = (fixture.path("bob"), fixture.path("fault"));
     fs::create_dir(&directory).unwrap();
     fs::write(&fault_file, ENOSPC.to_string()).unwrap();
-    let mut client = fixture.cluster.client_command(&fixture.expand_args("fetch 2 --user bob -o @bob"));
-    client
-        .env("LD_PRELOAD", testkit::ld_preload::file_io_library())
+    let client = fixture
+        .cluster
+        .client_command(&fixture.expand_args("fetch 2 --user bob -o @bob"))
+        .preload(&[testkit::ld_preload::file_io_library()])
         .env("WATCHED_ROOT", directory.canonicalize().unwrap());
-    let output = client.env("FAULT_FROM", &fault_file).output().await.unwrap();
+    let output = client.env("FAULT_FROM", &fault_file).output_async().await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("MiB remaining)\nhint: free up disk space"), "{stderr}");

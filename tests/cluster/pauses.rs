@@ -1,8 +1,6 @@
 //! Real nodes and clients apply the rules against late writes. A jump of the wall clock stands for the length of a pause,
 //! so that no test waits for it. The simulator covers the cases; these tests cover the sockets.
 
-use std::process::Stdio;
-
 use image_cloud_base::protocol::kv::route;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::files::overwrite_in_place;
@@ -121,9 +119,8 @@ async fn woken_client_neither_retries_a_write_nor_advises_that() {
     let clock = cluster.directory().join("clock");
     overwrite_in_place(&clock, &0_i64.to_ne_bytes());
     let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut command = cluster.client_command(&format!("incr count --nodes http://{}", node.local_addr().unwrap()));
-    command.env("LD_PRELOAD", testkit::ld_preload::clock_skew_library()).env("CLOCK_AHEAD", &clock);
-    let client = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let command = cluster.client_command(&format!("incr count --nodes http://{}", node.local_addr().unwrap()));
+    let client = command.preload(&[testkit::ld_preload::clock_skew_library()]).env("CLOCK_AHEAD", &clock).spawn();
 
     let problem = ProblemDetails::new(ProblemCode::OutcomeUnknown, "unknown; hint: retry it");
     let body = serde_json::to_string(&problem).unwrap();
@@ -135,7 +132,7 @@ async fn woken_client_neither_retries_a_write_nor_advises_that() {
     prompt_retry.write_all(response.as_bytes()).await.unwrap();
 
     let output = tokio::select! {
-        output = client.wait_with_output() => output.unwrap(),
+        output = client.wait_async() => output,
         _ = accept_write(&node) => panic!("the client retried after its pause"),
     };
     let stderr = String::from_utf8_lossy(&output.stderr);

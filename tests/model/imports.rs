@@ -106,6 +106,8 @@ const OS_SPECIFIC: &[&str] = &[
     "UnixListener",
     "UnixStream",
     "named_pipe",
+    "IsTerminal",
+    "terminal_size::",
     "\"/proc/",
     "\"/dev/",
     "(unix)",
@@ -408,4 +410,18 @@ fn cycle_between_top_level_modules_is_detected() {
     let modules = [module("a", "use crate::b::B;"), module("b", "use super::{a, c};"), module("c", "")];
     assert_eq!(find_cycles(&modules), ["bin: a, b"]);
     assert!(find_cycles(&modules[1..]).is_empty());
+}
+
+/// A plain `Command` would inherit the terminal, the variables and the files of whoever runs the tests.
+#[test]
+fn tests_start_only_system_tools_without_the_test_kit() {
+    const SYSTEM_TOOLS: [&str; 7] = ["chromedriver", "cp", "ip", "mount", "pdftotext", "sh", "umount"];
+    // In two parts, so that this test does not find itself.
+    let constructor = concat!("Command", "::new(");
+    for file in find_rust_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")) {
+        for arguments in read(&file).split(constructor).skip(1) {
+            let is_system_tool = SYSTEM_TOOLS.iter().any(|tool| arguments.starts_with(&format!("{tool:?}")));
+            assert!(is_system_tool, "{}: start programs with testkit::program::Program", file.display());
+        }
+    }
 }

@@ -2,9 +2,7 @@
 //! committing.
 #![expect(clippy::disallowed_methods, reason = "test deadlines use real time")]
 
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +16,7 @@ use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{RaftConfig, RaftError, RaftNode};
 use sim::raft_cluster::test_command;
 use testkit::files::directory_size;
+use testkit::program::Program;
 use testkit::single_raft::NullTransport;
 use testkit::wait::{WAIT_TIMEOUT, full_test_name, wait_for};
 
@@ -35,6 +34,10 @@ async fn start_leader(data: &DataDir) -> RaftNode {
     testkit::single_raft::start_leader(settings(data.member(), data.raft())).await
 }
 
+const WRITES_VAR: &str = "WRITES_BEFORE_KILL";
+/// Fewer than the writes between two snapshots.
+const EXTRA_WRITES: u64 = 20;
+
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
@@ -47,10 +50,16 @@ fn kill_target_process() {
         let data = DataDir::open(Path::new(&directory), NodeId(1)).unwrap();
         let raft = start_leader(&data).await;
         let first = raft.elections().last().map_or(0, |result| result.took_micros + 1);
-        for marker in first.. {
+        let count = testkit::env_or(WRITES_VAR, 0);
+        // The extra writes keep the log busy during the kill. They are limited, so that a fast disk cannot outrun the test.
+        for marker in first..first + count + EXTRA_WRITES {
             raft.group().propose(test_command(marker)).await.unwrap();
             println!("\nacknowledged {marker}");
+            if marker + 1 == first + count {
+                println!("ready for the kill");
+            }
         }
+        std::future::pending::<()>().await;
     });
 }
 
@@ -62,20 +71,16 @@ fn acknowledged_entries_survive_sigkill() {
     let mut term = Term(0);
     // Kill the process before its first snapshot (9 acknowledgments), after it (60), and after a log purge (150).
     for acknowledgements in [9, 60, 150, 3] {
-        let mut process = Process::new(std::env::current_exe().unwrap())
+        let mut process = Program::at(std::env::current_exe().unwrap(), directory.parent().unwrap())
             .args([&*full_test_name(module_path!(), "kill_target_process"), "--exact", "--nocapture"])
             .env(DIRECTORY_VAR, &directory)
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let markers = lines
-            .map_while(Result::ok)
-            .filter_map(|line| line.strip_prefix("acknowledged ").map(|marker| marker.parse::<u64>().unwrap()));
-        let last_acknowledged =
-            markers.take(acknowledgements).last().expect("the process should acknowledge at least one entry");
-        process.kill().unwrap();
-        process.wait().unwrap();
+            .env(WRITES_VAR, acknowledgements.to_string())
+            .spawn();
+        runtime().block_on(process.stdout_line("ready for the kill"));
+        process.kill();
+        let stdout = String::from_utf8(process.wait().stdout).unwrap();
+        let last_marker = stdout.lines().rev().find_map(|line| line.strip_prefix("acknowledged "));
+        let last_acknowledged: u64 = last_marker.unwrap().parse().unwrap();
 
         runtime().block_on(async {
             let data = DataDir::open(&directory, NodeId(1)).unwrap();

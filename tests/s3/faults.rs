@@ -3,6 +3,7 @@
 use std::fs;
 
 use testkit::namespaces::run_test;
+use testkit::program::quote;
 use testkit::s3::SECRET_KEY;
 use testkit::wait_for;
 
@@ -71,7 +72,7 @@ fn misconfigured_nodes_explain_the_problem_and_change_nothing() {
             })
             .await;
             assert_explains(&fixture.sharing.run_expecting(1, &fixture.share_command(2..3)).await, reason);
-            let migrate = format!("migrate-images {location} --from {}", source.display());
+            let migrate = format!("migrate-images {location} --from {}", quote(&source));
             assert_explains(&fixture.cloud_node(1, &migrate).await, reason);
             fixture.assert_cluster_carries_on().await;
             assert_eq!(fixture.keys().await, objects);
@@ -126,7 +127,7 @@ fn store_that_dies_mid_upload_or_corrupts_an_object_is_reported() {
         let mut fixture = S3Fixture::start_on_bucket().await;
         fixture.share(0..1).await;
         let (keys, first_blob) = (fixture.keys().await, fixture.blob_keys().await.pop_first().unwrap());
-        let backup = fixture.sharing.path("all.icb").display().to_string();
+        let backup = fixture.quote(sharing.path("all.icb"));
         fixture.sharing.cluster.run_client_ok(&format!("backup {backup} --with-images")).await;
 
         // The store dies during the second part.

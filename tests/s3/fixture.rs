@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
-use std::process::Command;
 
 use testkit::node_runner::log_output;
+use testkit::program::{Program, quote};
 use testkit::s3::S3Store;
 use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png, wait_for};
 
@@ -34,8 +34,8 @@ impl S3Fixture {
         let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
         let store = S3Store::start().await;
         for id in NODES {
-            let mut node = store.cloud_node(&cluster, LOCATION, &id.to_string());
-            cluster.spawn_with_command(id, &mut node);
+            let node = store.cloud_node(&cluster, LOCATION, &id.to_string());
+            cluster.spawn_with_command(id, node);
         }
         S3Fixture::new(cluster, store).await
     }
@@ -45,7 +45,7 @@ impl S3Fixture {
         S3Fixture { sharing, store, location: LOCATION, environment: Vec::new() }
     }
 
-    pub fn command(&self, arguments: &str) -> Command {
+    pub fn command(&self, arguments: &str) -> Program {
         let mut command = self.store.cloud_node(&self.sharing.cluster, self.location, arguments);
         command.envs(self.environment.iter().copied());
         command
@@ -59,8 +59,8 @@ impl S3Fixture {
     }
 
     pub fn spawn(&mut self, id: u16) {
-        let mut node = self.command(&id.to_string());
-        self.sharing.cluster.spawn_with_command(id, &mut node);
+        let node = self.command(&id.to_string());
+        self.sharing.cluster.spawn_with_command(id, node);
     }
 
     pub fn kill_all(&mut self) {
@@ -92,7 +92,7 @@ impl S3Fixture {
     /// Downloads these images again, and compares them with their originals.
     pub async fn assert_bob_opens(&self, images: Range<u8>) {
         let directory = tempfile::tempdir().unwrap();
-        let root = directory.path().display();
+        let root = quote(directory.path());
         let offers: Vec<String> = images.clone().map(|seed| (seed + 1).to_string()).collect();
         self.sharing.run_ok(&format!("fetch {} --user bob -o {root}/encrypted/", offers.join(" "))).await;
         self.sharing.run_ok(&format!("view {root}/encrypted/ --user bob -o {root}/opened/")).await;
@@ -138,7 +138,7 @@ impl S3Fixture {
 }
 
 /// Returns the exit code and output of a `cloud-node` command.
-pub async fn run(command: Command) -> (i32, String) {
-    let name = command.get_args().next().unwrap().display().to_string();
-    log_output(&name, tokio::process::Command::from(command).output().await.unwrap())
+pub async fn run(command: Program) -> (i32, String) {
+    let name = command.command_line()[1].display().to_string();
+    log_output(&name, command.output_async().await)
 }

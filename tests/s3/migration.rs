@@ -12,6 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::identity::BlobKey;
 use image_cloud_base::time::now;
 use testkit::namespaces::run_test;
+use testkit::program::quote;
 use testkit::share_link::ShareLinkClient;
 use testkit::wait_for;
 
@@ -65,12 +66,11 @@ fn migrated_images_open_without_local_blobs_and_are_backed_up() {
         assert_eq!(blobs.len(), 42);
 
         // The first attempt is killed about halfway.
-        let migrate = format!("migrate-images {LOCATION} --from {}", source.display());
+        let migrate = format!("migrate-images {LOCATION} --from {}", quote(&source));
         fixture.store.proxy.stall_after(blobs.values().map(Vec::len).sum::<usize>() / 2);
-        let mut interrupted = fixture.command(&migrate).spawn().unwrap();
+        let mut interrupted = fixture.command(&migrate).spawn();
         fixture.store.proxy.wait_until_stalled().await;
-        interrupted.kill().unwrap();
-        interrupted.wait().unwrap();
+        interrupted.kill();
         fixture.store.proxy.clear_faults();
         let copied = fixture.blob_keys().await;
         assert!((2..42).contains(&copied.len()), "{copied:?}");
@@ -105,12 +105,12 @@ fn migrated_images_open_without_local_blobs_and_are_backed_up() {
 
         // A backup is restored into an empty prefix.
         let (backup, secrets) = (root.join("all.icb"), root.join("secrets"));
-        fixture.sharing.cluster.run_client_ok(&format!("backup {} --with-images", backup.display())).await;
+        fixture.sharing.cluster.run_client_ok(&format!("backup {} --with-images", quote(&backup))).await;
         fixture.kill_all();
         fs::rename(root.join("data/cluster"), &secrets).unwrap();
         fs::remove_dir_all(root.join("data")).unwrap();
         fixture.location = "s3://photos/restored";
-        let restore = format!("restore {} 1 --secrets {}", backup.display(), secrets.display());
+        let restore = format!("restore {} 1 --secrets {}", quote(&backup), quote(&secrets));
         let output = fixture.cloud_node(0, &restore).await;
         assert!(output.contains(", 0 missing"), "{output}");
         fixture.spawn(1);

@@ -1,22 +1,18 @@
 //! Disaster recovery after losing a majority of disks: from a backup, or from the one surviving disk.
 
 use std::fs;
-use std::process::{Command, Stdio};
 
 use image_cloud_base::config::secrets;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::path_mode;
 use image_cloud_base::protocol::backup;
+use testkit::program::{Program, quote};
 use testkit::users::{TestUser, read_header};
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Runs `cloud-node` for this cluster and returns its exit code, stdout and stderr.
 fn cloud_node(cluster: &TestCluster, arguments: &str) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_cloud-node"));
-    command.current_dir(cluster.directory()).args(arguments.split_whitespace()).args(["--config", "cluster.toml"]);
-    let output = command.stdin(Stdio::null()).env_remove("RUST_LOG").output().unwrap();
-    let decode = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), decode(output.stdout), decode(output.stderr))
+    Program::new("cloud-node", cluster.directory()).words(arguments).words("--config cluster.toml").run().into_parts()
 }
 
 #[track_caller]
@@ -38,7 +34,7 @@ async fn cluster_is_restored_from_backup() {
     cluster.run_client_ok("set color blue").await;
 
     let backup_path = root.join("saved.icb");
-    let backup_args = format!("backup {}", backup_path.display());
+    let backup_args = format!("backup {}", quote(&backup_path));
     let (code, _, stderr) = cluster.run_client(&backup_args).await;
     assert_eq!(code, 0, "{stderr}");
     assert!(stderr.contains("2 users, 1 image with tracked views, 1 key"), "{stderr}");
@@ -51,7 +47,7 @@ async fn cluster_is_restored_from_backup() {
         (&summary["cluster"], &summary["bytes"]),
         (&alice.cluster.to_string().into(), &backup_path.metadata().unwrap().len().into())
     );
-    let piped = cluster.client_command("backup -").output().await.unwrap();
+    let piped = cluster.client_command("backup -").output_async().await;
     assert_eq!(backup::read(&piped.stdout).unwrap().0.cluster, alice.cluster);
     // The restore rolls back these later changes.
     bob.view(&cluster, &sealed).await.unwrap();

@@ -11,6 +11,7 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::nemesis::{Nemesis, NemesisFault, start_cluster_with_blob_disks};
 use testkit::node_runner::wait_until_ready;
+use testkit::program::{Program, quote};
 use testkit::{SharingFixture, env_or, test_png};
 
 /// One round can empty every disk, so the images survive only if repair works.
@@ -36,9 +37,8 @@ struct SharingWorkload {
 impl SharingWorkload {
     /// Returns stdout if the command succeeds.
     async fn run(&self, arguments: &str) -> Option<String> {
-        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_client"));
-        command.args(arguments.split(' ')).args(["--keys", "keys", "--config"]).arg(&self.config);
-        let output = command.current_dir(&self.directory).env_remove("CLOUD_NODES").output().await.unwrap();
+        let command = Program::new("client", &self.directory).words(arguments);
+        let output = command.words("--keys keys --config").arg(&self.config).output_async().await;
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
@@ -95,7 +95,7 @@ async fn referenced_blobs_survive_the_nemesis() {
     let output = wait_until_ready(&fixture.cluster).await;
     assert!(!output.contains("lost"), "{output}");
     // This also covers the shares whose outcome is unknown: a backup verifies every referenced blob.
-    fixture.cluster.run_client_ok(&format!("backup {} --with-images", fixture.path("all.icb").display())).await;
+    fixture.cluster.run_client_ok(&format!("backup {} --with-images", quote(fixture.path("all.icb")))).await;
     fixture.run_ok("fetch all --user bob -o @bob/").await;
     for name in shared.iter().map(String::as_str).chain(["photo.png"]) {
         fixture.run_ok(&format!("view @bob/locked_{name} --user bob -o @bob/{name}")).await;

@@ -4,6 +4,7 @@ use std::fs;
 
 use testkit::membership::{change_membership, follower};
 use testkit::node_runner::{cloud_node, wait_until_ready};
+use testkit::program::quote;
 use testkit::share_link::ShareLinkClient;
 use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png, wait_for};
 
@@ -39,7 +40,7 @@ async fn backup_with_images_survives_the_loss_of_every_disk() {
     // The backup does not need every node.
     let stopped = follower(&fixture.cluster).await;
     fixture.cluster.kill(stopped);
-    fixture.cluster.run_client_ok(&format!("backup {} --with-images", backup.display())).await;
+    fixture.cluster.run_client_ok(&format!("backup {} --with-images", quote(&backup))).await;
 
     fixture.cluster.running().into_iter().for_each(|id| fixture.cluster.kill(id));
     fs::rename(root.join("data/cluster"), &secrets).unwrap();
@@ -49,7 +50,7 @@ async fn backup_with_images_survives_the_loss_of_every_disk() {
     // The new machine uses the default blob directory.
     fs::remove_file(root.join("node-1.toml")).unwrap();
     let (code, output) =
-        cloud_node(&fixture.cluster, &format!("restore {} 1 --secrets {}", backup.display(), secrets.display()));
+        cloud_node(&fixture.cluster, &format!("restore {} 1 --secrets {}", quote(&backup), quote(&secrets)));
     assert!(code == 0 && output.contains(", 0 missing"), "{output}");
     fixture.cluster.spawn(1);
     fixture.cluster.wait_until_stable().await;

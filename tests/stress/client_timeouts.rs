@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::time::now;
+use testkit::program::quote;
 use testkit::signals::Signal;
 use testkit::{TestCluster, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,14 +26,14 @@ async fn client_waits_for_bootstrap_and_names_missing_node() {
     assert_eq!((code, &last_line["error"]["code"]), (4, &serde_json::json!("no_quorum")), "{stderr}");
 
     let keys = cluster.directory().join("keys");
-    let register = cluster.client_command(&format!("register alice --keys {}", keys.display())).output();
-    let set = cluster.client_command("set color blue --timeout 30s").output();
+    let register = cluster.client_command(&format!("register alice --keys {}", quote(&keys))).output_async();
+    let set = cluster.client_command("set color blue --timeout 30s").output_async();
     let commands = tokio::spawn(async { tokio::join!(register, set) });
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!commands.is_finished(), "the commands should wait for the cluster");
     cluster.spawn(3);
     let (registered, set) = commands.await.unwrap();
-    for output in [registered.unwrap(), set.unwrap()] {
+    for output in [registered, set] {
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{stderr}");
         let progress_lines: Vec<&str> =

@@ -19,10 +19,8 @@ const MONTH_S: u64 = 30 * DAY_S;
 fn spawn(cluster: &mut TestCluster, node: u16) {
     let offset_file = cluster.directory().join(format!("clock-{node}"));
     fs::write(&offset_file, 0_u64.to_ne_bytes()).unwrap();
-    cluster.spawn_with_env(
-        node,
-        &[("LD_PRELOAD", testkit::ld_preload::clock_skew_library()), ("CLOCK_AHEAD", offset_file)],
-    );
+    let command = cluster.node_command(node).preload(&[testkit::ld_preload::clock_skew_library()]);
+    cluster.spawn_with_command(node, command.env("CLOCK_AHEAD", offset_file));
 }
 
 fn set_clock_offset(cluster: &TestCluster, node: u16, offset_s: u64) {

@@ -2,19 +2,19 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Output};
+use std::process::Output;
 
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output, wait_for};
-use testkit::signals::{Signal, send_signal};
+use testkit::program::{Process, Program};
+use testkit::signals::Signal;
 
 fn read_json(path: &Path) -> Value {
     serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap()
 }
 
 fn demo(sandbox: &DemoSandbox, arguments: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_demo"));
-    command.args(arguments.split(' ')).current_dir(sandbox.directory.path()).output().unwrap()
+    Program::new("demo", &sandbox.directory).words(arguments).output()
 }
 
 fn assert_exit(output: &Output, code: i32, expected: &str) {
@@ -23,9 +23,9 @@ fn assert_exit(output: &Output, code: i32, expected: &str) {
 }
 
 /// Starts a sweep whose first run is short, and waits until the second, which would take over half an hour, has a node.
-fn start_long_second_run(sandbox: &DemoSandbox) -> Child {
+fn start_long_second_run(sandbox: &DemoSandbox) -> Process {
     let arguments = ["--nodes", "1", "--clients", "2", "--requests", "100", "--rate", "200,0.1,5"];
-    let sweep = sandbox.demo_command(&arguments).spawn().unwrap();
+    let sweep = sandbox.demo_command(&arguments).spawn();
     wait_for("the second run starts", || sandbox.output_dir().join("run-2-rate-0.1/node-1.log").exists());
     sweep
 }
@@ -35,8 +35,8 @@ fn interrupted_sweep_reports_its_finished_runs() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
     let sweep = start_long_second_run(&sandbox);
-    send_signal(sweep.id(), Signal::INT);
-    assert_exit(&sweep.wait_with_output().unwrap(), 130, "1 of 3 runs finished.");
+    sweep.signal(Signal::INT);
+    assert_exit(&sweep.wait(), 130, "1 of 3 runs finished.");
     assert_eq!(sandbox.count_node_processes(), 0);
 
     let out = sandbox.output_dir();
@@ -57,8 +57,7 @@ fn killed_sweep_leaves_its_report_and_no_processes() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
     let mut sweep = start_long_second_run(&sandbox);
-    sweep.kill().unwrap();
-    sweep.wait().unwrap();
+    sweep.kill();
     sandbox.assert_cleaned_up();
     assert_eq!(read_json(&sandbox.output_dir().join("sweep.json"))["finished_runs"], 1);
 }
@@ -70,7 +69,7 @@ fn merged_run_adds_up_and_can_be_compared() {
     let root = sandbox.directory.path();
     for (name, clients) in [("a", "2"), ("b", "3")] {
         let arguments = ["--nodes", "1", "--clients", clients, "--requests", "10", "--failures", "none"];
-        assert_exit(&sandbox.demo_command(&arguments).output().unwrap(), 0, "");
+        assert_exit(&sandbox.demo_command(&arguments).output(), 0, "");
         fs::rename(sandbox.output_dir(), root.join(name)).unwrap();
     }
     assert_exit(&demo(&sandbox, "merge a b"), 2, "clock skew");

@@ -2,16 +2,17 @@
 //! generator's limits.
 
 use std::fs;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use testkit::demo::{DemoSandbox, combined_output, report_schema};
 use testkit::json_schema::find_violation;
+use testkit::program::Program;
 
 #[test]
 fn tour_writes_expected_images_and_cleans_up() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
-    let output = sandbox.tour_command().output().unwrap();
+    let output = sandbox.tour_command().output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let read_image = |name: &str| fs::read(sandbox.output_dir().join(name)).unwrap();
     for viewed in ["3-bob-opens.jpg", "5-bob-opens-again.jpg", "8-mallory-opens.jpg", "10-bob-offline.jpg"] {
@@ -41,7 +42,7 @@ fn tour_writes_expected_images_and_cleans_up() {
 fn racing_views_are_conserved_under_failures() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
-    let output = sandbox.demo_command(&["--clients", "8", "--requests", "60", "--op", "share"]).output().unwrap();
+    let output = sandbox.demo_command(&["--clients", "8", "--requests", "60", "--op", "share"]).output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let stdout = String::from_utf8(output.stdout).unwrap();
     let report = sandbox.report();
@@ -75,9 +76,9 @@ fn racing_views_are_conserved_under_failures() {
 /// Runs the demo in a shell that first executes `ulimit` with the given arguments.
 fn run_with_ulimit(sandbox: &DemoSandbox, ulimit: &str, arguments: &str) -> Output {
     let demo = sandbox.demo_command(&arguments.split(' ').collect::<Vec<_>>());
-    let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("ulimit {ulimit} && exec \"$0\" \"$@\"")]).arg(demo.get_program()).args(demo.get_args());
-    shell.current_dir(sandbox.directory.path()).env("TMPDIR", sandbox.directory.path().join("tmp")).output().unwrap()
+    let script = format!("ulimit {ulimit} && exec \"$0\" \"$@\"");
+    let shell = Program::at("sh", &sandbox.directory).args(["-c", &script]).args(demo.command_line());
+    shell.env("TMPDIR", sandbox.directory.path().join("tmp")).output()
 }
 
 #[test]
@@ -118,7 +119,7 @@ fn unwritable_csv_fails_the_run_but_keeps_the_report() {
     fs::create_dir(sandbox.output_dir()).unwrap();
     #[cfg(unix)]
     std::os::unix::fs::symlink("/dev/full", sandbox.output_dir().join("requests.csv")).unwrap();
-    let output = sandbox.demo_command(&["--clients", "2", "--duration", "3s", "--fail-for", "700ms"]).output().unwrap();
+    let output = sandbox.demo_command(&["--clients", "2", "--duration", "3s", "--fail-for", "700ms"]).output();
     let text = combined_output(&output);
     assert!(output.status.code() == Some(1) && text.contains("requests.csv is incomplete: "), "{text}");
     let report = sandbox.report();

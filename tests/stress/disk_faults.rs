@@ -61,14 +61,8 @@ async fn run_disk_fault(error: Errno, expected: &[&str]) {
     for id in 1..=3 {
         let watched_dir = cluster.directory().canonicalize().unwrap().join(format!("data/node-{id}/raft"));
         let fault_file = cluster.directory().join(format!("fault-{id}"));
-        cluster.spawn_with_env(
-            id,
-            &[
-                ("LD_PRELOAD", testkit::ld_preload::file_io_library()),
-                ("WATCHED_ROOT", watched_dir),
-                ("FAULT_FROM", fault_file),
-            ],
-        );
+        let node = cluster.node_command(id).preload(&[testkit::ld_preload::file_io_library()]);
+        cluster.spawn_with_command(id, node.env("WATCHED_ROOT", watched_dir).env("FAULT_FROM", fault_file));
     }
     let first = cluster.wait_until_stable().await;
     let leader = first.node.0;

@@ -5,6 +5,7 @@ use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::sharing_api::route::INVITATIONS;
 use serde_json::{Value, json};
 use testkit::files::write_private;
+use testkit::program::quote;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
 /// Requests an invitation, always with the same request ID.
@@ -35,7 +36,7 @@ async fn retries_return_one_invitation_across_nodes_and_failover() {
     let file = cluster.directory().join("invitation.txt");
     write_private(&file, responses[0]["invitation"].as_str().unwrap());
     let keys = cluster.directory().join("keys");
-    let register = |name| format!("register {name} --invitation-file {} --keys {}", file.display(), keys.display());
+    let register = |name| format!("register {name} --invitation-file {} --keys {}", quote(&file), quote(&keys));
     cluster.run_client_ok(&register("alice")).await;
     assert_eq!(invite(&cluster, survivor, HOUR_MS).await["code"], "conflict");
     assert_ne!(cluster.run_client(&register("bob")).await.0, 0, "the retry must not revive the invitation");

@@ -7,6 +7,7 @@ use image_cloud_base::protocol::join::{JoinCode, PastedCode};
 use testkit::computer::Computer;
 use testkit::files::{copy_dir, make_world_readable};
 use testkit::namespaces::run_test;
+use testkit::program::Program;
 
 const CREATE: &str = "cloud-node create";
 const JOIN: &str = "cloud-node join";
@@ -91,8 +92,7 @@ impl Scene {
     }
 
     fn run_in_shell(&mut self) {
-        let mut shell = std::process::Command::new("sh");
-        assert!(shell.args(["-c", &self.quoted()]).current_dir(self.computer.path("")).status().unwrap().success());
+        Program::at("sh", self.computer.path("")).args(["-c", &self.quoted()]).run().expect_success();
     }
 
     fn copy_code(&mut self) {

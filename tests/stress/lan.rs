@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use testkit::empty_home::{create_dir, run_in_home};
+use testkit::files::create_dir;
 use testkit::namespaces::{NetworkNamespaceCluster, address, command_on};
 use testkit::{test_png, wait_for};
 
@@ -20,8 +20,9 @@ fn home_server_serves_invited_remote_user() {
         let machines = NetworkNamespaceCluster::configure(Duration::ZERO, Path::new(CLOUD_NODE), "", address);
         let root = tempfile::tempdir().unwrap();
         let (server_dir, bob_dir) = (create_dir(root.path(), "server"), create_dir(root.path(), "bob"));
-        let on_server = |binary, arguments: &str| run_in_home(command_on(SERVER, binary), &server_dir, arguments, "");
-        let as_bob = |arguments: &str, input: &str| run_in_home(command_on(LAPTOP, CLIENT), &bob_dir, arguments, input);
+        let on_server = |binary, arguments: &str| command_on(SERVER, binary, &server_dir).words(arguments).run();
+        let as_bob =
+            |arguments: &str, input: &str| command_on(LAPTOP, CLIENT, &bob_dir).words(arguments).input(input).run();
 
         let up_output = on_server(CLOUD_NODE, "up --home --detach");
         let expected = "serving the home network at 10.77.0.1 (ports 8001, 8002, 8003)";

@@ -9,7 +9,7 @@ fn all_lessons_pass() {
     // The lessons use the default timeouts, which a node can miss if other clusters share the machine.
     let _exclusive = testkit::HOST_LOCK.blocking_write();
     let sandbox = DemoSandbox::new();
-    let output = sandbox.base_command(&["lesson", "all"]).output().unwrap();
+    let output = sandbox.base_command(&["lesson", "all"]).output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(stdout.ends_with("\n5 of 5 lessons passed\n") && !stdout.contains("FAIL"), "{stdout}");
@@ -30,7 +30,7 @@ fn all_lessons_pass() {
 fn failed_check_is_reported_with_details() {
     let _shared = testkit::HOST_LOCK.blocking_read();
     let sandbox = DemoSandbox::new();
-    let output = sandbox.base_command(&["lesson", "crash", "--sabotage"]).output().unwrap();
+    let output = sandbox.base_command(&["lesson", "crash", "--sabotage"]).output();
     assert_eq!(output.status.code(), Some(1), "{}", combined_output(&output));
     let stdout = String::from_utf8(output.stdout).unwrap();
     let (_, failure_details) = stdout.split_once("FAIL").unwrap_or_else(|| panic!("no failed check in\n{stdout}"));

@@ -1,11 +1,10 @@
 //! Public share links: `cloud-node up --link-address`, and Caddy with the configuration that it writes.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
-use testkit::empty_home::run_in_home;
 use testkit::namespaces::{NetworkNamespaceCluster, address, command_on};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::signals::{Signal, send_signal};
@@ -25,7 +24,7 @@ fn caddy_serves_links_while_a_node_is_hung_or_down() {
         let _machines = NetworkNamespaceCluster::configure(Duration::ZERO, Path::new(CLOUD_NODE), "", address);
         let root = tempfile::tempdir().unwrap();
         let home = root.path();
-        let run = |binary, arguments: &str| run_in_home(command_on(SERVER, binary), home, arguments, "");
+        let run = |binary, arguments: &str| command_on(SERVER, binary, home).words(arguments).run();
         run(CLOUD_NODE, "up --home --detach --link-address https://old.test").expect_success();
         // Running nodes adopt a new address, and later starts remember it.
         let output = run(CLOUD_NODE, &format!("up --home --link-address {BASE_URL}/"));
@@ -42,10 +41,8 @@ fn caddy_serves_links_while_a_node_is_hung_or_down() {
         let edited = fs::read_to_string(&caddyfile).unwrap().replacen("\n{\n", TEST_OPTIONS, 1);
         assert!(edited.contains(TEST_OPTIONS), "{edited}");
         fs::write(&caddyfile, &edited).unwrap();
-        let mut caddy = command_on(SERVER, "caddy");
-        caddy.args(["run", "--config"]).arg(&caddyfile).stderr(File::create(home.join("caddy.log")).unwrap());
-        caddy.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", home);
-        let mut caddy = caddy.spawn().unwrap();
+        let command = command_on(SERVER, "caddy", home).words("run --config").arg(&caddyfile);
+        let mut caddy = command.log_to(&home.join("caddy.log")).spawn();
         let server = format!("{}:443", address(SERVER)).parse().unwrap();
         let http = reqwest::Client::builder().no_proxy().resolve("photos.test", server).timeout(WAIT_TIMEOUT);
         let http = http.tls_danger_accept_invalid_certs(true).build().unwrap();
@@ -80,8 +77,7 @@ fn caddy_serves_links_while_a_node_is_hung_or_down() {
         // Caddy logs an error for a request that no node serves, but not its path.
         run(CLOUD_NODE, "down").expect_success();
         assert_eq!(get(&format!("{BASE_URL}/%23secret-in-path")).await.status(), 503);
-        caddy.kill().unwrap();
-        caddy.wait().unwrap();
+        caddy.kill();
         let log = fs::read_to_string(home.join("caddy.log")).unwrap();
         assert!(!log.contains("secret-in-path"), "{log}");
     });

@@ -1,9 +1,9 @@
 //! Tests with three nodes in separate network namespaces. Users without the admin token connect from other machines,
 //! and partitions are made at the kernel level.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
 use image_cloud_base::time::now;
@@ -185,19 +185,14 @@ fn image_transfers_directly_and_via_relay() {
         let homes = ["alice", "bob"].map(|name| machines.create_home(name));
         let client = |machine: u16, arguments: &str| {
             let home = &homes[usize::from(machine) - 1];
-            let mut client = command_on(machine, env!("CARGO_BIN_EXE_client"));
-            client.args(arguments.split_whitespace()).args(["--ca", "ca.pem", "--nodes", &address(3)]);
-            for name in ["CLOUD_KEYS", "CLOUD_NODES", "XDG_DATA_HOME", "RUST_LOG"] {
-                client.env_remove(name);
-            }
-            client.env("HOME", home).current_dir(home).stdin(Stdio::null());
-            client
+            let client = command_on(machine, env!("CARGO_BIN_EXE_client"), home).words(arguments);
+            client.args(["--ca", "ca.pem", "--nodes", &address(3)])
         };
         // Retry, because on a loaded machine a node may take over a second to respond, or Alice may not have connected
         // to the relay yet.
         let run = async |machine: u16, arguments: &str| {
             wait_for(&format!("client {arguments}"), async || {
-                let output = client(machine, arguments).output().unwrap();
+                let output = client(machine, arguments).output();
                 let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
                 assert!(matches!(output.status.code(), Some(0 | 4)), "client {arguments}: {stderr}");
                 output.status.success().then_some(())
@@ -211,21 +206,14 @@ fn image_transfers_directly_and_via_relay() {
         }
         fs::write(homes[0].join("photo.png"), test_png(1)).unwrap();
         run(1, "share --no-keep photo.png --to bob=3").await;
-        let log = homes[0].join("serve.log");
-        let mut command = client(1, "serve --page-port 0");
-        let mut server = command.stdout(Stdio::null()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        wait_for("Alice's server is listening", async || {
-            fs::read_to_string(&log).unwrap().contains("serving alice's images on 10.77.0.1:").then_some(())
-        })
-        .await;
+        let mut server = client(1, "serve --page-port 0").spawn();
+        server.stderr_line("serving alice's images on 10.77.0.1:").await;
         run(2, "fetch 1 -o direct/").await;
         for (machine, peer) in [(1, 2), (2, 1)] {
-            let mut ip_command = command_on(machine, "ip");
-            assert!(ip_command.args(["route", "add", "blackhole", &address(peer)]).status().unwrap().success());
+            command_on(machine, "ip", &homes[0]).words("route add blackhole").arg(address(peer)).run().expect_success();
         }
         run(2, "fetch 1 -o relayed/").await;
-        server.kill().unwrap();
-        server.wait().unwrap();
+        server.kill();
         for directory in ["direct", "relayed"] {
             let fetched = fs::read(homes[1].join(directory).join("locked_photo.png")).unwrap();
             assert!(fetched == fs::read(homes[0].join("locked_photo.png")).unwrap(), "{directory}");

@@ -1,7 +1,6 @@
 //! Tests of `cloud-node up` with restarts and crash loops, which wait for real timeouts.
 
 use std::fs;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +8,6 @@ use std::time::Duration;
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
 use testkit::signals::{Signal, send_signal};
 use testkit::{TestCluster, wait_for};
-use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,15 +117,13 @@ async fn single_node_can_be_restarted() {
     let cluster = TestCluster::configure(1, "");
     let _guard = ClusterShutdownGuard(&cluster);
     assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
-    let mut watcher = cluster.client_command("watch color").stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let mut lines = BufReader::new(watcher.stdout.take().unwrap()).lines();
+    let watcher = cluster.client_command("watch color").timeout(Duration::from_secs(30)).spawn();
     let old_pid = pid(&cluster, 1);
     assert_eq!(cloud_node(&cluster, "restart 1").0, 0);
     let new_pid = pid(&cluster, 1);
     assert!(new_pid.is_some() && new_pid != old_pid, "{old_pid:?} {new_pid:?}");
     cluster.run_client_ok("set color blue").await;
-    let change = timeout(Duration::from_secs(30), lines.next_line()).await.expect("the watch should resume");
-    assert!(change.unwrap().is_some_and(|line| line.contains("blue")));
+    assert!(watcher.stdout_line("").await.contains("blue"));
 }
 
 /// A removed node that is still configured is neither listed as a member nor counted as a failure.

@@ -2,10 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-use testkit::empty_home::set_home;
 use testkit::namespaces::run_test;
+use testkit::program::Program;
 use testkit::test_png;
 
 /// Stands in for Cargo, shortens the first demo, and gives each node a terminal, which `script` records.
@@ -31,10 +30,8 @@ fn commands_work_in_order_and_the_terminals_explain_them() {
             None => format!("{line}\n"),
         });
         let binaries = Path::new(env!("CARGO_BIN_EXE_client")).parent().unwrap().display();
-        let mut shell = Command::new("bash");
-        set_home(&mut shell, home.path());
-        shell.env("PATH", format!("{binaries}:{}", std::env::var("PATH").unwrap())).env_remove("RUST_LOG");
-        let output = shell.arg("-c").arg(PRELUDE.to_owned() + lines.collect::<String>().as_str()).output().unwrap();
+        let shell = Program::at("bash", &home).env("PATH", format!("{binaries}:{}", std::env::var("PATH").unwrap()));
+        let output = shell.arg("-c").arg(PRELUDE.to_owned() + lines.collect::<String>().as_str()).output();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success() && stderr.contains("`client request encrypted.png --user bob`"), "{stderr}");
 

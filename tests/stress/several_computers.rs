@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use testkit::computer::Computer;
 use testkit::namespaces::run_test;
+use testkit::program::quote;
 use testkit::test_png;
 use testkit::wait::eventually;
 
@@ -219,8 +220,8 @@ fn backup_is_restored_on_a_new_computer_that_others_can_join() {
         lost.start("cloud-node create", "");
         lost.wait_for_code();
         lost.retry("client set color blue");
-        lost.retry(&format!("client backup {}", one.path("cluster.icb").display()));
-        let restore = format!("cloud-node restore cluster.icb 1 --secrets {}", lost.path("data/cluster").display());
+        lost.retry(&format!("client backup {}", quote(one.path("cluster.icb"))));
+        let restore = format!("cloud-node restore cluster.icb 1 --secrets {}", quote(lost.path("data/cluster")));
         one.run(&restore, "").expect_failure(1, "is running");
         lost.kill();
         one.run(&restore, "").expect_success();

@@ -5,7 +5,6 @@
 //! from the directory in `OLD_PROGRAMS`.
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,6 +14,7 @@ use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientSettings, Cluster, NodeAddress};
+use testkit::program::{Program, quote};
 use testkit::{RELAXED_TIMINGS, TestCluster, env_or, wait_for};
 
 /// A log short enough that a restarted node needs a snapshot, possibly from a node of another release.
@@ -139,7 +139,7 @@ async fn check_rolling_upgrade(old: &OldRelease) {
     let (_, stdout, _) = cluster.run_client("status").await;
     assert!(stdout.contains("`client upgrade finish`"), "{stdout}");
 
-    cluster.run_client_ok(&format!("backup {}", cluster.directory().join("before.icb").display())).await;
+    cluster.run_client_ok(&format!("backup {}", quote(cluster.directory().join("before.icb")))).await;
     cluster.run_client_ok("upgrade finish --yes").await;
     for id in 1..=3 {
         wait_for("the cluster version is raised", async || {
@@ -166,11 +166,8 @@ async fn check_rolling_upgrade(old: &OldRelease) {
     // After finalization, the only way to roll back is to restore the backup.
     (1..=3).for_each(|id| cluster.kill(id));
     std::fs::rename(cluster.directory().join("data"), cluster.directory().join("new")).unwrap();
-    let mut restore = Command::new(&old.binary);
-    restore.args(["restore", "before.icb", "1", "--secrets", "new/cluster", "--config", "cluster.toml"]);
-    let output =
-        restore.current_dir(cluster.directory()).env("CLOUD_NEWEST", old.version.0.to_string()).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    let restore = Program::at(&old.binary, cluster.directory()).env("CLOUD_NEWEST", old.version.0.to_string());
+    restore.words("restore before.icb 1 --secrets new/cluster --config cluster.toml").run().expect_success();
     old.spawn(&mut cluster, 1);
     cluster.wait_until_stable().await;
     cluster.run_client_ok("get sum").await;

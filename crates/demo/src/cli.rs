@@ -7,6 +7,7 @@ mod flags;
 mod help;
 mod local_nodes;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -153,7 +154,7 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     if let Some(warning) = flags::ambiguity_warning(matches) {
         diagnostic!("{warning}");
     }
-    let load_test = plan_load_test(matches, generate_seed())?;
+    let load_test = plan_load_test(matches, |name| std::env::var_os(name), generate_seed())?;
 
     let _lock = match matches.get_one::<PathBuf>("out") {
         Some(out) => claim_output(out, &load_test)?,
@@ -238,7 +239,7 @@ enum LoadTest {
 }
 
 /// Completes the parsed options with the configuration or the attached cluster.
-fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
+fn parse_spec(matches: &ArgMatches, variable: fn(&str) -> Option<OsString>) -> Result<RunSpec> {
     let mut spec = RunSpec::from_arg_matches(matches)?;
     // Verifying responses fully needs the cluster key. A missing key is an error only if the user asked for `--verify`.
     spec.is_key_optional = !is_on_command_line(matches, "verify");
@@ -257,7 +258,7 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
     }
 
     // The demo has no `--config` flag, so errors must name the environment variable instead.
-    let (node_settings, mut warnings) = NodeSettings::load(|name| std::env::var_os(name))
+    let (node_settings, mut warnings) = NodeSettings::load(variable)
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
     // The configuration decides on failures only if the command line does not.
     if !is_on_command_line(matches, "failures") && !is_on_command_line(matches, "down") {
@@ -280,8 +281,8 @@ fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
 }
 
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
-fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
-    let mut spec = parse_spec(matches)?;
+fn plan_load_test(matches: &ArgMatches, variable: fn(&str) -> Option<OsString>, fresh_seed: u64) -> Result<LoadTest> {
+    let mut spec = parse_spec(matches, variable)?;
     let seed = spec.arguments.seed.unwrap_or(fresh_seed);
     spec.arguments.seed = Some(seed);
     // Record the command that repeats the run. It includes the seed, except for an assistant, which receives its seed.
@@ -318,7 +319,7 @@ mod tests {
     }
 
     fn plan(line: &str) -> Result<LoadTest> {
-        plan_load_test(&matches(line)?, 99)
+        plan_load_test(&matches(line)?, |_| None, 99)
     }
 
     /// Returns the options of each run.
@@ -367,7 +368,8 @@ mod tests {
             };
             for mut spec in specs {
                 let command = spec.command.to_string().replace(['\'', '"'], "");
-                let LoadTest::Single(again) = plan_load_test(&matches(&command[4..]).unwrap(), 5).unwrap() else {
+                let LoadTest::Single(again) = plan_load_test(&matches(&command[4..]).unwrap(), |_| None, 5).unwrap()
+                else {
                     panic!("{command}")
                 };
                 spec.arguments.conditions.team.more_runs = false;

@@ -12,7 +12,7 @@ fn profile_directory() -> PathBuf {
 pub fn binary(name: &str) -> PathBuf {
     let file_name = format!("{name}{}", std::env::consts::EXE_SUFFIX);
     if let Some(directory) = std::env::var_os("TEST_PROGRAMS") {
-        return PathBuf::from(directory).join(file_name);
+        return std::path::absolute(directory).unwrap().join(file_name);
     }
     match std::env::var_os(format!("CARGO_BIN_EXE_{name}")) {
         Some(path) => PathBuf::from(path),

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{MAIN_SEPARATOR, PathBuf};
 
+use crate::program::quote;
 use crate::{RELAXED_TIMINGS, TestCluster, test_png};
 
 /// A cluster plus a directory for the users' keys and images.
@@ -56,7 +57,7 @@ impl SharingFixture {
     /// Replaces `@` in the arguments with the fixture's directory and appends the `--keys` option.
     pub fn expand_args(&self, arguments: &str) -> String {
         let prefix = format!("{}{MAIN_SEPARATOR}", self.directory.path().display());
-        format!("{} --keys {}", arguments.replace('@', &prefix), self.path("keys").display())
+        format!("{} --keys {}", arguments.replace('@', &quote(prefix)), quote(self.path("keys")))
     }
 
     /// Runs `client`.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Command, ExitStatus};
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::AdminToken;
@@ -15,13 +15,14 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::{self, KvAtomicBatch, KvWriteResponse, StateHashResponse};
 use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::state_sync::{STOP_COMMAND, SimulateFailureRequest};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::{NodeProcesses, find_free_addresses, find_free_addresses_with_offset};
+use image_cloud_client::node_runner::{find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_client::{ClientError, Cluster};
 
-use crate::signals::{Signal, send_signal};
+use crate::program::{CommandOutcome, Process, Program};
+use crate::signals::Signal;
 use crate::wait::{WAIT_TIMEOUT, wait_for};
 
 /// Election timings for tests that do not measure failover speed. A slow leader is not deposed, a nominee with a slow
@@ -30,6 +31,9 @@ use crate::wait::{WAIT_TIMEOUT, wait_for};
 pub const RELAXED_TIMINGS: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 1500\nraft_election_min_ms = 2000\n\
      raft_election_max_ms = 3000\nround_timeout_ms = 600\nnominee_timeout_ms = 1500\ndisk_stall_ms = 20000\n";
 
+/// The home and working directory of the cluster's programs, inside the cluster's directory.
+const HOME_DIRECTORY: &str = "home";
+
 /// A cluster of node processes.
 pub struct TestCluster {
     directory: tempfile::TempDir,
@@ -37,7 +41,7 @@ pub struct TestCluster {
     ports: BTreeMap<u16, (u16, u16)>,
     /// Maps harness IDs to node IDs where they differ. During a replacement, two processes share one node ID.
     node_ids: BTreeMap<u16, u16>,
-    processes: NodeProcesses,
+    processes: BTreeMap<u16, Process>,
     http: reqwest::Client,
     /// The node binary. Benchmarks override it to compare two builds.
     pub binary: PathBuf,
@@ -54,6 +58,18 @@ fn free_ports_with_default_offset() -> (u16, u16) {
     (addresses.http.port(), addresses.peer.port())
 }
 
+/// Lets nodes store images however full the computer's disk is, unless `config` sets a reserve itself.
+fn without_disk_reserve(config: &str) -> String {
+    const NO_RESERVE: &str = "[limits]\nkept_free_mib = 0\n";
+    if config.contains("kept_free_mib") {
+        config.to_owned()
+    } else if config.contains("[limits]\n") {
+        config.replace("[limits]\n", NO_RESERVE)
+    } else {
+        format!("{NO_RESERVE}{config}")
+    }
+}
+
 impl TestCluster {
     /// Configures nodes that run without a configuration file, so each peer port is the HTTP port + 1000. Does not
     /// start them.
@@ -68,6 +84,7 @@ impl TestCluster {
     pub fn configure(nodes: u16, extra_config: &str) -> TestCluster {
         crate::allow_many_sockets();
         let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join(HOME_DIRECTORY)).unwrap();
         let mut text = format!("data = {:?}\n", directory.path().join("data"));
         let mut ports = BTreeMap::new();
         for id in 1..=nodes {
@@ -75,12 +92,11 @@ impl TestCluster {
             ports.insert(id, (http, peer));
             text += &format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n");
         }
-        fs::write(directory.path().join("cluster.toml"), text + extra_config).unwrap();
+        fs::write(directory.path().join("cluster.toml"), text + &without_disk_reserve(extra_config)).unwrap();
         let http =
             crate::http::builder().user_agent("image-cloud-tests").timeout(Duration::from_secs(10)).build().unwrap();
         let binary = crate::binary_paths::binary("cloud-node");
-        let (node_ids, processes) = (BTreeMap::new(), NodeProcesses::default());
-        TestCluster { directory, ports, node_ids, processes, http, binary }
+        TestCluster { directory, ports, node_ids: BTreeMap::new(), processes: BTreeMap::new(), http, binary }
     }
 
     /// Like [`TestCluster::configure`], but gives each node its own blob directory, as on separate machines.
@@ -140,7 +156,7 @@ impl TestCluster {
 
     /// Returns the PIDs of the running nodes.
     pub fn pids(&self) -> Vec<u32> {
-        self.processes.running().into_iter().filter_map(|node| self.processes.pid(node)).collect()
+        self.processes.values().map(Process::id).collect()
     }
 
     /// Starts one node.
@@ -150,34 +166,33 @@ impl TestCluster {
 
     /// Starts one node with extra arguments.
     pub fn spawn_with_args(&mut self, id: u16, arguments: &[&str]) {
-        self.spawn_node(id, arguments, &[]);
+        self.spawn_with_command(id, self.node_command(id).args(arguments));
     }
 
     /// Starts one node with extra environment variables.
     pub fn spawn_with_env(&mut self, id: u16, environment: &[(&str, PathBuf)]) {
-        self.spawn_node(id, &[], environment);
+        self.spawn_with_command(id, self.node_command(id).envs(environment.iter().cloned()));
     }
 
-    fn spawn_node(&mut self, id: u16, arguments: &[&str], environment: &[(&str, PathBuf)]) {
-        let own_config = Some(self.directory().join(format!("node-{id}.toml"))).filter(|file| file.exists());
-        let mut command = Command::new(&self.binary);
-        command
-            .arg(self.node_id(id).to_string())
-            .arg("--config")
-            .arg(own_config.unwrap_or_else(|| self.directory().join("cluster.toml")))
-            .args(arguments)
-            .envs(environment.iter().map(|(name, value)| (name, value)));
-        self.spawn_with_command(id, &mut command);
+    /// Returns the command that runs one node.
+    pub fn node_command(&self, id: u16) -> Program {
+        let own_config = self.directory().join(format!("node-{id}.toml"));
+        let config = if own_config.exists() { own_config } else { self.directory().join("cluster.toml") };
+        Program::at(&self.binary, self.home()).arg(self.node_id(id).to_string()).arg("--config").arg(config)
     }
 
     /// Starts one node with a custom command.
-    pub fn spawn_with_command(&mut self, id: u16, command: &mut Command) {
+    pub fn spawn_with_command(&mut self, id: u16, mut command: Program) {
+        assert!(!self.processes.contains_key(&id), "node {id} is already running");
         if cfg!(windows) {
             // Windows has no SIGTERM, so `stop` reaches the node through stdin.
-            command.arg("--with-parent");
+            command = command.arg("--with-parent").stdin(Stdio::piped());
         }
-        let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
-        self.processes.start(NodeId(id), command.stdout(log.try_clone().unwrap()).stderr(log)).unwrap();
+        self.processes.insert(id, command.log_to(&self.log_path(id)).spawn());
+    }
+
+    fn process(&mut self, id: u16) -> &mut Process {
+        self.processes.get_mut(&id).expect("the node is not running")
     }
 
     /// Returns the node ID of the process with harness ID `id`.
@@ -216,6 +231,11 @@ impl TestCluster {
         self.directory.path().to_owned()
     }
 
+    /// Returns the home and working directory of the cluster's programs, which is empty at first.
+    pub fn home(&self) -> PathBuf {
+        self.directory.path().join(HOME_DIRECTORY)
+    }
+
     fn log_path(&self, id: u16) -> PathBuf {
         self.directory.path().join(format!("node-{id}.log"))
     }
@@ -243,33 +263,40 @@ impl TestCluster {
     }
 
     pub fn signal(&self, id: u16, signal: Signal) {
-        send_signal(self.processes.pid(NodeId(id)).expect("the node is not running"), signal);
+        self.processes.get(&id).expect("the node is not running").signal(signal);
     }
 
     /// Kills the process without waiting for it to exit.
     pub fn start_kill(&mut self, id: u16) {
-        self.processes.start_kill(NodeId(id)).unwrap();
+        self.process(id).start_kill();
     }
 
     /// Kills the process and waits for it to exit.
     pub fn kill(&mut self, id: u16) {
-        self.processes.kill(NodeId(id)).unwrap();
+        self.process(id).kill();
+        self.processes.remove(&id);
     }
 
     /// Stops a node gracefully, with SIGTERM on Unix, and asserts that it exits with code 0.
     pub async fn stop(&mut self, id: u16) {
-        self.processes.request_stop(NodeId(id)).unwrap();
+        if cfg!(windows) {
+            self.process(id).write_input(&format!("{STOP_COMMAND}\n"));
+        } else {
+            self.signal(id, Signal::TERM);
+        }
         let status = self.wait_for_exit(id).await;
         assert!(status.success(), "node {id} exited with {status}:\n{}", self.log(id));
     }
 
     /// Waits for a node to exit on its own.
     pub async fn wait_for_exit(&mut self, id: u16) -> ExitStatus {
-        wait_for(&format!("node {id} exits"), async || self.processes.reap_node(NodeId(id))).await
+        let status = wait_for(&format!("node {id} exits"), async || self.process(id).exit_status()).await;
+        self.processes.remove(&id);
+        status
     }
 
     pub fn running(&self) -> Vec<u16> {
-        self.processes.running().into_iter().map(|node| node.0).collect()
+        self.processes.keys().copied().collect()
     }
 
     pub async fn status(&self, id: u16) -> Option<NodeStatus> {
@@ -301,19 +328,19 @@ impl TestCluster {
         assert_eq!(response.status().as_u16(), 202);
     }
 
+    /// Returns a command line such as `cloud-node ready`, configured for this cluster.
+    pub fn command(&self, line: &str) -> Program {
+        Program::new(line, self.home()).arg("--config").arg(self.directory().join("cluster.toml"))
+    }
+
     /// Returns a `client` command configured for this cluster.
-    pub fn client_command(&self, arguments: &str) -> tokio::process::Command {
-        let mut command = tokio::process::Command::new(crate::binary_paths::binary("client"));
-        command.args(arguments.split_whitespace()).arg("--config").arg(self.directory.path().join("cluster.toml"));
-        command.env_remove("CLOUD_NODES").env_remove("RUST_LOG");
-        command
+    pub fn client_command(&self, arguments: &str) -> Program {
+        self.command(&format!("client {arguments}"))
     }
 
     /// Runs the `client` binary and returns its exit code, stdout and stderr.
     pub async fn run_client(&self, arguments: &str) -> (i32, String, String) {
-        let output = self.client_command(arguments).output().await.unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+        CommandOutcome::from(self.client_command(arguments).output_async().await).into_parts()
     }
 
     /// Runs the `client` binary and asserts that it succeeds.
@@ -394,9 +421,7 @@ impl TestCluster {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        for node in self.processes.running() {
-            let _ = self.processes.kill(node);
-        }
+        self.processes.clear();
         if std::thread::panicking() {
             for id in self.ports.keys() {
                 eprintln!("--- node {id}\n{}", self.log(*id));

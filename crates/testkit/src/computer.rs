@@ -1,23 +1,22 @@
 //! A computer with its own home directory, for tests of `cloud-node create` and `join`.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 
 use image_cloud_base::protocol::join::CODE_PREFIX;
 
 use crate::binary_paths::binary;
-use crate::empty_home::{CommandOutcome, run_in_home, set_home};
 use crate::namespaces::{command_on, ip};
-use crate::signals::{Signal, send_signal};
+use crate::program::{CommandOutcome, Process, Program};
+use crate::signals::Signal;
 use crate::wait::eventually;
 
 pub struct Computer {
     home: tempfile::TempDir,
     /// Its network namespace, or `None` for this machine's loopback interface.
     machine: Option<u16>,
-    node: Option<Child>,
+    node: Option<Process>,
 }
 
 impl Computer {
@@ -50,7 +49,7 @@ impl Computer {
         ip(&format!("-n machine{machine} -4 address flush dev eth0"));
         // Announce the address, as a DHCP client does.
         let announce = "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_notify";
-        assert!(command_on(machine, "sh").args(["-c", announce]).status().unwrap().success());
+        command_on(machine, "sh", &self.home).args(["-c", announce]).run().expect_success();
         ip(&format!("-n machine{machine} link set eth0 down"));
         ip(&format!("-n machine{machine} address add {address}/24 dev eth0"));
         ip(&format!("-n machine{machine} link set eth0 up"));
@@ -70,9 +69,8 @@ impl Computer {
 
     /// Returns the addresses at which this computer listens on `port`.
     pub fn listeners(&self, port: u16) -> Vec<String> {
-        let output =
-            command_on(self.machine.unwrap(), "ss").args(["-Hltn", &format!("sport = :{port}")]).output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
+        let command = command_on(self.machine.unwrap(), "ss", &self.home);
+        let text = command.args(["-Hltn", &format!("sport = :{port}")]).run().expect_success();
         text.lines().filter_map(|line| Some(line.split_whitespace().nth(3)?.split_once(':')?.0.to_owned())).collect()
     }
 
@@ -80,19 +78,15 @@ impl Computer {
         self.home.path().join(name)
     }
 
-    /// Splits a command line into the command for its binary, and the arguments.
-    fn command<'a>(&self, line: &'a str) -> (Command, &'a str) {
+    fn command(&self, line: &str) -> Program {
+        let Some(machine) = self.machine else { return Program::new(line, &self.home) };
         let (name, arguments) = line.split_once(' ').unwrap_or((line, ""));
-        (
-            self.machine.map_or_else(|| Command::new(binary(name)), |machine| command_on(machine, binary(name))),
-            arguments,
-        )
+        command_on(machine, binary(name), &self.home).words(arguments)
     }
 
     /// Runs a command line such as `client 1 5`, with `input` on stdin.
     pub fn run(&self, line: &str, input: &str) -> CommandOutcome {
-        let (command, arguments) = self.command(line);
-        run_in_home(command, self.home.path(), arguments, input)
+        self.command(line).input(input).run()
     }
 
     /// Repeats a command until it succeeds, and returns its output.
@@ -103,40 +97,33 @@ impl Computer {
 
     /// Starts a background process with a command line such as `cloud-node join`, after killing the previous one.
     pub fn start(&mut self, line: &str, input: &str) {
-        self.start_with(line, input, &[]);
+        self.start_command(self.command(line).input(input));
     }
 
     /// Like [`start`](Self::start), but the process is killed once it has created, renamed or removed `changes` files.
     pub fn start_until(&mut self, changes: usize, line: &str, input: &str) {
         let environment = [
-            ("LD_PRELOAD", crate::ld_preload::file_io_library()),
             ("WATCHED_ROOT", self.home.path().to_owned()),
             ("CLOUD_DATA", self.path("data")),
             ("KILL_AFTER", changes.to_string().into()),
         ];
-        self.start_with(line, input, &environment);
+        let command = self.command(line).preload(&[crate::ld_preload::file_io_library()]);
+        self.start_command(command.envs(environment).input(input));
     }
 
-    fn start_with(&mut self, line: &str, input: &str, environment: &[(&str, PathBuf)]) {
+    fn start_command(&mut self, command: Program) {
         self.kill();
-        let (mut command, arguments) = self.command(line);
-        set_home(&mut command, self.home.path());
-        command.envs(environment.iter().cloned());
         let [stdout, stderr] = ["stdout", "log"].map(|name| File::create(self.path(name)).unwrap());
-        let command = command.args(arguments.split_whitespace()).stdin(Stdio::piped()).stdout(stdout).stderr(stderr);
-        self.node.insert(command.spawn().unwrap()).stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        self.node = Some(command.stdout(stdout).stderr(stderr).spawn());
     }
 
     pub fn kill(&mut self) {
-        if let Some(mut node) = self.node.take() {
-            let _ = node.kill();
-            let _ = node.wait();
-        }
+        self.node = None;
     }
 
     /// Presses Ctrl-C.
     pub fn interrupt(&self) {
-        send_signal(self.node.as_ref().unwrap().id(), Signal::INT);
+        self.node.as_ref().unwrap().signal(Signal::INT);
     }
 
     pub fn log(&self) -> String {
@@ -160,7 +147,7 @@ impl Computer {
     }
 
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.node.as_mut().unwrap().try_wait().unwrap()
+        self.node.as_mut().unwrap().exit_status()
     }
 
     pub fn wait_for_exit(&mut self) -> Option<i32> {

@@ -3,12 +3,13 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
 use serde_json::Value;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
+use crate::program::Program;
 use crate::test_png;
 use crate::wait::eventually_within;
 
@@ -37,33 +38,25 @@ impl DemoSandbox {
 
     /// Returns a demo command whose temporary and working directories are in the sandbox. It uses small images by
     /// default to limit CPU load.
-    pub fn demo_command(&self, arguments: &[&str]) -> Command {
+    pub fn demo_command(&self, arguments: &[&str]) -> Program {
         let mut command = self.base_command(&["--seed", "7"]);
         if !arguments.contains(&"--images") {
-            command.args(["--images", "pictures"]);
+            command = command.args(["--images", "pictures"]);
         }
-        command.args(arguments);
-        command
+        command.args(arguments)
     }
 
     /// Returns a `demo tour` command that runs in the sandbox.
-    pub fn tour_command(&self) -> Command {
+    pub fn tour_command(&self) -> Program {
         self.base_command(&["tour"])
     }
 
-    pub fn base_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(crate::binary_paths::binary("demo"));
-        command
+    pub fn base_command(&self, arguments: &[&str]) -> Program {
+        Program::new("demo", &self.directory)
             .args(arguments)
             .arg("--out")
             .arg(self.output_dir())
             .env(if cfg!(windows) { "TMP" } else { "TMPDIR" }, self.directory.path().join("tmp"))
-            .env_remove("RUST_LOG")
-            .current_dir(self.directory.path())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        command
     }
 
     pub fn report(&self) -> Value {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::{MAIN_SEPARATOR, Path};
+use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
 use image_cloud_base::platform::fs::{create_private_file, set_mode};
 
@@ -19,6 +19,13 @@ pub fn write_private(path: &Path, contents: impl AsRef<[u8]>) {
 /// Lets every user read a file or directory.
 pub fn make_world_readable(path: &Path) {
     set_mode(path, if path.is_dir() { 0o755 } else { 0o644 }).unwrap();
+}
+
+/// Creates a directory, and returns its path.
+pub fn create_dir(parent: &Path, name: &str) -> PathBuf {
+    let path = parent.join(name);
+    fs::create_dir(&path).unwrap();
+    path
 }
 
 /// Copies a directory tree, including its permissions.

@@ -1,6 +1,6 @@
 //! Helpers for key-value store tests.
 
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
@@ -8,12 +8,12 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
 
 use crate::TestCluster;
+use crate::program::Program;
 
 /// Runs the `client` binary against the cluster.
 pub fn run_client(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let config = cluster.directory().join("cluster.toml");
-    let mut command = Command::new(crate::binary_paths::binary("client"));
-    command.args(arguments).arg("--config").arg(config).stdin(Stdio::null()).output().unwrap()
+    Program::new("client", cluster.home()).args(arguments).arg("--config").arg(config).output()
 }
 
 /// Asserts the process's exit code and stdout.

@@ -10,7 +10,6 @@ mod cli_fixture;
 mod cluster;
 pub mod computer;
 pub mod demo;
-pub mod empty_home;
 pub mod files;
 pub mod http;
 pub mod json_schema;
@@ -24,6 +23,7 @@ pub mod namespaces;
 pub mod nemesis;
 pub mod node_runner;
 pub mod p2p;
+pub mod program;
 pub mod s3;
 pub mod share_link;
 pub mod signals;
@@ -42,11 +42,9 @@ pub fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, parse)
 }
 
-/// Raises the open file limit on macOS, where the default of 256 is too low for concurrent tests.
+/// Raises the open file limit. The usual default of 256 or 1,024 is too low for concurrent tests.
 pub fn allow_many_sockets() {
-    if cfg!(target_os = "macos") {
-        image_cloud_base::platform::process::raise_open_file_limit();
-    }
+    image_cloud_base::platform::process::raise_open_file_limit();
 }
 
 /// Returns a small PNG whose pixels depend on `seed`.

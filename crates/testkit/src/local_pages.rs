@@ -1,25 +1,23 @@
 //! Helpers for calling the local web UIs (`client serve`, `client dashboard`) as a script or another local account
 //! would.
 
-use std::process::Stdio;
-
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::process::{Child, Command};
+
+use crate::program::{Process, Program};
 
 /// A process that serves a page. It is killed on drop.
 pub struct PageServerProcess {
     /// The printed address, including the access code.
     pub address: String,
-    _process: Child,
+    _process: Process,
 }
 
 impl PageServerProcess {
-    pub async fn start(mut command: Command) -> PageServerProcess {
-        let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-        let mut address = String::new();
-        BufReader::new(process.stdout.take().unwrap()).read_line(&mut address).await.unwrap();
-        PageServerProcess { address: address.trim().to_owned(), _process: process }
+    pub async fn start(command: Program) -> PageServerProcess {
+        let process = command.spawn();
+        let address = process.stdout_line("http://").await;
+        PageServerProcess { address, _process: process }
     }
 
     /// Sends a POST request as the page's script would, and asserts that it succeeds.

@@ -1,18 +1,18 @@
 //! Helpers for tests of `cloud-node up`, `down` and `restart`.
 
 use std::net::TcpStream;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use crate::TestCluster;
 
 /// Runs `cloud-node` for this cluster and returns its exit code and combined output.
 pub fn cloud_node(cluster: &TestCluster, arguments: &str) -> (i32, String) {
-    log_output(arguments, command(cluster, arguments).output().unwrap())
+    log_output(arguments, cluster.command(&format!("cloud-node {arguments}")).output())
 }
 
 /// Async version of [`cloud_node`], so the test can do other work concurrently.
 pub async fn cloud_node_async(cluster: &TestCluster, arguments: &str) -> (i32, String) {
-    log_output(arguments, tokio::process::Command::from(command(cluster, arguments)).output().await.unwrap())
+    log_output(arguments, cluster.command(&format!("cloud-node {arguments}")).output_async().await)
 }
 
 /// Waits until `cloud-node ready` succeeds, which includes every node having all blobs. Returns its output.
@@ -20,12 +20,6 @@ pub async fn wait_until_ready(cluster: &TestCluster) -> String {
     let (code, output) = cloud_node_async(cluster, "ready --wait 2m").await;
     assert_eq!(code, 0, "{output}");
     output
-}
-
-pub fn command(cluster: &TestCluster, arguments: &str) -> Command {
-    let mut command = Command::new(crate::binary_paths::binary("cloud-node"));
-    command.args(arguments.split(' ')).arg("--config").arg(cluster.directory().join("cluster.toml"));
-    command
 }
 
 pub fn log_output(arguments: &str, Output { status, stdout, stderr }: Output) -> (i32, String) {

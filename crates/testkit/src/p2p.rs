@@ -1,42 +1,33 @@
 //! Helpers for tests of peer-to-peer transfers (`share --no-keep`).
 
-use std::fs::{self, File};
-use std::process::Stdio;
+use std::fs;
 
 use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_client::keystore::KeyStore;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
 use image_cloud_image::ImageSizeLimits;
-use tokio::process::Child;
 
-use crate::signals::{Signal, send_signal};
-use crate::{SharingFixture, wait_for};
+use crate::SharingFixture;
+use crate::program::Process;
+use crate::signals::Signal;
 
 /// An address with no listener.
 pub const UNREACHABLE_ADDRESS: &str = "127.0.0.1:1";
 
 /// Starts `client serve` and waits until it accepts downloads. The process is killed when the returned handle is
 /// dropped.
-pub async fn serve(fixture: &SharingFixture, name: &str) -> Child {
-    let log = fixture.path(&format!("serve-{name}.log"));
-    let mut command =
-        fixture.cluster.client_command(&fixture.expand_args(&format!("serve --user {name} --page-port 0")));
-    let mut child =
-        command.stdout(Stdio::null()).stderr(File::create(&log).unwrap()).kill_on_drop(true).spawn().unwrap();
-    wait_for(&format!("{name} is online"), async || {
-        let stderr = fs::read_to_string(&log).unwrap();
-        assert!(child.try_wait().unwrap().is_none(), "client serve exited: {stderr}");
-        stderr.contains(&format!("serving {name}'s images on ")).then_some(())
-    })
-    .await;
-    child
+pub async fn serve(fixture: &SharingFixture, name: &str) -> Process {
+    let arguments = fixture.expand_args(&format!("serve --user {name} --page-port 0"));
+    let server = fixture.cluster.client_command(&arguments).spawn();
+    server.stderr_line(&format!("serving {name}'s images on ")).await;
+    server
 }
 
 /// Sends a signal such as SIGINT, waits for the process to exit, and returns its exit code.
-pub async fn signal_and_wait(mut server: Child, signal: Signal) -> i32 {
-    send_signal(server.id().unwrap(), signal);
-    server.wait().await.unwrap().code().unwrap_or(-1)
+pub async fn signal_and_wait(server: Process, signal: Signal) -> i32 {
+    server.signal(signal);
+    server.wait_async().await.status.code().unwrap_or(-1)
 }
 
 /// Returns the presence of the user who sent the recipient's latest inbox item.

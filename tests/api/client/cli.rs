@@ -1,7 +1,6 @@
 //! Tests the `client` binary's output and exit codes.
 
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets;
@@ -10,26 +9,24 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys};
 use serde_json::json;
+use testkit::binary_paths::binary;
 use testkit::files::with_forward_slashes;
-use testkit::signals::{Signal, send_signal};
+use testkit::program::{Program, quote};
+use testkit::signals::Signal;
 use testkit::wait::eventually;
 
 use super::fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
 
 /// Returns a `client` command that runs in `directory` against the given nodes.
-pub fn client_command(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_client"));
+pub fn client_command(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> Program {
     let urls: Vec<&str> = nodes.iter().map(|node| node.url.as_str()).collect();
-    command.current_dir(directory).args(arguments).env("CLOUD_NODES", urls.join(",")).env_remove("RUST_LOG");
-    command.env("CLOUD_KEYS", directory.join("keys")).env("TZ", "UTC");
-    command
+    let command = Program::new("client", directory).args(arguments).env("CLOUD_NODES", urls.join(","));
+    command.env("CLOUD_KEYS", directory.join("keys")).env("TZ", "UTC")
 }
 
 /// Runs `client` and returns its exit code, stdout and stderr.
 pub fn run(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = client_command(directory, nodes, arguments).output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (status.code().unwrap(), text(stdout), text(stderr))
+    client_command(directory, nodes, arguments).run().into_parts()
 }
 
 #[test]
@@ -70,17 +67,9 @@ fn request_line_explains_its_retries_once() {
 /// At 80 columns, no example wraps and no line exceeds the terminal width.
 #[test]
 fn help_fits_terminal_width() {
-    let help = |command: &str, columns: &str| {
-        let (name, subcommands) = command.split_once(' ').unwrap_or((command, ""));
-        let binary = match name {
-            "client" => env!("CARGO_BIN_EXE_client"),
-            "demo" => env!("CARGO_BIN_EXE_demo"),
-            _ => env!("CARGO_BIN_EXE_cloud-node"),
-        };
-        let mut process = Command::new(binary);
-        let output = process.args(subcommands.split_whitespace()).arg("--help").env("COLUMNS", columns).output();
-        String::from_utf8(output.unwrap().stdout).unwrap()
-    };
+    let home = tempfile::tempdir().unwrap();
+    let help =
+        |command: &str, columns: &str| Program::new(command, &home).arg("--help").env("COLUMNS", columns).run().stdout;
     let mut commands = vec!["client".to_owned(), "cloud-node".to_owned(), "demo".to_owned()];
     let mut command_count = 0;
     while let Some(command) = commands.pop() {
@@ -324,10 +313,10 @@ fn interrupt_keeps_completed_results_and_exits_with_130() {
     let uploads =
         [FakeUploadBehavior::Ok, FakeUploadBehavior::Ok].into_iter().chain(vec![FakeUploadBehavior::Hang; 99]);
     node.configure(|script| script.uploads = uploads.collect());
-    let child = client_command(directory.path(), &[&node], &["1", "5"]).stdout(Stdio::piped()).spawn().unwrap();
+    let child = client_command(directory.path(), &[&node], &["1", "5"]).spawn();
     eventually("a request hangs", || (node.received().uploads.len() >= 3).then_some(()));
-    send_signal(child.id(), Signal::INT);
-    let output = child.wait_with_output().unwrap();
+    child.signal(Signal::INT);
+    let output = child.wait();
     assert_eq!(output.status.code(), Some(130));
     let completed = String::from_utf8(output.stdout).unwrap().lines().count();
     assert!((1..3).contains(&completed), "{completed}");
@@ -417,10 +406,9 @@ async fn control_characters_reach_pipes_but_not_terminals() {
     const TEXT: &str = "name\u{1b}]0;title\u{7}";
     let cluster = testkit::TestCluster::single("").await;
     let run_in = |program: &str, flags: &[&str], arguments: &str| {
-        let mut command = Command::new(program);
-        command.args(flags).arg(format!("'{}' {arguments}", env!("CARGO_BIN_EXE_client"))).env("TEXT", TEXT);
-        command.current_dir(cluster.directory()).env("CLOUD_NODES", cluster.url(1)).env("CLOUD_KEYS", "keys");
-        String::from_utf8(command.output().unwrap().stdout).unwrap()
+        let line = format!("{} {arguments}", quote(binary("client")));
+        let command = Program::at(program, cluster.directory()).args(flags).arg(line);
+        command.env("TEXT", TEXT).env("CLOUD_NODES", cluster.url(1)).env("CLOUD_KEYS", "keys").run().stdout
     };
     run_in("sh", &["-c"], r#"set "$TEXT" "$TEXT""#);
     assert_eq!(run_in("sh", &["-c"], r#"get "$TEXT""#), format!("{TEXT}\n"));

@@ -1,8 +1,5 @@
 //! Tests the global `--json` flag of the `client` binary.
 
-use std::io::{BufRead, BufReader};
-use std::process::Stdio;
-
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde_json::{Value, json};
 use testkit::files::with_forward_slashes;
@@ -113,16 +110,12 @@ fn batch_prints_its_successes_and_reports_its_failures() {
     assert!(code == 1 && parse_error(&stderr)["message"].as_str().unwrap().contains("dog.jpg"), "{stderr}");
 }
 
-#[test]
-fn dashboard_prints_its_url() {
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_prints_its_url() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
-    let mut command = client_command(directory.path(), &[&node], &["dashboard", "--port", "0", "--json"]);
-    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-    let line = BufReader::new(child.stdout.take().unwrap()).lines().next();
-    child.kill().unwrap();
-    child.wait().unwrap();
-    let dashboard = &parse_lines(&line.unwrap().unwrap())[0];
+    let server = client_command(directory.path(), &[&node], &["dashboard", "--port", "0", "--json"]).spawn();
+    let dashboard = &parse_lines(&server.stdout_line("").await)[0];
     assert!(dashboard["url"].as_str().unwrap().starts_with("http://"), "{dashboard}");
 }
 
@@ -182,8 +175,8 @@ async fn unregistered_viewer_gets_the_cover_and_key_export_warns_about_format_na
     assert_eq!(fixture.read("photo.png"), fixture.original, "the cover must not overwrite a file");
 
     for (name, is_format) in [("table", true), ("json", true), ("alice.toml", false)] {
-        let mut export = fixture.cluster.client_command(&fixture.expand_args(&format!("keys export -o {name}")));
-        let stderr = String::from_utf8(export.current_dir(fixture.path("")).output().await.unwrap().stderr).unwrap();
+        let export = fixture.cluster.client_command(&fixture.expand_args(&format!("keys export -o {name}")));
+        let stderr = String::from_utf8(export.current_dir(fixture.path("")).output_async().await.stderr).unwrap();
         assert!(fixture.path(name).is_file(), "{stderr}");
         assert_eq!(stderr.contains("warning: your private keys were written to a file named"), is_format, "{stderr}");
     }

@@ -302,7 +302,8 @@ async fn recovered_node_is_used_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn announcements_are_batched_and_reach_every_node() {
-    const REQUESTS: usize = 400;
+    // Each request takes two sockets of this process, whose limit may be 1,024.
+    const REQUESTS: usize = 200;
     let nodes: [FakeNode; 3] = start_nodes();
     for node in &nodes {
         node.configure(|script| {

@@ -1,8 +1,5 @@
 //! Tests `client shell` with piped input.
 
-use std::io::Write;
-use std::process::Stdio;
-
 use super::cli::client_command;
 use super::fake_node::{FakeNode, fake_output};
 
@@ -17,12 +14,7 @@ fn run_shell_with(
     arguments: &[&str],
     input: &str,
 ) -> (i32, String, String) {
-    let mut shell = client_command(directory, &[node], arguments);
-    let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    shell.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    let output = shell.wait_with_output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+    client_command(directory, &[node], arguments).input(input).run().into_parts()
 }
 
 /// A script continues after an error and exits with the code of the last error.

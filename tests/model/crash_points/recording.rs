@@ -1,9 +1,9 @@
 //! Records a process's file system operations, using the interposer library in `crates/testkit/src/ld_preload/`.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use testkit::ld_preload;
+use testkit::program::Program;
 use testkit::wait::full_test_name;
 
 /// The file to which the recorded process writes its progress marks.
@@ -33,15 +33,13 @@ pub enum FileSystemEvent {
 /// Runs `test_name` from this test binary in a subprocess and records its file operations under `root`.
 pub fn record(test_name: &str, root: &Path, environment: &[(&str, String)]) -> Vec<FileSystemEvent> {
     let recording_path = root.with_extension("recording");
-    let output = Command::new(std::env::current_exe().unwrap())
+    let output = Program::at(std::env::current_exe().unwrap(), root.parent().unwrap())
         .args([&*full_test_name("model::crash_points", test_name), "--exact", "--nocapture", "--test-threads=1"])
-        .env("LD_PRELOAD", ld_preload::file_io_library())
+        .preload(&[ld_preload::file_io_library()])
         .env("WATCHED_ROOT", root)
         .env("RECORD_TO", &recording_path)
-        .envs(environment.iter().map(|(name, value)| (name, value)))
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
+        .envs(environment.iter().cloned())
+        .output();
     let process_output = || testkit::demo::combined_output(&output);
     assert!(output.status.success(), "the recorded process failed:\n{}", process_output());
     let events = parse(&std::fs::read(&recording_path).unwrap());

@@ -1,16 +1,14 @@
 //! Browser tests of `client dashboard` under node and network faults.
 
-use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
 use testkit::demo::DemoSandbox;
 use testkit::local_pages::PageServerProcess;
+use testkit::program::{Process, quote};
 use testkit::{RELAXED_TIMINGS, TestCluster};
 use thirtyfour::prelude::*;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::Command;
 
 use super::WebDriverBrowser;
 
@@ -130,16 +128,11 @@ async fn added_load_starts_the_transfer_countdown_until_healed() {
 }
 
 /// Starts a demo that runs until the result is dropped, and opens its page.
-async fn open_live_page(browser: &WebDriverBrowser, sandbox: &DemoSandbox, arguments: &str) -> impl Sized + use<> {
-    let mut demo = Command::from(sandbox.demo_command(&Vec::from_iter(arguments.split(' '))));
-    let mut demo = demo.arg("--keep-running").stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let mut lines = BufReader::new(demo.stderr.take().unwrap()).lines();
-    loop {
-        if let Some(address) = lines.next_line().await.unwrap().unwrap().strip_prefix("live page: ") {
-            browser.goto(address).await.unwrap();
-            return (demo, lines);
-        }
-    }
+async fn open_live_page(browser: &WebDriverBrowser, sandbox: &DemoSandbox, arguments: &str) -> Process {
+    let demo = sandbox.demo_command(&Vec::from_iter(arguments.split(' '))).arg("--keep-running").spawn();
+    let line = demo.stderr_line("live page: ").await;
+    browser.goto(line.trim_start_matches("live page: ")).await.unwrap();
+    demo
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -266,15 +259,8 @@ async fn lesson_waits_for_user_input() {
     let _exclusive = testkit::HOST_LOCK.write().await;
     let browser = WebDriverBrowser::start().await;
     let sandbox = DemoSandbox::new();
-    let mut lesson = Command::from(sandbox.base_command(&["lesson", "election", "--page"]));
-    let mut lesson = lesson.stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true).spawn().unwrap();
-    let mut lines = BufReader::new(lesson.stdout.take().unwrap()).lines();
-    let address = loop {
-        let line = lines.next_line().await.unwrap().unwrap();
-        if line.starts_with("http://") {
-            break line;
-        }
-    };
+    let lesson = sandbox.base_command(&["lesson", "election", "--page"]).spawn();
+    let address = lesson.stdout_line("http://").await;
     browser.goto(&address).await.unwrap();
     browser.wait_for_text("#lesson-title", "Lesson election: failover elects at most one coordinator").await;
     browser.wait_for_text("#steps", "The first election").await;
@@ -295,8 +281,7 @@ async fn lesson_waits_for_user_input() {
         browser.wait_for_text("#outcome", &format!("Step {step}: PASS")).await;
     }
     press("End").await;
-    while lines.next_line().await.unwrap().is_some() {}
-    assert!(lesson.wait().await.unwrap().success());
+    assert!(lesson.wait_async().await.status.success());
     sandbox.assert_cleaned_up();
 }
 
@@ -306,7 +291,7 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let leader = cluster.wait_until_stable().await;
     let run_dir = cluster.directory().join("run");
-    let arguments = format!("dashboard {}", run_dir.display());
+    let arguments = format!("dashboard {}", quote(&run_dir));
     assert_eq!(cluster.run_client(&arguments).await.0, 3);
     std::fs::create_dir(&run_dir).unwrap();
     let mut events = Vec::new();
@@ -340,7 +325,7 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
 
     write("events.jsonl", lines.join("\n"));
     let browser = WebDriverBrowser::start().await;
-    let page = serve_dashboard(&cluster, run_dir.to_str().unwrap()).await;
+    let page = serve_dashboard(&cluster, &quote(&run_dir)).await;
     browser.goto(&page.address).await.unwrap();
     browser.wait_for_text("#age", "Recorded run a-run").await;
     browser

@@ -37,7 +37,7 @@ const TIMELINE: &str = "Time since first request";
 
 async fn run_demo(sandbox: &DemoSandbox, arguments: &str) {
     let arguments: Vec<&str> = arguments.split_whitespace().collect();
-    let output = Command::from(sandbox.demo_command(&arguments)).output().await.unwrap();
+    let output = sandbox.demo_command(&arguments).output_async().await;
     assert!(output.status.success(), "{}", combined_output(&output));
 }
 

@@ -15,6 +15,9 @@ use crate::protocol::state_sync::SimulateFailureRequest;
 /// Upper bound for settings in mebibytes (1 TiB).
 const MAX_MIB: u64 = 1 << 20;
 
+/// Upper bound for `limits.kept_free_mib` (1 EiB): more than any disk has, and its bytes still fit in a `u64`.
+const MAX_DISK_RESERVE_MIB: u64 = 1 << 40;
+
 /// Upper bound for `limits.sealed_mib`, the size of an encrypted image, if images are stored in a bucket. S3 copies
 /// objects of at most 5 GiB.
 const MAX_BUCKET_SEALED_MIB: u64 = 5000;
@@ -279,7 +282,7 @@ fn check_sizes(config: &ClusterConfig) -> Result<(), ConfigError> {
     check_range("limits.decode_memory_mib", limits.decode_memory_mib, 1..=MAX_MIB)?;
     check_range("limits.transfer_memory_mib", limits.transfer_memory_mib, 1..=MAX_MIB)?;
     check_range("limits.kept_user_mib", limits.kept_user_mib, 0..=MAX_MIB)?;
-    check_range("limits.kept_free_mib", limits.kept_free_mib, 0..=MAX_MIB)?;
+    check_range("limits.kept_free_mib", limits.kept_free_mib, 0..=MAX_DISK_RESERVE_MIB)?;
     check_range("limits.megapixels", limits.megapixels, 1..=1_000_000)?;
     check_range("limits.side", limits.side, 1..=1_000_000)?;
     check_range("limits.key_bytes", limits.key_bytes, 1..=MAX_KEY_BYTES as u32)?;

@@ -21,7 +21,8 @@ use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
 use serde_json::Value;
 
 use crate::ld_preload::compiler;
-use crate::signals::{Signal, send_signal};
+use crate::program::{Process, Program};
+use crate::signals::Signal;
 use crate::wait::full_test_name;
 use crate::{HOST_LOCK, wait_for};
 
@@ -107,10 +108,8 @@ pub(crate) fn ip(arguments: &str) {
 }
 
 /// Returns a command that runs a program on one of the machines.
-pub fn command_on(machine: u16, binary: impl AsRef<Path>) -> Command {
-    let mut command = Command::new("ip");
-    command.args(["netns", "exec", &format!("machine{machine}")]).arg(binary.as_ref());
-    command
+pub fn command_on(machine: u16, binary: impl AsRef<OsStr>, home: impl AsRef<Path>) -> Program {
+    Program::at("ip", home).words(&format!("netns exec machine{machine}")).arg(binary)
 }
 
 /// Returns a machine's IP address.
@@ -132,7 +131,7 @@ pub struct NetworkNamespaceCluster {
     /// The node binary.
     binary: PathBuf,
     router: Child,
-    nodes: BTreeMap<u16, Child>,
+    nodes: BTreeMap<u16, Process>,
 }
 
 impl NetworkNamespaceCluster {
@@ -159,9 +158,7 @@ impl NetworkNamespaceCluster {
         }
         fs::write(home.path().join("cluster.toml"), config + extra_config).unwrap();
         let cluster = NetworkNamespaceCluster { home, host, binary: binary.to_owned(), router, nodes: BTreeMap::new() };
-        let mut init = Command::new(binary);
-        init.args(["init", "--out"]).arg(cluster.path("secrets"));
-        run_checked(init.arg("--config").arg(cluster.path("cluster.toml")));
+        Program::at(binary, &cluster.home).words("init --out secrets --config cluster.toml").run().expect_success();
         cluster
     }
 
@@ -192,27 +189,22 @@ impl NetworkNamespaceCluster {
 
     /// Starts a node.
     pub fn spawn(&mut self, node: u16) {
-        let log = File::options().create(true).append(true).open(self.log_path(node)).unwrap();
-        let mut command = command_on(node, &self.binary);
-        command.arg(node.to_string()).arg("--config").arg(self.path("cluster.toml"));
-        command.arg("--secrets").arg(self.path("secrets").join(format!("node-{node}")));
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        assert!(self.nodes.insert(node, command.spawn().unwrap()).is_none(), "node {node} is already running");
+        let arguments = format!("{node} --config cluster.toml --secrets secrets/node-{node}");
+        let process = command_on(node, &self.binary, &self.home).words(&arguments).log_to(&self.log_path(node)).spawn();
+        assert!(self.nodes.insert(node, process).is_none(), "node {node} is already running");
     }
 
     /// Sends SIGKILL and waits for the node to exit.
     pub fn kill(&mut self, node: u16) {
-        let mut child = self.nodes.remove(&node).unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.nodes.remove(&node).unwrap().kill();
     }
 
     /// Sends SIGTERM and returns how long the node took to exit.
     pub fn stop(&mut self, node: u16) -> Duration {
-        let mut child = self.nodes.remove(&node).unwrap();
+        let process = self.nodes.remove(&node).unwrap();
         let start = now();
-        send_signal(child.id(), Signal::TERM);
-        assert!(child.wait().unwrap().success(), "{}", self.read_log(node));
+        process.signal(Signal::TERM);
+        assert!(process.wait().status.success(), "{}", self.read_log(node));
         now().since(start)
     }
 
@@ -251,11 +243,11 @@ impl NetworkNamespaceCluster {
 
     /// Runs the `client` binary on the control host against the given nodes.
     pub fn run_client(&self, nodes: &[u16], arguments: &[&str]) -> Output {
-        let operator = self.path("secrets/operator");
-        let mut client = Command::new(crate::binary_paths::binary("client"));
-        client.args(arguments).args(["--nodes", &self.urls(nodes).join(",")]).arg("--ca").arg(operator.join("ca.pem"));
-        client.arg("--admin-token-file").arg(operator.join("admin.token"));
-        client.env_remove("RUST_LOG").stdin(Stdio::null()).output().unwrap()
+        let client = Program::new("client", self.path("secrets/operator")).args(arguments);
+        client
+            .args(["--nodes", &self.urls(nodes).join(",")])
+            .words("--ca ca.pem --admin-token-file admin.token")
+            .output()
     }
 
     /// Creates a user's home directory containing only the cluster's CA certificate (`ca.pem`).
@@ -268,18 +260,12 @@ impl NetworkNamespaceCluster {
 
     /// Runs the `client` binary in the user's home directory against one node.
     pub fn run_client_as(&self, name: &str, node: u16, arguments: &str) -> Output {
-        let home = self.path(name);
-        let mut client = Command::new(crate::binary_paths::binary("client"));
-        client.args(arguments.split_whitespace()).args(["--ca", "ca.pem", "--nodes", &(self.host)(node)]);
-        client.env_clear().env("HOME", &home).current_dir(home).stdin(Stdio::null()).output().unwrap()
+        self.run_client_with_defaults(name, &format!("{arguments} --ca ca.pem --nodes {}", (self.host)(node)))
     }
 
     /// Like [`run_client_as`](Self::run_client_as), but without node or CA arguments.
     pub fn run_client_with_defaults(&self, name: &str, arguments: &str) -> Output {
-        let home = self.path(name);
-        let mut client = Command::new(crate::binary_paths::binary("client"));
-        client.args(arguments.split_whitespace()).env_clear().env("HOME", &home).current_dir(home);
-        client.stdin(Stdio::null()).output().unwrap()
+        Program::new("client", self.path(name)).words(arguments).output()
     }
 
     /// Puts the control host behind a gateway that limits each direction to `mbit` Mbit/s, with a queue of 100 ms.
@@ -362,7 +348,10 @@ fn set_up_network(delay: Duration, directory: &Path) -> Child {
         ip(&format!("-n machine{node} link set cable{node} txqueuelen 10000 up"));
         ip(&format!("-n machine{node} link set lo up"));
         let settings = "/proc/sys/net/ipv4/tcp_wmem /proc/sys/net/ipv4/tcp_rmem";
-        run_checked(command_on(node, "sh").args(["-c", &format!("echo {TCP_BUFFER_SIZES} | tee {settings}")]));
+        command_on(node, "sh", directory)
+            .args(["-c", &format!("echo {TCP_BUFFER_SIZES} | tee {settings}")])
+            .run()
+            .expect_success();
     }
     ip(&format!("addr add {}/16 dev control", address(CONTROL_HOST)));
     ip("link set control txqueuelen 10000 up");
@@ -371,10 +360,9 @@ fn set_up_network(delay: Duration, directory: &Path) -> Child {
 
 impl Drop for NetworkNamespaceCluster {
     fn drop(&mut self) {
-        for child in self.nodes.values_mut().chain([&mut self.router]) {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.nodes.clear();
+        let _ = self.router.kill();
+        let _ = self.router.wait();
         if std::thread::panicking() {
             for node in NODES {
                 eprintln!("--- node {node}\n{}", self.read_log(node));

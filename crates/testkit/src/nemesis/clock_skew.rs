@@ -32,12 +32,11 @@ impl ClockSkewInjector {
         let libraries =
             [ld_preload::clock_skew_library(), ld_preload::packet_loss_library(), ld_preload::slow_sync_library()];
         let environment = [
-            ("LD_PRELOAD", std::env::join_paths(libraries).unwrap().into()),
             ("CLOCK_AHEAD", clock_file),
             ("LARGE_LOST", packet_loss::control_file(cluster, node)),
             ("SYNC_DELAY", slow_disk::control_file(cluster, node)),
         ];
-        cluster.spawn_with_env(node, &environment);
+        cluster.spawn_with_command(node, cluster.node_command(node).preload(&libraries).envs(environment));
     }
 
     /// Sets a node's clock offset in seconds. Positive values run ahead of real time, negative values behind.

@@ -8,7 +8,6 @@ mod slow_disk;
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
-use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -309,10 +308,7 @@ impl Nemesis {
         }
 
         cluster.stop(victim).await;
-        let mut reset = Command::new(&cluster.binary);
-        reset.args(["reset", &victim.to_string(), "--yes", "--config"]).arg(cluster.directory().join("cluster.toml"));
-        let reset = reset.output().unwrap();
-        assert!(reset.status.success(), "{}", String::from_utf8_lossy(&reset.stderr));
+        cluster.command(&format!("cloud-node reset {victim} --yes")).run().expect_success();
         self.clocks.spawn(cluster, victim);
         wait_for(&format!("node {victim} is readmitted"), async || {
             let (code, ..) = cluster.run_client(&cluster.membership_command("replace", victim)).await;

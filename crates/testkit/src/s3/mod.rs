@@ -13,6 +13,7 @@ use std::process::{Child, Command, Stdio};
 pub use self::proxy::FaultProxy;
 pub use self::transfers::TransferFixture;
 use crate::namespaces::is_in_namespace;
+use crate::program::Program;
 use crate::{TestCluster, wait_for};
 
 const BUCKET: &str = "photos";
@@ -84,20 +85,17 @@ impl S3Store {
 
     /// Returns a `cloud-node` command whose environment has only the proxy's endpoint and the nodes' credentials. Its
     /// configuration is the cluster's, with `kept` set to `location`.
-    pub fn cloud_node(&self, cluster: &TestCluster, location: &str, arguments: &str) -> Command {
+    pub fn cloud_node(&self, cluster: &TestCluster, location: &str, arguments: &str) -> Program {
         let shared = fs::read_to_string(cluster.directory().join("cluster.toml")).unwrap();
         // Each command has its own file, because an earlier one may still be reading.
         let (_, config) = tempfile::NamedTempFile::new_in(cluster.directory()).unwrap().keep().unwrap();
         fs::write(&config, format!("kept = {location:?}\n{shared}")).unwrap();
-        let mut command = Command::new(&cluster.binary);
-        command.args(arguments.split_whitespace()).arg("--config").arg(config).stdin(Stdio::null());
-        command.env_clear().env("AWS_ENDPOINT_URL", format!("http://{}", self.proxy.address));
-        command.envs([
+        let command = Program::at(&cluster.binary, cluster.home()).words(arguments).arg("--config").arg(config);
+        command.env("AWS_ENDPOINT_URL", format!("http://{}", self.proxy.address)).envs([
             ("AWS_ACCESS_KEY_ID", "node"),
             ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
             ("AWS_ALLOW_HTTP", "true"),
-        ]);
-        command
+        ])
     }
 
     /// Returns the size of each object in the bucket, by key.

@@ -39,7 +39,7 @@ impl TransferFixture {
         let store = S3Store::start().await;
         let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
         binary.clone_into(&mut cluster.binary);
-        let mut node = store.cloud_node(&cluster, &format!("s3://{BUCKET}"), "1");
+        let node = store.cloud_node(&cluster, &format!("s3://{BUCKET}"), "1");
         cluster.spawn_with_command(1, node.env("AWS_ENDPOINT_URL", format!("http://{STORE_ADDRESS}")));
         cluster.wait_until_stable().await;
         let user = TestUser::register(&cluster, "alice", 1).await;

@@ -184,14 +184,15 @@ mod tests {
     #[cfg_attr(windows, ignore = "needs Unix file names")]
     fn file_names_are_completed_where_a_path_is_expected() {
         let directory = tempfile::tempdir().unwrap();
-        let dir_path = directory.path().to_str().unwrap();
+        let unescaped_path = directory.path().to_str().unwrap();
+        let dir_path = unescaped_path.replace(' ', "\\ ");
         for name in ["my cat.jpg", "it's a dog.jpg", "\u{1b}]0;evil\u{7}.jpg"] {
             std::fs::write(directory.path().join(name), "").unwrap();
         }
         std::fs::create_dir(directory.path().join("photos")).unwrap();
         for prefix in ["my", "\"my c", "'my ca", "my\\ c"] {
             let line = match prefix.strip_prefix(['"', '\'']) {
-                Some(rest) => format!("encrypt {}{dir_path}/{rest}", &prefix[..1]),
+                Some(rest) => format!("encrypt {}{unescaped_path}/{rest}", &prefix[..1]),
                 None => format!("encrypt {dir_path}/{prefix}"),
             };
             assert_eq!(complete_line(&line), format!("encrypt {dir_path}/my\\ cat.jpg "));

@@ -316,7 +316,7 @@ mod tests {
         let error = rejection(ProblemDetails::new(ProblemCode::OutcomeUnknown, "the outcome is unknown"))
             .with_unknown_outcome(id);
         assert_eq!(to_json(&error)["request_id"], id.to_string());
-        let message = error.render(OutputFormat::Table).unwrap();
+        let message = error.message.unwrap();
         assert!(message.ends_with(&format!("retry with --request-id {id}")), "{message}");
         assert_eq!(
             CommandError::new(CliExitCode::Unavailable, message.clone()).with_unknown_outcome(id).message,
