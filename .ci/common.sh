@@ -83,6 +83,14 @@ retry() {
     done
 }
 
+# Runs a command in a new terminal, and prints its output. Whatever is written to the named pipe KEYBOARD is typed there.
+# Usage: in_terminal KEYBOARD COMMAND...
+in_terminal() {
+    # The pipe is also opened for writing, so that the terminal's input never ends.
+    SHELL=$BASH script --quiet --return --command "stty cols 80 rows 24; exec $(printf '%q ' "${@:2}")" /dev/null <>"$1" |
+        sed --unbuffered 's/\r$//'
+}
+
 # Restarts the calling script as root, with a clean environment and private network, mount and process namespaces, in a
 # temporary directory, $WORK. Every process that it starts ends with it, after 15 minutes at the latest.
 # Usage: isolate "$@"
