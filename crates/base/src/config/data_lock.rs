@@ -8,7 +8,7 @@ use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::platform::fs::{create_private_directories, open_directory_lock};
+use crate::platform::fs::{DIRECTORY_LOCK_FILE, create_private_directories, open_directory_lock};
 use crate::time::now;
 
 /// How long to wait for the lock. `cloud-node up` may still hold it this long after `cloud-node down` has returned.
@@ -71,17 +71,26 @@ impl DataLock {
 
 impl Drop for DataLock {
     fn drop(&mut self) {
-        let Some(file) = &self.file else { return };
+        let Some(file) = self.file.take() else { return };
         let Some(created_directory) = &self.created_directory else { return };
         // Other processes may share the lock. Release it and take it again exclusively, which succeeds only if no other
         // process is using the directory.
         if file.unlock().is_err() {
             return;
         }
-        if file.try_lock().is_ok() {
-            // This fails unless the directory is empty.
-            let _ = fs::remove_dir(created_directory);
+        if file.try_lock().is_err() {
+            return;
         }
+        if let Some(name) = DIRECTORY_LOCK_FILE {
+            let holds_only_the_lock = fs::read_dir(created_directory).is_ok_and(|entries| entries.count() == 1);
+            if holds_only_the_lock {
+                let _ = fs::remove_file(created_directory.join(name));
+            }
+            // Windows may keep a deleted file in its directory until the file is closed.
+            drop(file);
+        }
+        // This fails unless the directory is empty.
+        let _ = fs::remove_dir(created_directory);
     }
 }
 
