@@ -154,7 +154,7 @@ async fn unfinished_view_and_lease_resume_without_paying_twice() {
 async fn killed_encrypt_resumes_and_keeps_its_inputs() {
     let fixture = start_with_photos(&["trip/a.png", "trip/b.png", "trip/c.png", "trip/locked_a.png"]).await;
     let namesake = fixture.read("trip/locked_a.png");
-    let arguments = fixture.expand_args("encrypt @trip - --owner alice --to bob=1 -o @trip/ --force --json");
+    let arguments = fixture.expand_args("encrypt @trip - --owner alice --to bob=1 -o @trip --force --json");
     // The last input never arrives, so the batch cannot finish.
     let mut first = fixture.cluster.client_command(&arguments).stdin(Stdio::piped()).spawn();
     let first_result = first.stdout_line("").await;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
 use testkit::signals::{Signal, send_signal};
 use testkit::{TestCluster, wait_for};
-use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_node_is_restarted_and_rolling_restart_fails_no_requests() {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
-use image_cloud_base::platform::fs::{create_private_file, set_mode};
+use image_cloud_base::platform::fs::{create_private_file, path_mode, set_mode};
 
 /// How the commands start that errors suggest for making a file or a directory private.
 pub const RESTRICT_FILE_COMMAND: &str = if cfg!(windows) { "icacls" } else { "chmod 600" };
@@ -37,10 +37,16 @@ pub fn copy_dir(from: &Path, to: &Path) {
         if entry.file_type().unwrap().is_dir() {
             copy_dir(&entry.path(), &target);
         } else {
-            fs::copy(entry.path(), target).unwrap();
+            fs::copy(entry.path(), &target).unwrap();
+            copy_permissions(&entry.path(), &target);
         }
     }
-    fs::set_permissions(to, fs::metadata(from).unwrap().permissions()).unwrap();
+    copy_permissions(from, to);
+}
+
+/// On Windows, a copy has the access list of its directory instead of the original's.
+fn copy_permissions(from: &Path, to: &Path) {
+    set_mode(to, path_mode(from).unwrap()).unwrap();
 }
 
 /// Returns the total size in bytes of the files under `directory`, tolerating concurrent deletions.

@@ -197,6 +197,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "needs junctions, which Wine lacks")]
     fn reset_all_names_what_remains_behind_links() {
         for link in ["node-1", "node-1/raft", "cluster"] {
             let root = tempfile::tempdir().unwrap();

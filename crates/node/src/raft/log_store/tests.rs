@@ -376,6 +376,13 @@ async fn corrupt_sole_segment_is_rejected_after_vote() {
     assert_eq!(fs::read(&file).unwrap(), corrupt);
 }
 
+/// Frees the name of a file that the log has open. Windows may keep the name of a deleted file until it is closed.
+fn remove_open_file(path: &Path) {
+    let moved = path.with_extension("moved");
+    fs::rename(path, &moved).unwrap();
+    fs::remove_file(moved).unwrap();
+}
+
 #[tokio::test]
 async fn write_to_a_deleted_or_replaced_segment_is_not_acknowledged() {
     for is_replaced in [false, true] {
@@ -383,7 +390,7 @@ async fn write_to_a_deleted_or_replaced_segment_is_not_acknowledged() {
         let mut log = open(directory.path()).unwrap();
         log.save_vote(&vote(1)).await.unwrap();
         let segment = &segment_paths(directory.path())[0];
-        fs::remove_file(segment).unwrap();
+        remove_open_file(segment);
         if is_replaced {
             fs::write(segment, "").unwrap();
         }
@@ -404,7 +411,7 @@ async fn failure_to_create_or_delete_a_segment_is_permanent() {
         // A directory can be neither created nor deleted as a file.
         let obstacle = directory.path().join(format!("{segment_number:020}.wal"));
         if obstacle.exists() {
-            fs::remove_file(&obstacle).unwrap();
+            remove_open_file(&obstacle);
         }
         fs::create_dir(&obstacle).unwrap();
         log.blocking_append(whole_segment(1)).await.unwrap();
