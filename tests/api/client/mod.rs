@@ -5,6 +5,7 @@ mod failover;
 mod fake_node;
 mod json;
 mod shell;
+mod write_errors;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

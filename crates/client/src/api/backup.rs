@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
+use super::leader::CallKind;
 
 /// The download fails if the node sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
@@ -45,8 +46,9 @@ impl Cluster {
     async fn request_backup(&self, query: &str) -> Result<BackupDownload, ClientError> {
         let build_request =
             |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{}{query}", route::BACKUP));
-        let result = self.call_leader_with(Hedging::OnSilence, build_request, async |response| Ok(response)).await;
-        let response = result.map_err(|failure| failure.error)?;
+        let response = self
+            .call_leader_with(CallKind::Read, Hedging::OnSilence, build_request, async |response| Ok(response))
+            .await?;
         Ok(BackupDownload { response, verifier: BackupVerifier::default(), buffered: None })
     }
 }

@@ -296,7 +296,7 @@ impl ClientError {
 }
 
 /// Adds the unknown outcome to the message of the last attempt, and `advice` to its hint.
-fn describe_unknown_outcome(message: &str, advice: &str) -> String {
+pub(super) fn describe_unknown_outcome(message: &str, advice: &str) -> String {
     let outcome = "but the request may still have been applied";
     match message.split_once("; hint: ") {
         Some((cause, existing_advice)) => format!("{cause}, {outcome}; hint: {existing_advice}; then {advice}"),

@@ -18,10 +18,13 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http;
+use super::leader::CallKind;
 use super::settings::ClientSettings;
 
 /// Deadline for redeeming a code, so that a cluster without a quorum is reported within seconds.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(6);
+
+const REPEATABLE_WRITE: CallKind<'_> = CallKind::Write { advice: "repeat the command" };
 
 impl Cluster {
     /// Connects to the cluster of a join code at `addresses`, after verifying its CA. Also returns the address that
@@ -38,11 +41,13 @@ impl Cluster {
 
     /// Fetches the secrets for `node`, or for an administrator's client if `node` is `None`.
     pub(crate) async fn redeem(&self, code: &JoinCode, node: Option<JoiningNode>) -> Result<JoinResponse, ClientError> {
+        // Only a node's request writes to the ledger, to reserve its ID.
+        let kind = if node.is_some() { REPEATABLE_WRITE } else { CallKind::Read };
         let body = http::to_json(&JoinRequest { secret: encode_secret(&code.secret), until: code.until, node })?;
         let build_request = |node_url: &str| {
             self.unsigned_request(Method::POST, &format!("{node_url}{}", route::JOIN)).body(body.clone())
         };
-        self.call_leader_with(Hedging::OnSilence, build_request, http::read_json).await.map_err(|failure| failure.error)
+        self.call_leader_with(kind, Hedging::OnSilence, build_request, http::read_json).await
     }
 
     /// Creates a join code, which replaces the previous one. Requires the admin token.
@@ -54,15 +59,16 @@ impl Cluster {
         };
         // Do not send concurrent copies of the request (hedging). Each copy would create a new code, and could thus
         // invalidate the code that is returned.
-        let result = self.call_leader_with(Hedging::Never, build_request, http::read_json::<JoinCodeResponse>).await;
-        result.map(|response| response.code).map_err(|failure| failure.error)
+        let response: JoinCodeResponse =
+            self.call_leader_with(REPEATABLE_WRITE, Hedging::Never, build_request, http::read_json).await?;
+        Ok(response.code)
     }
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ClientError> {
         let build_request =
             |node_url: &str| self.unsigned_request(Method::DELETE, &format!("{node_url}{}", route::JOIN_CODE));
         // Do not hedge, because a delayed copy of the request could revoke a newer code.
-        self.call_leader_with(Hedging::Never, build_request, async |_| Ok(())).await.map_err(|failure| failure.error)
+        self.call_leader_with(REPEATABLE_WRITE, Hedging::Never, build_request, async |_| Ok(())).await
     }
 
     /// Asks all nodes at once for the cluster's identity. Returns the first response and its node's URL.

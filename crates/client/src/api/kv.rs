@@ -23,7 +23,7 @@ use super::client_core::{Health, Hedging};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader::{HEDGE_DELAY, LeaderCallFailure};
+use super::leader::{CallKind, HEDGE_DELAY};
 use super::node_calls::NodeStatusResult;
 use super::write_guard::WriteGuard;
 
@@ -79,8 +79,8 @@ impl Cluster {
     /// you call this again with the same ID.
     pub async fn write(&self, id: RequestId, batch: &KvAtomicBatch) -> Result<KvWriteResponse, ClientError> {
         let guard = WriteGuard::default();
-        let result = self.post_to_leader(Some(&guard), route::KV, Some(id), http::to_json(batch)?).await;
-        result.map_err(|failure| failure.into_write_error(&guard.advice(Some(id))))
+        let kind = CallKind::StoreWrite { guard: &guard, id: Some(id) };
+        self.post_to_leader(kind, route::KV, Some(id), http::to_json(batch)?).await
     }
 
     /// Sends several independent reads and writes in one request. The responses are returned together when the slowest
@@ -91,28 +91,23 @@ impl Cluster {
     /// [retryable](ProblemCode::is_retryable) ones can be resent with the same IDs, within 30 s of the first call.
     pub async fn bulk(&self, requests: Vec<KvBulkRequestItem>) -> Result<Vec<KvBulkItemResult>, ClientError> {
         let has_writes = requests.iter().any(|request| matches!(request, KvBulkRequestItem::Write { .. }));
-        let guard = has_writes.then(WriteGuard::default);
+        let guard = WriteGuard::default();
         let body = http::to_json(&KvBulkRequest { requests })?;
         // Each write carries its own ID, so the request as a whole has none.
         let request_id = None;
-        match self.post_to_leader::<KvBulkResponse>(guard.as_ref(), route::BULK, request_id, body).await {
-            Ok(response) => Ok(response.answers),
-            Err(failure) => match guard {
-                Some(guard) => Err(failure.into_write_error(&guard.advice(request_id))),
-                None => Err(failure.error),
-            },
-        }
+        let kind = if has_writes { CallKind::StoreWrite { guard: &guard, id: request_id } } else { CallKind::Read };
+        let response: KvBulkResponse = self.post_to_leader(kind, route::BULK, request_id, body).await?;
+        Ok(response.answers)
     }
 
-    /// Posts a JSON body to the leader and decodes the response. A write needs a `guard`, which stops the retries
-    /// before the cluster can forget its request ID and apply it twice.
+    /// Posts a JSON body to the leader and decodes the response.
     async fn post_to_leader<T: DeserializeOwned + Send>(
         &self,
-        guard: Option<&WriteGuard>,
+        kind: CallKind<'_>,
         path: &str,
         id: Option<RequestId>,
         body: Vec<u8>,
-    ) -> Result<T, LeaderCallFailure> {
+    ) -> Result<T, ClientError> {
         let build_request = |node_url: &str| {
             let request = self.unsigned_request(Method::POST, &format!("{node_url}{path}"));
             let request = request.header("content-type", "application/json").body(body.clone());
@@ -125,7 +120,7 @@ impl Cluster {
         // to send, and every hedge would write it to the log again.
         let transfer_time = Duration::from_millis(body.len() as u64 / 1024);
         let hedging = Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time);
-        self.call_leader_guarded(guard, hedging, build_request, http::read_json).await
+        self.call_leader_with(kind, hedging, build_request, http::read_json).await
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
@@ -143,7 +138,7 @@ impl Cluster {
         let Some(path) = route::key_to_path(key) else { return self.look_up_in_list(key, consistency).await };
         let path = format!("{path}{}", stale_query(consistency, '?'));
         let build_request = |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{path}"));
-        match self.call_leader(build_request, parse_value).await {
+        match self.call_leader(CallKind::Read, build_request, parse_value).await {
             Ok(value) => Ok(KvLookupResult { commit: value.commit, revision: value.revision, value: Some(value) }),
             Err(ClientError::Exchange { source: NodeRequestError::Refused(problem), .. })
                 if problem.code == ProblemCode::NotFound =>
@@ -192,7 +187,7 @@ impl Cluster {
         let stale = stale_query(consistency, '&');
         let path = format!("{}?prefix={}&limit={limit}{after_query}{stale}", route::KV, encode(prefix));
         let build_request = |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{path}"));
-        self.call_leader(build_request, http::read_json).await
+        self.call_leader(CallKind::Read, build_request, http::read_json).await
     }
 
     /// Returns each node's address and the hash of its applied state. Queries the same nodes as

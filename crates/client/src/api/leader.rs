@@ -4,12 +4,15 @@
 //! is an attempt that starts while another is still open. The caller supplies two functions: `build_request` creates
 //! the request for a node's base URL, and `read_response` decodes a successful response.
 
+mod call_kind;
+
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::{RequestBuilder, Response};
 
+pub(super) use self::call_kind::{CallKind, LeaderCallFailure};
 use super::client_core::{Health, Hedging, NodeUrl, Recovery, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
@@ -29,28 +32,28 @@ impl Cluster {
     /// returned.
     pub(super) async fn call_leader<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
+        kind: CallKind<'_>,
         build_request: impl Fn(&str) -> RequestBuilder + Sync,
         read_response: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, ClientError> {
-        self.call_leader_with(Hedging::OnSilenceOrAfter(HEDGE_DELAY), build_request, read_response)
-            .await
-            .map_err(|failure| failure.error)
+        self.call_leader_with(kind, Hedging::OnSilenceOrAfter(HEDGE_DELAY), build_request, read_response).await
     }
 
     /// Like [`call_leader`](Self::call_leader), with another hedging rule.
     pub(super) async fn call_leader_with<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
+        kind: CallKind<'_>,
         hedging: Hedging,
         build_request: impl Fn(&str) -> RequestBuilder + Sync,
         read_response: impl Fn(Response) -> Read + Sync,
-    ) -> Result<T, LeaderCallFailure> {
-        let no_guard = None;
-        self.call_leader_guarded(no_guard, hedging, build_request, read_response).await
+    ) -> Result<T, ClientError> {
+        let result = self.run_attempts(kind.guard(), hedging, build_request, read_response).await;
+        result.map_err(|failure| kind.error_for(failure))
     }
 
-    /// Like [`call_leader_with`](Self::call_leader_with). The cluster remembers most writes' request IDs only for a
-    /// limited time. Such a write needs a `guard`, which ends the call before a retry could apply it again.
-    pub(super) async fn call_leader_guarded<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
+    /// Runs the attempts of a call. A `guard` ends the call before a retry could apply a write again. Report a failure
+    /// with [`CallKind::error_for`].
+    pub(super) async fn run_attempts<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
         &self,
         guard: Option<&WriteGuard>,
         hedging: Hedging,
@@ -151,20 +154,6 @@ async fn stopped_by(guard: Option<&WriteGuard>) -> ClientError {
     match guard {
         Some(guard) => guard.stopped().await,
         None => std::future::pending().await,
-    }
-}
-
-/// The final error of a request to the leader.
-pub(super) struct LeaderCallFailure {
-    pub error: ClientError,
-    /// Whether an attempt may have been applied.
-    pub outcome_unknown: bool,
-}
-
-impl LeaderCallFailure {
-    /// Converts to the error for a write. `advice` is the next step if its outcome is unknown.
-    pub fn into_write_error(self, advice: &str) -> ClientError {
-        if self.outcome_unknown { self.error.into_outcome_unknown(advice) } else { self.error }
     }
 }
 

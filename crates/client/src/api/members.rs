@@ -20,7 +20,7 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::leader::LeaderCallFailure;
+use super::leader::{CallKind, LeaderCallFailure};
 
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,6 +31,8 @@ pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// - The change itself has added its node as a learner.
 /// - Another command has changed a different node.
 const MAX_PRECONDITION_ATTEMPTS: usize = 3;
+
+const MEMBERSHIP_CHANGE: CallKind<'_> = CallKind::Write { advice: "check `client members`" };
 
 impl Cluster {
     /// Returns the leader's view of the membership or, if there is no leader, the most recent view of any node.
@@ -80,17 +82,21 @@ impl Cluster {
         let body = http::to_json(change)?;
         let mut expected_commit = seen.commit;
         let mut attempts = 0;
+        let mut may_be_applied = false;
         loop {
             attempts += 1;
             let LeaderCallFailure { error, outcome_unknown } = match self.send_change(&body, expected_commit).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
+            may_be_applied |= outcome_unknown;
+            let final_error =
+                |error| MEMBERSHIP_CHANGE.error_for(LeaderCallFailure { error, outcome_unknown: may_be_applied });
             let is_rejected = matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::NotFound));
             if !is_rejected {
-                return Err(error);
+                return Err(final_error(error));
             }
-            let current = self.members().await?;
+            let current = self.members().await.map_err(final_error)?;
             match progress(change, seen, &current, outcome_unknown) {
                 ChangeProgress::Done => {
                     let done = format!("{} node {}: done", change.change, change.node);
@@ -120,7 +126,7 @@ impl Cluster {
                 .header(route::IF_MEMBERSHIP, expected_commit)
                 .body(body.to_vec())
         };
-        self.call_leader_with(Hedging::Never, build_request, http::read_json).await
+        self.run_attempts(MEMBERSHIP_CHANGE.guard(), Hedging::Never, build_request, http::read_json).await
     }
 }
 

@@ -22,16 +22,23 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http::{self, to_json};
-use super::leader::HEDGE_DELAY;
+use super::leader::CallKind;
 use super::request_signer::UserRequestSigner;
-use super::write_guard::WriteGuard;
+use super::write_guard::{CHECK_ADVICE, WriteGuard};
+
+/// An action on an image needs no [`WriteGuard`]. The image's record stores the request ID, so even a late retry is
+/// recognized.
+const IMAGE_ACTION: CallKind<'_> = CallKind::Write { advice: CHECK_ADVICE };
+
+/// An administrator's change to a user.
+const USER_CHANGE: CallKind<'_> = CallKind::Write { advice: "check `client users`" };
 
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
     pub async fn identity(&self) -> Result<ClusterIdentityResponse, ClientError> {
         let build_request =
             |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{}", route::IDENTITY));
-        self.call_leader(build_request, http::read_json).await
+        self.call_leader(CallKind::Read, build_request, http::read_json).await
     }
 
     /// Returns all users, ordered by ID. Without a signer, the request uses the admin token.
@@ -77,7 +84,7 @@ impl Cluster {
             Some(signer) => self.send_signed(signer, id, Method::GET, &path, Vec::new()).await,
             None => {
                 let build_request = |node_url: &str| self.unsigned_request(Method::GET, &format!("{node_url}{path}"));
-                self.call_leader(build_request, http::read_json).await
+                self.call_leader(CallKind::Read, build_request, http::read_json).await
             }
         }
     }
@@ -121,9 +128,10 @@ impl Cluster {
             let request = self.unsigned_request(Method::POST, &format!("{node_url}{}", route::INVITATIONS));
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
+        let kind = CallKind::Write { advice: "create another invitation" };
         // Nodes before 0.3.0 do not deduplicate invitations, so each attempt that arrives creates another one. A second
         // node is therefore tried only if the first one is silent, and not if it is merely slow.
-        self.call_leader_with(Hedging::OnSilence, build_request, http::read_json).await.map_err(|failure| failure.error)
+        self.call_leader_with(kind, Hedging::OnSilence, build_request, http::read_json).await
     }
 
     /// Removes a user from the cluster. Requires the admin token.
@@ -132,7 +140,7 @@ impl Cluster {
         let build_request = |node_url: &str| {
             self.unsigned_request(Method::DELETE, &format!("{node_url}{path}")).header(REQUEST_ID, id.to_string())
         };
-        self.call_leader(build_request, http::read_json).await
+        self.call_leader(USER_CHANGE, build_request, http::read_json).await
     }
 
     /// Allows a user who has lost their keys to register the same name again within a week. Requires the admin token.
@@ -141,7 +149,7 @@ impl Cluster {
         let build_request = |node_url: &str| {
             self.unsigned_request(Method::POST, &format!("{node_url}{path}")).header(REQUEST_ID, id.to_string())
         };
-        self.call_leader(build_request, http::read_json).await
+        self.call_leader(USER_CHANGE, build_request, http::read_json).await
     }
 
     /// Performs an action on an image's rights, such as a view, a grant or a lease (views reserved for offline use).
@@ -154,7 +162,7 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsActionRequest,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.post_without_write_guard(signer, id, route::RIGHTS, request).await
+        self.post_signed_as(IMAGE_ACTION, signer, id, route::RIGHTS, request).await
     }
 
     /// Changes the permissions of one of the signer's images, identified by its ID instead of its header.
@@ -169,7 +177,7 @@ impl Cluster {
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ClientError> {
         let path = route::IMAGE_RIGHTS.replace("{image}", &image.to_string());
-        self.post_without_write_guard(signer, id, &path, &action).await
+        self.post_signed_as(IMAGE_ACTION, signer, id, &path, &action).await
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.
@@ -187,7 +195,7 @@ impl Cluster {
             Err(error) => return (Vec::new(), Err(error)),
         };
         let on_attempt = |node_url: &str| attempted_urls.lock().push(node_url.to_owned());
-        let call = SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, guard: None };
+        let call = SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, kind: IMAGE_ACTION };
         let result = self.run_signed_call(call, on_attempt).await;
 
         let mut attempted_urls = attempted_urls.into_inner();
@@ -216,7 +224,7 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsLookupRequest,
     ) -> Result<RightsInfo, ClientError> {
-        self.post_without_write_guard(signer, id, route::RIGHTS_INFO, request).await
+        self.post_signed_as(CallKind::Read, signer, id, route::RIGHTS_INFO, request).await
     }
 
     /// Returns the signer's images that have a record in the ledger.
@@ -241,7 +249,7 @@ impl Cluster {
         id: RequestId,
         request: &SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ClientError> {
-        self.post_without_write_guard(signer, id, route::HEADER, request).await
+        self.post_signed_as(CallKind::Read, signer, id, route::HEADER, request).await
     }
 
     pub(super) async fn post_signed<T: DeserializeOwned + Send>(
@@ -254,16 +262,16 @@ impl Cluster {
         self.send_signed(signer, id, Method::POST, path, to_json(body)?).await
     }
 
-    /// Posts a signed request without a [`WriteGuard`], which would limit how long it is retried. Reads need no such
-    /// limit. Nor do actions on an image: its record stores their request IDs, so even a late retry is recognized.
-    async fn post_without_write_guard<T: DeserializeOwned + Send>(
+    /// Like [`post_signed`](Self::post_signed), for a request that is not a guarded write.
+    async fn post_signed_as<T: DeserializeOwned + Send>(
         &self,
+        kind: CallKind<'_>,
         signer: &UserRequestSigner,
         id: RequestId,
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
-        let call = SignedCall { signer, id, method: Method::POST, path, body: to_json(body)?, guard: None };
+        let call = SignedCall { signer, id, method: Method::POST, path, body: to_json(body)?, kind };
         let (_, response) = self.run_signed_call(call, |_| {}).await?;
         Ok(response)
     }
@@ -278,9 +286,9 @@ impl Cluster {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, ClientError> {
-        let is_write = method != Method::GET;
-        let guard = is_write.then(WriteGuard::default);
-        let call = SignedCall { signer, id, method, path, body, guard: guard.as_ref() };
+        let guard = WriteGuard::default();
+        let kind = if method == Method::GET { CallKind::Read } else { CallKind::GuardedWrite(&guard) };
+        let call = SignedCall { signer, id, method, path, body, kind };
         let (_, response) = self.run_signed_call(call, |_| {}).await?;
         Ok(response)
     }
@@ -292,7 +300,7 @@ impl Cluster {
         call: SignedCall<'_>,
         on_attempt: impl Fn(&str) + Sync,
     ) -> Result<(String, T), ClientError> {
-        let SignedCall { signer, id, method, path, body, guard } = call;
+        let SignedCall { signer, id, method, path, body, kind } = call;
         let hash = BodyHash::from_body(&body);
         let build_request = |node_url: &str| -> RequestBuilder {
             on_attempt(node_url);
@@ -306,10 +314,7 @@ impl Cluster {
                 request.header("content-type", "application/json").body(body.clone())
             }
         };
-        let hedging = Hedging::OnSilenceOrAfter(HEDGE_DELAY);
-        self.call_leader_guarded(guard, hedging, build_request, read_url_and_json::<T>)
-            .await
-            .map_err(|failure| failure.error)
+        self.call_leader(kind, build_request, read_url_and_json::<T>).await
     }
 }
 
@@ -321,8 +326,7 @@ struct SignedCall<'a> {
     path: &'a str,
     /// The JSON body, which is empty if the request has none.
     body: Vec<u8>,
-    /// Limits how long the call is retried. `None` if a retry is safe at any time.
-    guard: Option<&'a WriteGuard>,
+    kind: CallKind<'a>,
 }
 
 async fn read_url_and_json<T: DeserializeOwned>(response: reqwest::Response) -> Result<(String, T), NodeRequestError> {

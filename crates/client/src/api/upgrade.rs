@@ -8,6 +8,7 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http;
+use super::leader::CallKind;
 
 impl Cluster {
     /// Raises the cluster version to that of the newest release in the cluster.
@@ -18,6 +19,7 @@ impl Cluster {
     pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ClientError> {
         let build_request =
             |node_url: &str| self.unsigned_request(Method::POST, &format!("{node_url}{}", route::UPGRADE));
-        self.call_leader_with(Hedging::OnSilence, build_request, http::read_json).await.map_err(|failure| failure.error)
+        let kind = CallKind::Write { advice: "repeat the command" };
+        self.call_leader_with(kind, Hedging::OnSilence, build_request, http::read_json).await
     }
 }

@@ -127,7 +127,7 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
 
     // `print_progress` never returns, so it runs until the change has finished.
     let response = tokio::select! {
-        response = cluster.change_members_from(&before, &request) => response.map_err(CommandError::from_node_command)?,
+        response = cluster.change_members_from(&before, &request) => response?,
         never = print_progress(&cluster, request.node) => match never {},
     };
     notify(&response.done);
