@@ -53,10 +53,14 @@ fn reopen_saved_requests(fixture: &SharingFixture) {
     }
 }
 
+async fn image_id(fixture: &SharingFixture, file: &str) -> String {
+    let inspected = json_lines(fixture, &format!("inspect @{file}")).await;
+    inspected[0]["image"].as_str().unwrap().to_owned()
+}
+
 /// Makes Bob's requests for one image fail like on a broken disk, until the returned directory is removed.
 async fn block_journal(fixture: &SharingFixture, file: &str, suffix: &str) -> PathBuf {
-    let inspected = json_lines(fixture, &format!("inspect @{file}")).await;
-    let image = inspected[0]["image"].as_str().unwrap();
+    let image = image_id(fixture, file).await;
     let entry = bobs_keys(fixture).join("journal").join(format!("{image}{suffix}"));
     image_cloud_base::platform::fs::create_private_directories(&entry).unwrap();
     entry
@@ -165,6 +169,56 @@ async fn killed_encrypt_resumes_and_keeps_its_inputs() {
     assert!(String::from_utf8_lossy(&repeat.stdout).starts_with(&first_result), "{repeat:?}");
     assert_eq!(counters(&fixture, "trip", "left").await, [1; 5]);
     assert!(fixture.read("trip/locked_a.png") == namesake);
-    fixture.run_expecting(1, "encrypt @photo.png -o @photo.png --force").await;
-    assert!(fixture.read("photo.png") == fixture.original);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn named_input_is_replaced_only_by_a_forced_command_that_succeeds() {
+    let fixture = start_with_photos(&[]).await;
+    for (code, command) in [
+        (1, "encrypt --owner alice"),
+        (0, "encrypt --owner alice --force"),
+        (5, "view --user bob --force"),
+        (1, "view --user alice"),
+        (0, "view --user alice --force"),
+        (0, "label --to bob --quota 1 --force"),
+    ] {
+        let before = fixture.read("photo.png");
+        fixture.run_expecting(code, &format!("{command} @photo.png -o @photo.png")).await;
+        let is_replaced = fixture.read("photo.png") != before;
+        assert_eq!(is_replaced, code == 0, "{command}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batch_holds_no_lock_while_it_waits_for_a_busy_image() {
+    let fixture = start_with_photos(&["trip/a.png", "trip/b.png", "trip/c.png"]).await;
+    fixture.run_ok("encrypt @trip --owner alice --to bob=9 -o @got/").await;
+    let journal = SecretDirectory::create(&bobs_keys(&fixture).join("journal")).unwrap();
+    let busy_image = image_id(&fixture, "got/locked_b.png").await;
+    for (command, suffix) in [("view -o @opened/", ""), ("lease --views 1 --for 1h", ".lease")] {
+        let busy_entry = format!("{busy_image}{suffix}");
+        let lock = journal.open_locked(&busy_entry).unwrap();
+        let arguments = fixture.expand_args(&format!("{command} @got --user bob --json"));
+        let process = fixture.cluster.client_command(&arguments).spawn();
+        process.stdout_line("locked_a.png").await;
+        wait_for("the other entries to be closed", async || {
+            (journal.names().unwrap() == [busy_entry.as_str()]).then_some(())
+        })
+        .await;
+        drop(lock);
+        let output = process.wait_async().await;
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_eq!(counters(&fixture, "got", "left").await, [7; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypting_a_folder_uses_every_worker() {
+    let fixture = SharingFixture::start_with_config(&[], "[jobs]\nworkers = 7\nsimulated_delay_ms = 60000\n").await;
+    fs::create_dir(fixture.path("trip")).unwrap();
+    for number in 0..7 {
+        fs::write(fixture.path(&format!("trip/{number}.png")), &fixture.original).unwrap();
+    }
+    let _process = fixture.cluster.client_command(&fixture.expand_args("encrypt @trip -o @got/")).spawn();
+    wait_for("all workers to be busy", async || fixture.cluster.status(1).await.filter(|node| node.running == 7)).await;
 }

@@ -7,7 +7,7 @@
 //! same ID to open the image. An empty file beside the entry marks the denial, because rewriting the entry could lose
 //! the ID in a crash.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, Write};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
@@ -15,6 +15,7 @@ use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::platform::fs::sync_file;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use super::UserIdentity;
 
@@ -55,7 +56,44 @@ impl RequestJournalEntry {
     ) -> Result<RequestJournalEntry, SecretsError> {
         let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
         let name = entry_name(image, action);
-        let mut file = directory.open_locked(&name)?;
+        let file = directory.open_locked(&name)?;
+        RequestJournalEntry::resume_or_create(directory, name, file, action, new_id)
+    }
+
+    /// Like [`acquire`](Self::acquire), but waits for the lock on another thread. Meanwhile, the caller's other requests
+    /// can finish and release their locks, for which the holder of this lock may be waiting.
+    pub(crate) async fn acquire_async(
+        identity: &UserIdentity,
+        image: ImageId,
+        action: ImageRightsAction,
+        new_id: RequestId,
+    ) -> Result<RequestJournalEntry, SecretsError> {
+        let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
+        let name = entry_name(image, action);
+        let path = directory.path(&name);
+        let io_error = |source| SecretsError::Unusable { path: path.clone(), source };
+        let (sender, receiver) = oneshot::channel();
+        let wait_for_lock = move || {
+            let lock_result = directory.open_locked(&name);
+            // If the caller was cancelled, this releases the lock.
+            let _ = sender.send((directory, name, lock_result));
+        };
+        // A runtime waits for its blocking tasks when it shuts down, so with `spawn_blocking`, Ctrl-C would hang.
+        std::thread::Builder::new().spawn(wait_for_lock).map_err(io_error)?;
+        let (directory, name, lock_result) = receiver.await.map_err(|error| io_error(std::io::Error::other(error)))?;
+        let file = lock_result?;
+        // The entry is written here, so that a cancelled caller leaves no pending request.
+        RequestJournalEntry::resume_or_create(directory, name, file, action, new_id)
+    }
+
+    /// `file` must be locked.
+    fn resume_or_create(
+        directory: SecretDirectory,
+        name: String,
+        mut file: File,
+        action: ImageRightsAction,
+        new_id: RequestId,
+    ) -> Result<RequestJournalEntry, SecretsError> {
         // A new attempt makes the request pending again, so clear any earlier denial.
         let marker = denial_marker(&name);
         if directory.has(&marker) {
@@ -94,27 +132,33 @@ impl RequestJournalEntry {
     }
 
     /// Records that the view was denied, and keeps its ID for the next attempt.
-    pub(crate) fn mark_denied(self) -> Result<(), SecretsError> {
+    pub(crate) fn mark_denied(&self) -> Result<(), SecretsError> {
         self.directory.write(&denial_marker(&self.name), "")
     }
 
-    /// Removes the entry of the completed request `id`, if a crash has left it behind.
+    /// Removes the entry of the completed request `id`, if a crash has left it behind. Never waits for a lock.
     pub(crate) fn close_if_pending(
         identity: &UserIdentity,
         image: ImageId,
         action: ImageRightsAction,
         id: RequestId,
     ) -> Result<(), SecretsError> {
-        let path = identity.directory.child(JOURNAL_DIRECTORY)?.path(&entry_name(image, action));
-        // Check without the lock first, because `acquire` would create an entry if there is none.
-        let read_result = File::open(path).and_then(|mut file| read_record(&mut file));
-        let Ok(Some(pending)) = read_result else { return Ok(()) };
+        let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
+        let name = entry_name(image, action);
+        let path = directory.path(&name);
+        let Ok(mut file) = File::options().read(true).write(true).open(&path) else { return Ok(()) };
+        match file.try_lock() {
+            Ok(()) => {}
+            // Another process has taken over the entry, and will close it.
+            Err(TryLockError::WouldBlock) => return Ok(()),
+            Err(TryLockError::Error(source)) => return Err(SecretsError::Unusable { path, source }),
+        }
+        // If the entry was closed just before it was locked, the file is empty.
+        let Ok(Some(pending)) = read_record(&mut file) else { return Ok(()) };
         if pending.id != id {
             return Ok(());
         }
-        // Another process may have replaced the entry before it was locked.
-        let entry = RequestJournalEntry::acquire(identity, image, action, id)?;
-        if entry.id == id { entry.close() } else { Ok(()) }
+        RequestJournalEntry::resume_or_create(directory, name, file, action, id)?.close()
     }
 
     /// Removes the entry. Call this once the request has completed, or no copy of it can succeed.

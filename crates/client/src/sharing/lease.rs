@@ -55,8 +55,9 @@ impl UserSession {
         let store = ViewLeaseStore::open(&self.identity)?;
         let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let action = ImageRightsAction::Lease { views, for_ms: duration_ms };
-        let journal_entry = RequestJournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
-        // `acquire` returns the entry of a pending request if there is one, and that request may have other terms.
+        let journal_entry =
+            RequestJournalEntry::acquire_async(&self.identity, file.image, action, new_request_id()).await?;
+        // The journal returns the entry of a pending request if there is one, and that request may have other terms.
         if journal_entry.action != action
             && let ImageRightsAction::Lease { views: pending_views, for_ms: pending_ms } = journal_entry.action
         {

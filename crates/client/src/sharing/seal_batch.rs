@@ -163,7 +163,7 @@ impl<'a> SealBatch<'a> {
         self.outputs.save_with(output_name, |destination| {
             file.set_destination(destination);
             self.record.append(record_key, &(file, details))?;
-            Ok(destination.write(sealed)?)
+            Ok(self.outputs.write(destination, sealed)?)
         })
     }
 

@@ -111,20 +111,38 @@ impl UserSession {
     /// Like [`open_image`](Self::open_image), with a caller-supplied request ID for idempotent retries. A pending or
     /// denied request for the image is resumed with its original ID. [`OpenedImage::id`] returns the ID that was used.
     pub async fn open_image_with_id(&self, file: &SealedImageFile, id: RequestId) -> Result<OpenedImage, SharingError> {
+        let journal_entry = self.begin_view(file, id).await?;
+        let (view_key, right) = self.spend_view(file, &journal_entry).await?;
+        let original = file.open(&view_key)?;
+        Ok(OpenedImage { original, released: view_key, right, journal_entry })
+    }
+
+    /// Returns the locked journal entry for a view of the image. A new entry gets the ID `id`.
+    pub(super) async fn begin_view(
+        &self,
+        file: &SealedImageFile,
+        id: RequestId,
+    ) -> Result<RequestJournalEntry, SharingError> {
         let image_cluster = file.header.public.cluster_id;
         if image_cluster != self.signer().cluster {
             return Err(denied(format!("the image belongs to a different cluster ({image_cluster})")));
         }
-        let journal_entry = RequestJournalEntry::acquire(&self.identity, file.image, ImageRightsAction::View, id)?;
-        // The errors below leave the journal entry open, because the view may already be spent: the response may be
-        // lost, or the file may turn out to be corrupt. A retry is then free.
+        Ok(RequestJournalEntry::acquire_async(&self.identity, file.image, ImageRightsAction::View, id).await?)
+    }
+
+    /// Sends the request of `journal_entry`, and returns the image's key and the user's balance.
+    ///
+    /// Leave the entry open after an error, because the view may already be spent: the response may be lost, or the file
+    /// may turn out to be corrupt. A retry is then free.
+    pub(super) async fn spend_view(
+        &self,
+        file: &SealedImageFile,
+        journal_entry: &RequestJournalEntry,
+    ) -> Result<(ViewKey, Option<ViewBalance>), SharingError> {
         let (_tried_nodes, outcome) =
             request_view(&self.cluster, self.signer(), self.identity.secrets(), file, journal_entry.id).await;
         match outcome? {
-            ImageViewOutcome::Released(response, view_key) => {
-                let original = file.open(&view_key)?;
-                Ok(OpenedImage { original, released: view_key, right: response.right, journal_entry })
-            }
+            ImageViewOutcome::Released(response, view_key) => Ok((view_key, response.right)),
             ImageViewOutcome::Denied(error) => {
                 journal_entry.mark_denied()?;
                 Err(denied(error.to_string()))

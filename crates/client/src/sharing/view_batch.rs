@@ -13,12 +13,15 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::safe_file_name;
 use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, OnceCell};
+use tokio::task::unconstrained;
 
 use super::batch::{BatchError, BatchInputs, BatchOutputs, BatchRecord, FromFile, PlannedImage, SavedFile, Turn};
 use super::output_file::{OutputDestination, PendingOutputWriter};
 use super::view::{ImageViewOutcome, request_view, spend_leased_view, view_offline};
 use super::view_output::PreparedImageView;
 use super::{SealedImageFile, SharingError, UserSession};
+use crate::api::new_request_id;
 use crate::keystore::{RequestJournalEntry, UserIdentity, ViewLeaseStore};
 
 /// The user who opens the images, and how their views are counted.
@@ -72,6 +75,8 @@ pub struct ViewBatch<'a> {
     inputs: &'a BatchInputs,
     outputs: &'a BatchOutputs,
     record: BatchRecord<RecordedView>,
+    /// The queue in which images wait to lock their journal entries. This mutex is first in, first out.
+    lock_queue: Mutex<()>,
 }
 
 /// An image's entry in the batch's record.
@@ -109,7 +114,7 @@ impl<'a> ViewBatch<'a> {
         for earlier in record.earlier_results() {
             earlier.file.protect_from_overwrite(outputs);
         }
-        Ok(ViewBatch { viewer, inputs, outputs, record })
+        Ok(ViewBatch { viewer, inputs, outputs, record, lock_queue: Mutex::new(()) })
     }
 
     pub fn is_resumed(&self) -> bool {
@@ -123,18 +128,37 @@ impl<'a> ViewBatch<'a> {
     /// Opens and saves one image. Waiting for its `turn` saves the images in input order, so that every run picks the
     /// same file names.
     pub async fn view(&self, image: &PlannedImage, turn: Turn) -> Result<FromFile<ViewedImage>, BatchError> {
-        // The inputs may have several copies of the image. `try_files` uses the first one that is not damaged.
-        let view_file = async |_: &Path, file: SealedImageFile| Ok(self.view_file(&file, &turn).await?);
-        let result = self.inputs.try_files(image, view_file).await;
+        let result = self.view_first_intact_file(image, &turn).await;
         // Count the image as finished, unless its error leaves it for the next run.
         self.record.count_if_finished(result)
+    }
+
+    /// The inputs may have several copies of the image. They share one journal entry, because locking it a second time
+    /// would break the order of the locks.
+    async fn view_first_intact_file(
+        &self,
+        image: &PlannedImage,
+        turn: &Turn,
+    ) -> Result<FromFile<ViewedImage>, BatchError> {
+        let journal_entry = OnceCell::new();
+        let view_file = async |_: &Path, file: SealedImageFile| Ok(self.view_file(&file, &journal_entry, turn).await?);
+        let viewed = self.inputs.try_files(image, view_file).await?;
+        if let Some(journal_entry) = journal_entry.into_inner() {
+            journal_entry.close()?;
+        }
+        Ok(viewed)
     }
 
     /// Takes the first of these ways that is possible:
     /// 1. Keep the file that an earlier run saved, if that file is intact.
     /// 2. Save the image again for free, if an earlier run collected the view.
     /// 3. Spend a view.
-    async fn view_file(&self, file: &SealedImageFile, turn: &Turn) -> Result<ViewedImage, SharingError> {
+    async fn view_file(
+        &self,
+        file: &SealedImageFile,
+        journal_entry: &OnceCell<RequestJournalEntry>,
+        turn: &Turn,
+    ) -> Result<ViewedImage, SharingError> {
         let earlier = self.record.earlier_result(&file.image.to_string());
         if let Some(earlier) = earlier
             && let Some((output, contents)) = earlier.file.read_if_intact(self.outputs)
@@ -152,28 +176,43 @@ impl<'a> ViewBatch<'a> {
             return self.save_again(file, earlier.payment, writer, turn).await;
         }
         match self.viewer {
-            Viewer::Online(session) => self.view_online(session, file, writer, turn).await,
+            Viewer::Online(session) => {
+                let journal_entry = journal_entry.get_or_try_init(|| self.lock_in_input_order(session, file)).await?;
+                self.view_online(session, file, journal_entry, writer, turn).await
+            }
             Viewer::Offline(identity) => self.view_from_lease(identity, file, writer),
         }
+    }
+
+    /// An image keeps its lock until all earlier images are saved. If it took the lock ahead of one of them, two commands
+    /// with opposite orders could wait for each other forever.
+    async fn lock_in_input_order(
+        &self,
+        session: &UserSession,
+        file: &SealedImageFile,
+    ) -> Result<RequestJournalEntry, SharingError> {
+        // Images start in input order, and get here without yielding. `unconstrained` keeps tokio from making one yield
+        // before it has joined the queue.
+        let _head_of_queue = unconstrained(self.lock_queue.lock()).await;
+        session.begin_view(file, new_request_id()).await
     }
 
     async fn view_online(
         &self,
         session: &UserSession,
         file: &SealedImageFile,
+        journal_entry: &RequestJournalEntry,
         writer: PendingOutputWriter,
         turn: &Turn,
     ) -> Result<ViewedImage, SharingError> {
-        let opened = session.open_image(file).await?;
+        let (key, right) = session.spend_view(file, journal_entry).await?;
+        let original = file.open(&key)?;
         turn.wait().await;
-        let payment = Payment::Request { id: opened.id(), right: opened.right };
-        let decrypted =
-            DecryptedImage { image: file.image, original: &opened.original, key: &opened.released, payment };
+        let payment = Payment::Request { id: journal_entry.id, right };
+        let decrypted = DecryptedImage { image: file.image, original: &original, key: &key, payment };
         let (output, recorded) = self.record_and_save(&decrypted, writer)?;
         self.mark_collected(file.image, recorded)?;
-        let viewed = ViewedImage { output, bytes: opened.original.len(), left: ViewsLeft::InCluster(opened.right) };
-        opened.close()?;
-        Ok(viewed)
+        Ok(ViewedImage { output, bytes: original.len(), left: ViewsLeft::InCluster(right) })
     }
 
     /// Needs no `Turn`: offline views never wait, so they already finish in input order.

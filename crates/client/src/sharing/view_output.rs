@@ -108,10 +108,10 @@ impl ViewOutputTarget {
         if self.is_earlier_cover(path, sealed) { OverwritePolicy::Replace } else { self.overwrite }
     }
 
-    /// Validates the path given by the user. It must not be the sealed input, even with `--force`.
+    /// Validates the path given by the user. With `--force`, it may be the sealed input.
     fn check_explicit_path(&self, sealed: &[u8]) -> Result<OutputDestination, OutputWriteError> {
         let overwrite = self.overwrite_policy_for(&self.base_path, sealed);
-        BatchOutputs::protecting_input(&self.sealed_path, overwrite).check_named(&self.base_path)
+        OutputDestination::check_binary(&self.base_path, overwrite)
     }
 
     /// Whether `path` holds the cover from an earlier denial, i.e. a second file with the contents of the input.

@@ -35,10 +35,6 @@ impl<F: Ord> NameAllocator<F> {
         self.protected_files.insert(file);
     }
 
-    pub fn is_protected(&self, file: &F) -> bool {
-        self.protected_files.contains(file)
-    }
-
     /// Returns `wanted` or its next numbered variant that may be written. `occupant` reports what is at a path.
     pub fn allocate(&mut self, wanted: &Path, occupant: impl Fn(&Path) -> Occupant<F>) -> PathBuf {
         let mut number = self.last_numbers.get(wanted).copied().unwrap_or(0) + 1;
@@ -55,7 +51,7 @@ impl<F: Ord> NameAllocator<F> {
     fn may_write(&self, occupant: &Occupant<F>) -> bool {
         match occupant {
             Occupant::Nothing => true,
-            Occupant::File(file) => self.overwrite == OverwritePolicy::Replace && !self.is_protected(file),
+            Occupant::File(file) => self.overwrite == OverwritePolicy::Replace && !self.protected_files.contains(file),
             Occupant::Other => false,
         }
     }

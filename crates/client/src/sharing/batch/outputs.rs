@@ -1,7 +1,6 @@
 //! Saves the results of a batch under the names that [`NameAllocator`] chooses. The batch's inputs and earlier results
-//! are *protected*: not even `--force` replaces them.
+//! are *protected*: no chosen name replaces them, even with `--force`. Only a file that the user names can be an input.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::platform::fs::{FileId, file_id};
@@ -42,9 +41,9 @@ impl BatchOutputs {
         BatchOutputs::new(current_directory, overwrite, [input])
     }
 
-    /// Sends the only result to `path` instead.
+    /// Sends the only result to `path` instead. That path never gets a number, so a conflict is an error.
     pub fn into_file(self, path: &Path) -> Result<BatchOutputs, OutputWriteError> {
-        let explicit_destination = Some(self.check_named(path)?);
+        let explicit_destination = Some(OutputDestination::check_binary(path, self.overwrite)?);
         Ok(BatchOutputs { explicit_destination, ..self })
     }
 
@@ -58,7 +57,21 @@ impl BatchOutputs {
 
     /// Saves a result as `name`, or under a numbered name.
     pub fn save(&self, name: &Path, bytes: &[u8]) -> Result<OutputDestination, OutputWriteError> {
-        self.save_with(name, |destination| destination.write(bytes))
+        self.save_with(name, |destination| self.write(destination, bytes))
+    }
+
+    /// Writes a result to the destination that [`save_with`](Self::save_with) chose.
+    pub(crate) fn write(
+        &self,
+        destination: &OutputDestination,
+        bytes: &[u8],
+    ) -> Result<OutputDestination, OutputWriteError> {
+        let may_replace_input = matches!(self.explicit_destination, Some(OutputDestination::Replace(_)));
+        if may_replace_input {
+            // `publish` syncs the result first, so that a power loss cannot destroy both the input and the result.
+            return destination.open()?.publish(bytes, destination);
+        }
+        destination.write(bytes)
     }
 
     /// Like [`save`](Self::save), but `write` writes to the chosen destination and returns the final one.
@@ -80,21 +93,6 @@ impl BatchOutputs {
             allocator.protect(file);
         }
         Ok(written)
-    }
-
-    /// Validates a path that the user named. Such a path never gets a numeric suffix, so a conflict is an error.
-    pub(crate) fn check_named(&self, path: &Path) -> Result<OutputDestination, OutputWriteError> {
-        let is_file = OutputDestination::is_file_path(path)?;
-        if is_file && self.is_protected(path) {
-            let source = io::Error::other("it is the input");
-            return Err(OutputWriteError::Io { what: "overwrite", path: path.to_owned(), source, instead: "file" });
-        }
-        OutputDestination::check_binary(path, self.overwrite)
-    }
-
-    fn is_protected(&self, path: &Path) -> bool {
-        let Occupant::File(file) = occupant(path) else { return false };
-        self.allocator.lock().is_protected(&file)
     }
 
     pub(crate) fn protect(&self, path: &Path) {

@@ -11,19 +11,19 @@ use tokio::time::timeout;
 
 use crate::api::Cluster;
 
-/// The most items that have started but are not reported. It bounds both the memory for images, and what a user must
-/// check after an interruption. docs/sharing.md promises this number.
+/// The most items that have started but are not reported, unless they transfer images. It bounds both the memory for
+/// images, and what a user must check after an interruption. docs/sharing.md promises this number.
 const MAX_UNREPORTED: usize = 4;
 
-/// How often to check whether the network link has capacity for another image. An upload that saturates the link takes
-/// much longer than this.
+/// How often to check whether there is capacity for another image. An upload that saturates the network link takes much
+/// longer than this.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `work` with each index below `count`, and passes the results to `report` in that order. Stops early if
 /// `report` returns `Break`.
 ///
-/// If the work transfers images, pass the `cluster`. An item then starts only when the network link to the cluster has
-/// spare capacity, so that waiting for the network does not count against the item's timeout.
+/// If the work transfers images, pass the `cluster`. Enough items then run to keep its workers busy. An item starts only
+/// when the network link has spare capacity, so that waiting for the network does not count against the item's timeout.
 pub async fn run_in_order<F: Future, B>(
     count: usize,
     cluster: Option<&Cluster>,
@@ -36,20 +36,19 @@ pub async fn run_in_order<F: Future, B>(
     let mut reported_count = 0;
     while reported_count < count {
         let next_index = reported_count + running.len();
-        let is_at_limit = running.len() >= MAX_UNREPORTED;
         let have_all_started = next_index >= count;
         // `None` means that the oldest item has not finished yet.
-        let oldest_result = if have_all_started || is_at_limit {
+        let oldest_result = if have_all_started {
             // No item can start, so wait for the oldest one.
             running.next().await
-        } else if running.is_empty() || link_has_capacity(cluster) {
+        } else if running.is_empty() || has_capacity(cluster, running.len()) {
             // Start an item. One item may always run, even if the link is busy.
             let turn = Turn { index: next_index, reported_count: reported_sender.subscribe() };
             running.push_back(work(next_index, turn));
             // Poll once without waiting, so that the new item claims its share of the link before the next check.
             running.next().now_or_never().flatten()
         } else {
-            // The link is busy. Wait briefly for a result, then check the link again.
+            // Capacity can also grow without a result: an upload ends, or a node reports its workers.
             timeout(CAPACITY_CHECK_INTERVAL, running.next()).await.unwrap_or(None)
         };
 
@@ -67,8 +66,11 @@ pub async fn run_in_order<F: Future, B>(
     ControlFlow::Continue(())
 }
 
-fn link_has_capacity(cluster: Option<&Cluster>) -> bool {
-    cluster.is_none_or(|cluster| cluster.link_status().has_room)
+fn has_capacity(cluster: Option<&Cluster>, unreported_count: usize) -> bool {
+    match cluster {
+        Some(cluster) => unreported_count < cluster.batch_size() && cluster.link_status().has_room,
+        None => unreported_count < MAX_UNREPORTED,
+    }
 }
 
 /// An item's place in the order. An item should wait for its turn before saving its result. Files then get the same

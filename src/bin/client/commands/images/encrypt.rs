@@ -156,7 +156,8 @@ impl EncryptCommand {
             let report = self.build_report(&image.path, &saved);
             Ok(extend_report(report, &saved))
         };
-        self.batch.run_and_print_reports(self.reporter, Some(cluster), encrypt_one).await
+        let transfer_client = if self.arguments.local { None } else { Some(cluster) };
+        self.batch.run_and_print_reports(self.reporter, transfer_client, encrypt_one).await
     }
 
     fn build_report(&self, input: &Path, saved: &SavedSeal) -> Report {
