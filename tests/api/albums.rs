@@ -148,6 +148,18 @@ async fn overwritten_file_is_replaced_when_its_original_is_added_again() {
     fixture.run_expecting(3, "album Trip --to bob=2 --user alice").await;
     let output = fixture.run_ok("album Trip @photo.png --user alice").await;
     assert!(output.contains("removed the previous copy") && output.contains("offered to bob"), "{output}");
+
+    // Equal contents count once, under the first name, also when the command is repeated.
+    let seeds = [1, 1, 2, 1, 2, 3, 3];
+    for (index, seed) in seeds.into_iter().enumerate() {
+        write_image(&fixture, &format!("twins/{index}.png"), &test_png(seed));
+    }
+    for _ in 0..2 {
+        fixture.run_ok("album Twins @twins --user alice").await;
+        let listing = fixture.run_ok("album Twins --user alice").await;
+        let listed: Vec<usize> = (0..seeds.len()).filter(|index| listing.contains(&format!("{index}.png"))).collect();
+        assert_eq!(listed, [0, 2, 5], "{listing}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

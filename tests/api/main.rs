@@ -20,6 +20,7 @@ mod launcher;
 mod observability;
 mod openapi;
 mod output;
+mod permission_scope;
 mod privacy;
 mod share_link_editor;
 mod share_links;

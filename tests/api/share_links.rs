@@ -58,8 +58,10 @@ async fn image_removed_from_album_stays_removed_from_link() {
     for command in ["keys import @alice.toml", "encrypt @b-secret.png --owner alice -o @locked_b-secret.png"] {
         fixture.cluster.run_client_ok(&format!("{}-laptop", fixture.expand_args(command))).await;
     }
-    let create =
-        "album Trip @photo.png @photo-secret.png @a-secret.png @locked_b-secret.png --link Grandma=3 --user alice";
+    // An album accepts a duplicate only as an encrypted file.
+    fixture.run_ok("album Trip @photo.png --user alice").await;
+    fixture.run_ok("encrypt @photo-secret.png --owner alice -o @locked_photo-secret.png").await;
+    let create = "album Trip @locked_photo-secret.png @a-secret.png @locked_b-secret.png --link Grandma=3 --user alice";
     let link = ShareLinkClient::new(&fixture, &fixture.run_client(create).await.1);
     let assert_only_photo = async |views| {
         let (status, list) = (link.status().await.unwrap(), link.list().await.to_string());
@@ -99,6 +101,10 @@ async fn gallery_closes_link_only_for_its_last_image() {
 
     let serve = fixture.cluster.client_command(&fixture.expand_args("serve --user alice --page-port 0 --pictures @"));
     let gallery = PageServerProcess::start(serve).await;
+    let (address, code) = gallery.address.split_once('#').unwrap();
+    let request = testkit::http::client().get(format!("{address}api/own")).header("x-code", code);
+    let cards = request.send().await.unwrap().text().await.unwrap();
+    assert!(cards.contains(&remaining.to_string()) && !cards.contains(&removed.to_string()), "{cards}");
     gallery.post(&format!("take-back?image={removed}&reader={link_id}"), Vec::new()).await;
     assert_eq!(remaining_views(&link.status().await.unwrap()), [3]);
     gallery.post(&format!("take-back?image={remaining}&reader={link_id}"), Vec::new()).await;

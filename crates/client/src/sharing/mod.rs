@@ -46,6 +46,7 @@
 pub mod albums;
 pub mod audit;
 pub mod batch;
+pub mod closed_links;
 mod error;
 mod heif_converter;
 mod inbox;

@@ -11,6 +11,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails};
 use image_cloud_image::ImageSizeLimits;
 
+use super::closed_links::closed_balance;
 use super::{SealedImageFile, SharingError, UserSession};
 use crate::api::new_request_id;
 use crate::keystore::CatalogEntry;
@@ -58,9 +59,7 @@ impl UserSession {
         for image in images {
             for (holder, balance) in &mut image.rights {
                 if closed_links.contains(holder) {
-                    balance.revoked += balance.left;
-                    balance.left = 0;
-                    balance.is_revoked = true;
+                    *balance = closed_balance(*balance);
                 }
             }
         }

@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use image_cloud_base::id::ImageId;
+use tokio::sync::Mutex;
 
 use super::observe::AlbumContext;
 use super::plan::Changes;
@@ -27,7 +29,7 @@ pub struct AddedImage<'a> {
 /// The result of sealing one input.
 struct SealOutcome<'a> {
     image: ImageId,
-    /// `None` if the album already has the image, and its file is intact.
+    /// `None` if the album already has the image with an intact file, or an earlier input added it.
     added: Option<AddedImage<'a>>,
     replaced: Vec<ReplacedImage>,
 }
@@ -46,6 +48,10 @@ struct KnownImages<'a> {
     by_name: BTreeMap<String, Vec<&'a CatalogEntry>>,
 }
 
+/// The image that this edit has sealed from each content. An input locks its entry while it is being sealed, so that an
+/// equal input waits for the result.
+type NewImages = BTreeMap<OriginalImageHash, Arc<Mutex<Option<ImageId>>>>;
+
 impl AlbumContext<'_> {
     /// Seals the images without granting views, so that an interruption leaves no access outside the album. Adds them
     /// to `changes`. Each image that they replace is recorded in both `changes` and `removals`.
@@ -60,8 +66,9 @@ impl AlbumContext<'_> {
         let sharer_without_expiry = Sharer::new(self.sharer.session, &request, &|_event| ());
         let known = self.known_images();
         let sources = ImageSource::distinct(sources);
+        let new_images = Mutex::default();
         let seal_source =
-            async |source: &&'s ImageSource| self.seal_image(source, &sharer_without_expiry, &known).await;
+            async |source: &&'s ImageSource| self.seal_image(source, &sharer_without_expiry, &known, &new_images).await;
         let results = self.sharer.for_each(&sources, seal_source).await?;
         // Add all successful images first, because `record_replacements` needs the complete set.
         let successes = results.iter().flatten();
@@ -97,17 +104,23 @@ impl AlbumContext<'_> {
         KnownImages { in_album, in_catalog, by_name }
     }
 
-    /// Seals one input, unless the album already has it.
+    /// Seals one input, unless the album or an earlier input has the same contents.
     async fn seal_image<'s>(
         &self,
         source: &'s ImageSource,
         sharer_without_expiry: &Sharer<'_>,
         known: &KnownImages<'_>,
+        new_images: &Mutex<NewImages>,
     ) -> Result<SealOutcome<'s>, ShareError> {
         // Inputs with the same output name take turns, so that their files are numbered in order.
         let _output_path_guard = sharer_without_expiry.lock_output_path(source).await;
+        // Inputs also take turns to read, so that the first of several equal ones names the image.
+        let mut new_images = new_images.lock().await;
         let contents = source.read(&self.sharer.request.limits).await?;
         let hash = OriginalImageHash::from_bytes(&contents);
+        let slot = Arc::clone(new_images.entry(hash.clone()).or_default());
+        let mut new_image = slot.lock().await;
+        drop(new_images);
         let is_original = !image_cloud_image::has_sealed_prefix(&contents);
 
         // An edited original replaces the images that were sealed from its earlier versions.
@@ -130,6 +143,12 @@ impl AlbumContext<'_> {
             }
         }
 
+        // An album that already has duplicates keeps them, so each of those needs its own file again.
+        let has_duplicates = same_contents.len() > 1;
+        if !has_duplicates && let Some(image) = *new_image {
+            return Ok(SealOutcome { image, added: None, replaced });
+        }
+
         let no_quotas = BTreeMap::new();
         let sealed = sharer_without_expiry.seal_or_reuse(source, contents, &no_quotas, &known.in_catalog).await?;
         let image = sealed.file.image;
@@ -147,6 +166,7 @@ impl AlbumContext<'_> {
         if is_new_to_album && let Some(entry) = same_contents.first() {
             replaced.push(ReplacedImage { image: entry.image, noun: "copy" });
         }
+        *new_image = Some(image);
         let added = AddedImage { report: sealed.report, original: is_original.then_some(source) };
         Ok(SealOutcome { image, added: Some(added), replaced })
     }

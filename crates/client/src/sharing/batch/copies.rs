@@ -7,6 +7,8 @@
 //! A [`Scan`] has one entry per input. An entry's `folder` is set if the file was found in a folder, instead of being
 //! named by the user. The cluster treats a share link like a user, so every grantee has a [`UserId`].
 
+mod namesakes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -16,7 +18,7 @@ use image_cloud_base::protocol::rights::ViewBalance;
 
 use super::error::{BatchError, is_temporary};
 use super::files::stem;
-use super::plan::{Entry, EntryKind, SkipReason};
+use super::plan::{Entry, EntryKind, SkipReason, id_prefix};
 use super::runner::run_in_order;
 use super::scan::Scan;
 use crate::api::{ClientError, new_request_id};
@@ -30,8 +32,28 @@ pub enum PermissionChange {
     /// The command sets a number of views. To avoid granting too much, it applies only to the copies that the user most
     /// likely meant.
     SetsViews,
+    /// The command sets the views to zero. That cannot grant too much, so it also reaches the files in other folders.
+    ClearsViews,
     /// The command revokes access. It applies to every copy for which the grantee has a permission.
     Revokes,
+}
+
+/// The user or share link whose permissions a command changes, and what the command leaves out.
+#[non_exhaustive]
+pub struct Grantee {
+    pub id: UserId,
+    /// The images that only a share link with the user's name holds, with that link's ID and number.
+    pub link_by_image: BTreeMap<ImageId, (UserId, u64)>,
+    /// See [`Scan::skip_files_elsewhere`].
+    pub skipped_files: Vec<String>,
+    /// Warnings about the share links that stay open.
+    pub warnings: Vec<String>,
+}
+
+impl Grantee {
+    fn new(id: UserId) -> Grantee {
+        Grantee { id, link_by_image: BTreeMap::new(), skipped_files: Vec::new(), warnings: Vec::new() }
+    }
 }
 
 /// The result of asking the cluster about a copy.
@@ -58,33 +80,56 @@ impl Scan {
         self.retain_copies(|image| !matches!(states.get(image), Some(CopyState::Closed)), SkipReason::Closed);
     }
 
-    /// Keeps the images that concern `grantee`, and returns the grantee's ID. If `grantee` is not a user, it is the
-    /// name or number of one of the owner's share links.
+    /// Keeps a command on one folder from widening access in another. If an original in a folder has a sealed file
+    /// among the inputs, drops its other sealed files, and returns their names. The copies in share links stay.
+    pub fn skip_files_elsewhere(&mut self) -> Vec<String> {
+        let inputs: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
+        let input_files = &self.headers;
+        let mut skipped = Vec::new();
+        for entry in &mut self.entries {
+            let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
+            let has_input_file = copies.iter().any(|image| input_files.contains_key(image));
+            if !has_input_file || self.named_originals.contains(hash) {
+                continue;
+            }
+            for image in std::mem::take(copies) {
+                let Some(record) = self.catalog.get(&image) else { continue };
+                if inputs.contains(&image) || record.link.is_some() {
+                    copies.push(image);
+                } else {
+                    // The file may have been moved or replaced, so give the ID too.
+                    let path = record.file.as_deref().unwrap_or_else(|| Path::new(&record.name));
+                    skipped.push(format!("{} ({})", path.display(), id_prefix(image)));
+                }
+            }
+        }
+        skipped
+    }
+
+    /// Keeps the images that concern the grantee. If `name` is not a user, it is the name or number of one of the
+    /// owner's share links.
     pub async fn narrow_to_grantee(
         &mut self,
         owner: &UserSession,
-        grantee: &str,
+        name: &str,
         change: PermissionChange,
-    ) -> Result<UserId, BatchError> {
+    ) -> Result<Grantee, BatchError> {
         let user_lookup = match change {
-            PermissionChange::SetsViews => owner.resolve_recipient(grantee).await,
-            PermissionChange::Revokes => owner.resolve_user(grantee).await,
+            PermissionChange::SetsViews | PermissionChange::ClearsViews => owner.resolve_recipient(name).await,
+            PermissionChange::Revokes => owner.resolve_user(name).await,
         };
         let user_error = match user_lookup {
-            Ok(user) => {
-                self.narrow_to_user(owner, user, change).await?;
-                return Ok(user);
-            }
+            Ok(user) => return Ok(self.narrow_to_user(owner, user, name, change).await?),
             Err(error) => error,
         };
-        let links = links_named(owner, grantee).await;
+        let links = links_named(owner, name).await.unwrap_or_default();
         if !links.is_empty() {
-            return self.narrow_to_link(links, grantee, change);
+            return self.narrow_to_link(links, name, change).map(Grantee::new);
         }
         // A grantee that is a file suggests misplaced arguments, unless the lookup itself failed.
         let has_request_failed = matches!(user_error, SharingError::Call(_));
-        if Path::new(grantee).is_file() && !has_request_failed {
-            return Err(BatchError::ImageAsUser { name: grantee.to_owned() });
+        if Path::new(name).is_file() && !has_request_failed {
+            return Err(BatchError::ImageAsUser { name: name.to_owned() });
         }
         Err(user_error.into())
     }
@@ -93,21 +138,35 @@ impl Scan {
         &mut self,
         owner: &UserSession,
         user: UserId,
+        name: &str,
         change: PermissionChange,
-    ) -> Result<(), ClientError> {
-        // The copies that belong to share links do not concern a user.
-        for entry in &mut self.entries {
-            if let EntryKind::Original { copies, .. } = &mut entry.kind {
-                copies.retain(|image| self.catalog.get(image).is_some_and(|record| record.link.is_none()));
+    ) -> Result<Grantee, ClientError> {
+        let mut grantee = Grantee::new(user);
+        if change == PermissionChange::Revokes {
+            match links_named(owner, name).await {
+                Ok(links) => self.include_namesakes(owner, &links, name, &mut grantee).await,
+                // The user's access must be revoked in any case.
+                Err(error) => grantee.warnings.push(format!("cannot check for a share link named {name}: {error}")),
             }
         }
-        if change == PermissionChange::SetsViews {
+        // Any other copies in share links do not concern a user.
+        let is_for_users = |image: &ImageId| self.catalog.get(image).is_some_and(|record| record.link.is_none());
+        for entry in &mut self.entries {
+            if let EntryKind::Original { copies, .. } = &mut entry.kind {
+                copies.retain(|image| is_for_users(image) || grantee.link_by_image.contains_key(image));
+            }
+        }
+        if change != PermissionChange::Revokes {
             self.drop_closed_copies(owner).await;
+            if change == PermissionChange::SetsViews {
+                grantee.skipped_files = self.skip_files_elsewhere();
+            }
             self.prefer_copies_with_same_name();
         }
 
         // A copy that is an input itself is selected in any case.
         let mut selected: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
+        selected.extend(grantee.link_by_image.keys());
         // If the user expects an original to match and it has only one copy, that copy is selected too. Any other copy
         // is selected only if its permissions in the cluster concern the grantee.
         let mut undecided = BTreeSet::new();
@@ -130,7 +189,7 @@ impl Scan {
 
         self.fail_ambiguous_originals(&selected, change);
         self.retain_copies(|image| selected.contains(image), SkipReason::NotShared);
-        Ok(())
+        Ok(grantee)
     }
 
     /// Fails each original that the user expects to match, if it has several copies and none is selected.
@@ -181,7 +240,7 @@ impl Scan {
         name: &str,
         change: PermissionChange,
     ) -> Result<UserId, BatchError> {
-        if change == PermissionChange::SetsViews {
+        if change != PermissionChange::Revokes {
             self.prefer_copies_with_same_name();
         }
         let mut scanned: BTreeSet<ImageId> = self.entries.iter().filter_map(sealed_input).collect();
@@ -245,19 +304,14 @@ impl Scan {
 /// Whether the user expects the command to apply to some copy of this original. That is always so, except for a
 /// revocation on a folder, which may also hold photos that were sealed only for other users.
 fn is_match_expected(entry: &Entry, change: PermissionChange) -> bool {
-    entry.folder.is_none() || change == PermissionChange::SetsViews
+    entry.folder.is_none() || change != PermissionChange::Revokes
 }
 
-/// Whether a change for `user` applies to a copy. If the copy's permissions are unknown, a revocation is still
-/// attempted, so that the copy is either revoked or reported as failed.
+/// Whether a change for `user` applies to a copy.
 fn change_applies(user: UserId, change: PermissionChange, state: Option<CopyState>) -> Result<bool, ClientError> {
     match change {
-        PermissionChange::Revokes => match state {
-            Some(CopyState::Open(rights)) => Ok(rights.contains_key(&user)),
-            Some(CopyState::Closed) => Ok(false),
-            Some(CopyState::InvalidRecord | CopyState::Unavailable(_)) | None => Ok(true),
-        },
-        PermissionChange::SetsViews => match state {
+        PermissionChange::Revokes => Ok(may_hold(user, state.as_ref())),
+        PermissionChange::SetsViews | PermissionChange::ClearsViews => match state {
             Some(CopyState::Open(rights)) => Ok(rights.get(&user).is_some_and(|balance| !balance.is_revoked)),
             Some(CopyState::Unavailable(error)) => Err(error),
             Some(CopyState::Closed | CopyState::InvalidRecord) | None => Ok(false),
@@ -265,16 +319,26 @@ fn change_applies(user: UserId, change: PermissionChange, state: Option<CopyStat
     }
 }
 
+/// Whether `user` may have a permission for a copy. If that is unknown, a revocation is still attempted, so that the
+/// copy is either revoked or reported as failed.
+fn may_hold(user: UserId, state: Option<&CopyState>) -> bool {
+    match state {
+        Some(CopyState::Open(rights)) => rights.contains_key(&user),
+        Some(CopyState::Closed) => false,
+        Some(CopyState::InvalidRecord | CopyState::Unavailable(_)) | None => true,
+    }
+}
+
 /// Returns the owner's share links whose name or number is `name`.
-async fn links_named(owner: &UserSession, name: &str) -> Vec<DecryptedShareLink> {
+async fn links_named(owner: &UserSession, name: &str) -> Result<Vec<DecryptedShareLink>, SharingError> {
     // Share links exist only in a cluster that stores images.
     if !owner.about.keeps_pictures {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let mut links = owner.share_links().await.unwrap_or_default();
+    let mut links = owner.share_links().await?;
     let folded_name = Some(fold_name(name));
     links.retain(|link| link.name.as_deref().map(fold_name) == folded_name || link.number.to_string() == name);
-    links
+    Ok(links)
 }
 
 /// Returns the image that an entry identifies directly, as a sealed file or an ID.

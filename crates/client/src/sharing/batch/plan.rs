@@ -395,10 +395,14 @@ fn planned_image(key: ImageKey, routes: &[(Route, PathBuf)]) -> PlannedImage {
         && let Some(image) = id
     {
         // The original may lead to several images, so only an ID prefix identifies this one.
-        let path = image.to_string()[..ID_PREFIX_DIGITS].into();
+        let path = id_prefix(image).into();
         return PlannedImage { path, id, files, original: Some(best_path) };
     }
     PlannedImage { path: best_path, id, files, original: None }
+}
+
+pub(super) fn id_prefix(image: ImageId) -> String {
+    image.to_string()[..ID_PREFIX_DIGITS].to_owned()
 }
 
 #[cfg(test)]

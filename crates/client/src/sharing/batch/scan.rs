@@ -44,6 +44,8 @@ pub struct Scan {
     catalog_error: Option<SecretsError>,
     /// The file names, without extension, under which each original was found. Only originals with copies are listed.
     pub(super) original_stems: BTreeMap<OriginalImageHash, BTreeSet<String>>,
+    /// The originals with copies that the user named as arguments, even if a folder has the same contents.
+    pub(super) named_originals: BTreeSet<OriginalImageHash>,
     /// The number given to each original file, so that several paths to one file count as one image.
     file_numbers: BTreeMap<FileId, usize>,
 }
@@ -58,6 +60,7 @@ impl Scan {
             catalog: BTreeMap::new(),
             catalog_error: None,
             original_stems: BTreeMap::new(),
+            named_originals: BTreeSet::new(),
             file_numbers: BTreeMap::new(),
         };
         for path in arguments {
@@ -137,6 +140,9 @@ impl Scan {
             let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
             let Some(unclaimed) = by_original.get_mut(&*hash) else { continue };
             self.original_stems.entry(hash.clone()).or_default().insert(stem(&entry.path));
+            if entry.folder.is_none() {
+                self.named_originals.insert(hash.clone());
+            }
             // Every list starts with at least one copy, so an empty one has been taken.
             let is_claimed_by_earlier_original = unclaimed.is_empty();
             if is_claimed_by_earlier_original {

@@ -20,6 +20,7 @@ use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::albums::Album;
+use crate::sharing::closed_links::{ClosedLinks, closed_links};
 use crate::sharing::{DecryptedShareLink, SharingError, UserNames};
 
 /// The number of recent audit entries searched for views.
@@ -98,7 +99,8 @@ struct UnmergedCard {
 pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedImageCard>> {
     let session = &gallery.session;
     let images = session.images(&gallery.limits).await.map_err(api_error)?;
-    let recipient_ids = images.iter().flat_map(|image| image.rights.keys().copied());
+    let recipient_ids: Vec<UserId> = images.iter().flat_map(|image| image.rights.keys().copied()).collect();
+    let closed = closed_links(session, &recipient_ids).await.map_err(api_error)?;
     let names = session.names(recipient_ids).await.map_err(api_error)?;
     let links = share_links(&gallery).await?;
 
@@ -127,7 +129,14 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
     for owned in images {
         let image = owned.image;
         let file_path = paths.get(&image);
-        let entry = catalog.get(&image);
+        // An image that has left its share link has a retired entry. It keeps its card until it is revoked.
+        let current_entry = catalog.get(&image);
+        let retired_entry =
+            if current_entry.is_none() { session.identity.current_or_retired_entry(image) } else { None };
+        if retired_entry.is_some() && owned.rights.values().all(|balance| balance.is_revoked) {
+            continue;
+        }
+        let entry = current_entry.or(retired_entry.as_ref());
         let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
         let card = OwnedImageCard {
             image,
@@ -137,7 +146,7 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
             modified_at: file_path.and_then(|path| modified_at(path)),
             expires: owned.expires,
             sealed_versions: vec![SealedImageVersion { image, audit_entries: owned.entries }],
-            recipients: list_recipients(&owned, is_for_link, &names, &links_by_id),
+            recipients: list_recipients(&owned, &closed, &names, &links_by_id),
         };
         let original_hash = entry.and_then(|entry| entry.original.clone());
         cards.push(UnmergedCard { card, original_hash, is_for_link });
@@ -153,7 +162,7 @@ fn album_names(albums: &[Album], image: ImageId) -> Vec<String> {
 /// Lists the users and share links in an image's permissions. A share link appears there under its own user ID.
 fn list_recipients(
     owned: &OwnedImage,
-    is_for_link: bool,
+    closed: &ClosedLinks,
     names: &UserNames,
     links_by_id: &BTreeMap<UserId, ActiveShareLink>,
 ) -> Vec<ImageRecipient> {
@@ -165,8 +174,7 @@ fn list_recipients(
             name: names.display_name(id),
             image: owned.image,
             balance,
-            // A closed link is not in `links_by_id`, but the catalog still says that the image was sealed for a link.
-            is_link: link.is_some() || is_for_link,
+            is_link: link.is_some() || closed.contains_key(&id),
             link,
         });
     }

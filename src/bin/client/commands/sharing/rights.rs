@@ -1,7 +1,7 @@
 //! Permission commands: `client rights` shows an image's permissions; `grant`, `quota`, `revoke`, `expire`, `returns`
 //! and `burn` change them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -16,14 +16,16 @@ use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::batch::{PermissionChange, PlannedImage, Scan, other_copies};
+use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_balance, closed_links};
 use image_cloud_client::sharing::{UserNames, UserSession};
 
+use crate::commands::sharing::share_links::format_count;
 use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
 use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
-use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
 use crate::support::image_batch::{ImageBatch, Planner};
 use crate::support::output::{OutputFormat, format_date, new_table, print_table};
@@ -94,6 +96,8 @@ pub struct ViewQuotaArguments {
 Examples:
   client revoke locked.png carol --user alice
   client revoke *.png carol --user alice     the user comes last
+
+If a user and a share link have the same name, the name means the user, except for images that only the link holds.
 
 Revocation applies to all future views. The recipient may have saved images that they already opened.")]
 #[command(override_usage = "client revoke [OPTIONS] <IMAGE>... <USER>")]
@@ -172,7 +176,8 @@ pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionAr
 
 pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ViewQuotaArguments { images, views, action: flags } = arguments;
-    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, flags, target).await?;
+    let change = if *views == 0 { PermissionChange::ClearsViews } else { PermissionChange::SetsViews };
+    let (command, user) = PermissionCommand::for_grantee(images, change, flags, target).await?;
     let message = format!("updated {}'s quota", images.grantee());
     command.apply(ImageRightsAction::SetQuota { user, left: *views }, &message).await
 }
@@ -185,7 +190,8 @@ pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArgum
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ImageExpiryArguments { images, within, action: flags, .. } = arguments;
-    let command = PermissionCommand::for_all_recipients(images, flags, target).await?;
+    let reach = if *within == Some(Duration::ZERO) { Reach::AllCopies } else { Reach::OwnFiles };
+    let command = PermissionCommand::for_all_recipients(images, reach, flags, target).await?;
     let expires_at = within.map(timestamp_after);
     warn_about_links(&command.batch.inputs.ids(), expires_at, &command.session).await?;
     let message = match expires_at {
@@ -240,7 +246,7 @@ pub async fn returns(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let LeaseReturnPolicyArguments { images, allow, action: flags, .. } = arguments;
-    let command = PermissionCommand::for_all_recipients(images, flags, target).await?;
+    let command = PermissionCommand::for_all_recipients(images, Reach::OwnFiles, flags, target).await?;
     let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
     command.apply(ImageRightsAction::AllowReturns { allowed: *allow }, &message).await
 }
@@ -254,7 +260,7 @@ pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArgu
     if count > 1 && !yes {
         confirm(&format!("you will forfeit all your remaining views of {count} images"), "Continue?").await?;
     }
-    let command = PermissionCommand { session, batch, flags };
+    let command = PermissionCommand { session, batch, flags, link_by_image: BTreeMap::new() };
     command.apply(ImageRightsAction::Burn, "forfeited the remaining views").await
 }
 
@@ -264,22 +270,39 @@ pub fn timestamp_after(delay: Duration) -> UnixMillis {
     UnixMillis(unix_millis().saturating_add(delay_ms))
 }
 
+/// Which encrypted files of a folder's originals a command changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    /// The command only ends access, so it also changes the files in other folders.
+    AllCopies,
+    /// The command may widen access, so it prefers the files among its inputs.
+    OwnFiles,
+}
+
 /// The images whose permissions a user is about to change.
 struct PermissionCommand<'a> {
     session: UserSession,
     batch: ImageBatch,
     flags: &'a PermissionChangeArguments,
+    /// The images to revoke from a share link instead of the user, with that link's ID and number.
+    link_by_image: BTreeMap<ImageId, (UserId, u64)>,
 }
 
 impl<'a> PermissionCommand<'a> {
     async fn for_all_recipients(
         images: &EncryptedImagesArgument,
+        reach: Reach,
         flags: &'a PermissionChangeArguments,
         target: &ClusterConnectionArguments,
     ) -> Result<PermissionCommand<'a>, CommandError> {
-        let (session, scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
-        let batch = Planner::new(SUMMARY_VERB, target).plan_for_owner(scan, &session).await?;
-        Ok(PermissionCommand { session, batch, flags })
+        let (session, mut scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
+        scan.match_catalog(&session.identity);
+        scan.drop_closed_copies(&session).await;
+        if reach == Reach::OwnFiles {
+            warn_about_skipped_files(&scan.skip_files_elsewhere());
+        }
+        let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
+        Ok(PermissionCommand { session, batch, flags, link_by_image: BTreeMap::new() })
     }
 
     /// Prepares a change for one grantee, which is a user or a share link. Also returns the grantee's ID.
@@ -307,8 +330,12 @@ impl<'a> PermissionCommand<'a> {
         if change != PermissionChange::Revokes {
             ensure_catalog_is_intact(&mut scan)?;
         }
+        warn_about_skipped_files(&grantee.skipped_files);
+        for warning in &grantee.warnings {
+            warn(with_user_flag(warning, target.user.as_deref()));
+        }
         let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-        Ok((PermissionCommand { session, batch, flags }, grantee))
+        Ok((PermissionCommand { session, batch, flags, link_by_image: grantee.link_by_image }, grantee.id))
     }
 
     async fn apply(&self, action: ImageRightsAction, message: &str) -> Result<(), CommandError> {
@@ -318,6 +345,12 @@ impl<'a> PermissionCommand<'a> {
             return Err(CommandError::new(CliExitCode::Usage, text));
         }
         let apply_one = async |image: &PlannedImage| {
+            if let Some(id) = image.id
+                && let Some(&(link, number)) = self.link_by_image.get(&id)
+            {
+                let response = self.send(image, ImageRightsAction::Revoke { user: link }).await?;
+                return Ok((response, format!("{message} through share link {number}")));
+            }
             let response = self.send(image, action).await?;
             let message = match response.right {
                 Some(balance) => format!("{message}: {}", format_views_left(Some(balance))),
@@ -349,6 +382,16 @@ impl<'a> PermissionCommand<'a> {
             let error = CommandError::from(error);
             if is_outcome_unknown { error.with_unknown_outcome(request_id) } else { error }
         })
+    }
+}
+
+fn warn_about_skipped_files(files: &[String]) {
+    if !files.is_empty() {
+        warn(format!(
+            "skipped {}: encrypted from the same photos, but not among the inputs; hint: specify those files or IDs \
+             to change them too",
+            list_names(files)
+        ));
     }
 }
 
@@ -411,13 +454,14 @@ pub async fn rights(arguments: &ListRightsArguments, target: &ClusterConnectionA
         }
         users.push(info.owner);
     }
+    let closed = closed_links(&session, &users).await?;
     let names = session.names(users).await?;
 
     // A single image needs neither the first column (IMAGE) nor the last (EXPIRES): its expiry follows the table.
     let columns = if batch.inputs.is_single() { USER_COLUMN..EXPIRES_COLUMN } else { 0..RIGHTS_HEADER.len() };
     // `print_table` counts from the first column that is shown.
     let optional_columns = OPTIONAL_COLUMNS.map(|column| column - columns.start);
-    print_table(|_| rights_table(&rights_by_image, user_id, &names, &columns), &optional_columns)?;
+    print_table(|_| rights_table(&rights_by_image, user_id, &names, &closed, &columns), &optional_columns)?;
     if let [(_, info)] = &rights_by_image[..]
         && batch.inputs.is_single()
     {
@@ -442,20 +486,30 @@ fn balances_by_user(info: &RightsInfo, user_id: UserId) -> Vec<(UserId, ViewBala
 }
 
 /// Builds one row per image and user, with only the given `columns` of [`RIGHTS_HEADER`].
-fn rights_table(images: &[(String, RightsInfo)], user_id: UserId, names: &UserNames, columns: &Range<usize>) -> Table {
+fn rights_table(
+    images: &[(String, RightsInfo)],
+    user_id: UserId,
+    names: &UserNames,
+    closed: &ClosedLinks,
+    columns: &Range<usize>,
+) -> Table {
     let mut table = new_table();
     table.set_header(&RIGHTS_HEADER[columns.clone()]);
     for (image, info) in images {
         for (user, balance) in balances_by_user(info, user_id) {
-            let state = if balance.is_revoked { "revoked" } else { "" };
+            let (balance, state) = match closed.get(&user) {
+                Some(reason) => (closed_balance(balance), *reason),
+                None if balance.is_revoked => (balance, "revoked"),
+                None => (balance, ""),
+            };
             let row = [
                 image.clone(),
                 names.display_name(user),
-                balance.left.to_string(),
-                balance.granted.to_string(),
+                format_count(balance.left, &balance),
+                format_count(balance.granted, &balance),
                 balance.spent.to_string(),
                 balance.leased.to_string(),
-                balance.revoked.to_string(),
+                format_count(balance.revoked, &balance),
                 balance.burnt.to_string(),
                 state.to_owned(),
                 info.expires.map_or_else(|| "never".to_owned(), format_date),

@@ -67,11 +67,11 @@ fn links_table(links: &[DecryptedShareLink]) -> Table {
 fn format_views_left(link: &DecryptedShareLink) -> String {
     let balances: Vec<&ViewBalance> = link.rights.values().filter(|balance| !balance.is_revoked).collect();
     let Some(lowest) = balances.iter().min_by_key(|balance| balance.left) else { return "revoked".to_owned() };
-    let most_left = balances.iter().map(|balance| balance.left).max().unwrap_or(lowest.left);
-    if lowest.left == most_left || DecryptedShareLink::is_unlimited(lowest) {
+    let highest = balances.iter().max_by_key(|balance| balance.left).unwrap_or(lowest);
+    if lowest.left == highest.left || DecryptedShareLink::is_unlimited(lowest) {
         format_balance(lowest)
     } else {
-        format!("{} to {most_left}", lowest.left)
+        format!("{} to {}", lowest.left, format_count(highest.left, highest))
     }
 }
 
@@ -87,4 +87,11 @@ pub fn format_balance(balance: &ViewBalance) -> String {
         // The link was unlimited and got a quota later. Its total still includes `MAX_VIEWS`, so it is not shown.
         balance.left.to_string()
     }
+}
+
+/// Formats one of the counters of `balance`. A counter that holds the views of an unlimited link is not a real number.
+pub fn format_count(count: u64, balance: &ViewBalance) -> String {
+    let was_unlimited = balance.granted >= MAX_VIEWS;
+    let counter = ViewBalance { left: count, ..*balance };
+    if was_unlimited && DecryptedShareLink::is_unlimited(&counter) { "unlimited".to_owned() } else { count.to_string() }
 }

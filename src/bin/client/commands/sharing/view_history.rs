@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use comfy_table::Table;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
 use image_cloud_client::sharing::batch::PlannedImage;
+use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_links};
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
@@ -155,7 +156,7 @@ fn history_table(audits: &[(String, Vec<ImageAuditEntry>)], names: &UserNames, f
                 names.display_name(entry.by),
                 entry.node.to_string(),
                 describe_action(entry, names),
-                entry.right.map_or_else(String::new, |balance| format!("{} of {}", balance.left, balance.granted)),
+                entry.right.map_or_else(String::new, |balance| format_balance(&balance)),
             ];
             table.add_row(&row[first_column..]);
         }
@@ -177,10 +178,10 @@ fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
     match &entry.action {
         ImageRightsAction::View => "viewed".to_owned(),
         ImageRightsAction::Grant { user, views } => {
-            format!("granted {} {}", names.display_name(*user), pluralize(*views, "view", "views"))
+            format!("granted {} {}", names.display_name(*user), format_quota(*views))
         }
         ImageRightsAction::SetQuota { user, left } => {
-            format!("set {}'s quota to {}", names.display_name(*user), pluralize(*left, "view", "views"))
+            format!("set {}'s quota to {}", names.display_name(*user), format_quota(*left))
         }
         ImageRightsAction::Revoke { user } => format!("revoked {}'s access", names.display_name(*user)),
         ImageRightsAction::Expire { at: None } => "removed expiration".to_owned(),
@@ -199,6 +200,10 @@ fn describe_action(entry: &ImageAuditEntry, names: &UserNames) -> String {
     }
 }
 
+fn format_quota(views: u64) -> String {
+    if views == MAX_VIEWS { "unlimited views".to_owned() } else { pluralize(views, "view", "views") }
+}
+
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
     let images = session.images(&target.limits()).await?;
@@ -206,16 +211,24 @@ pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionA
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&images)?);
     }
-    let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await?;
+    let holders: Vec<UserId> = images.iter().flat_map(|image| image.rights.keys().copied()).collect();
+    let closed = closed_links(&session, &holders).await?;
+    let names = session.names(holders).await?;
     let catalog = session.identity.catalog_entries()?;
     // A narrow terminal may hide these columns.
     let expiry_column = 3;
     let entries_column = 4;
-    print_table(|layout| images_table(&images, &catalog, &names, layout), &[entries_column, expiry_column])
+    print_table(|layout| images_table(&images, &catalog, &names, &closed, layout), &[entries_column, expiry_column])
 }
 
 /// Builds one row per image. The image names come from `catalog`, this machine's record of encrypted images.
-fn images_table(images: &[OwnedImage], catalog: &[CatalogEntry], names: &UserNames, layout: TableLayout) -> Table {
+fn images_table(
+    images: &[OwnedImage],
+    catalog: &[CatalogEntry],
+    names: &UserNames,
+    closed: &ClosedLinks,
+    layout: TableLayout,
+) -> Table {
     let catalog_by_id: BTreeMap<ImageId, &CatalogEntry> = catalog.iter().map(|entry| (entry.image, entry)).collect();
 
     let mut table = new_table();
@@ -223,7 +236,11 @@ fn images_table(images: &[OwnedImage], catalog: &[CatalogEntry], names: &UserNam
     for OwnedImage { image, expires, rights, entries } in images {
         let mut balances = Vec::new();
         for (user, balance) in rights {
-            balances.push(format!("{}: {}", names.display_name(*user), format_balance(balance)));
+            let views = match closed.get(user) {
+                Some(reason) => (*reason).to_owned(),
+                None => format_balance(balance),
+            };
+            balances.push(format!("{}: {views}", names.display_name(*user)));
         }
         let expiry = expires.map_or_else(|| "never".to_owned(), format_date);
         let name = catalog_by_id.get(image).map_or_else(|| "-".to_owned(), |entry| describe_file_names(entry));

@@ -58,10 +58,18 @@ export function hasAccess(holder) {
   return Boolean(holder.balance && !holder.balance.is_revoked && !isInactiveLink);
 }
 
+/**
+ * An unlimited link counts down like any other, so a balance near its start means unlimited.
+ * @param {number} left
+ */
+const isUnlimited = (left) => left > UNLIMITED_VIEWS / 2;
+
 /** @param {import('./api.js').ViewBalance} balance */
 function describeBalance({ granted, left, is_revoked: isRevoked }) {
   if (isRevoked) return 'Access revoked';
-  return granted >= UNLIMITED_VIEWS ? 'Unlimited views' : `${left} of ${plural(granted, 'view')} left`;
+  if (granted < UNLIMITED_VIEWS) return `${left} of ${plural(granted, 'view')} left`;
+  // An unlimited link may have been given a quota later.
+  return isUnlimited(left) ? 'Unlimited views' : `${plural(left, 'view')} left`;
 }
 
 /** @type {(photo: Photo, first: Record<string, string | null>) => HTMLElement} Omits the properties without a value. */
@@ -136,7 +144,7 @@ function recipientRow(photo, recipient) {
     notify(result);
     await Promise.all([owned.refresh(), inbox.refresh()]);
   }, { 'aria-label': label, 'data-key': `${text} ${image} ${id}` });
-  const canGrant = !isInactiveLink && balance.granted < UNLIMITED_VIEWS;
+  const canGrant = !isInactiveLink && !isUnlimited(balance.left);
   const canRevoke = hasAccess(recipient) && balance.left > 0;
   const kind = isLink ? element('span', { class: 'soft' }, isInactiveLink ? ' (inactive link)' : ' (share link)') : null;
   const state = isInactiveLink ? `opened ${plural(balance.spent, 'time')}` : describeBalance(balance).toLowerCase();

@@ -86,7 +86,11 @@ async function renderSlide(index, slide) {
   details.show(photo);
   showPreview(photo, slide);
   if (originals.has(photo.id)) return showOriginal(photo, slide);
-  if (photo.isOwned && !photo.file) return slide.setCaption('This photo cannot be opened here, because its encrypted file is not on this computer.');
+  if (photo.isOwned && !photo.file) {
+    const isOnlyInLinks = photo.recipients.length > 0 && photo.recipients.every((recipient) => recipient.isLink);
+    const reason = isOnlyInLinks ? 'share links keep no encrypted file on this computer' : 'its encrypted file is not on this computer';
+    return slide.setCaption(`This photo cannot be opened here, because ${reason}.`);
+  }
   if (!photo.isOwned) {
     if (!photo.isPending && !photo.balance?.left) return showNoViews(photo, slide);
     // Browsing never spends a second view on the same photo.
