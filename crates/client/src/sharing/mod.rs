@@ -281,8 +281,13 @@ impl UserSession {
         if let Err(error) = self.cluster.rotate_keys(self.signer(), new_request_id(), new_keys).await {
             // If an earlier attempt succeeded but its response was lost, the retry is rejected because it is signed
             // with the old keys. The error therefore counts only if the cluster lacks the new keys.
-            if !self.cluster_has_new_keys().await? {
-                return Err(error.into());
+            match self.cluster_has_new_keys().await {
+                Ok(true) => {}
+                Err(SharingError::Call(cause)) if error.problem_code() == Some(ProblemCode::SignatureRefused) => {
+                    return Err(cause.into_outcome_unknown("check `client whoami`").into());
+                }
+                // The lookup's error would not say whether the rotation may have been applied.
+                Ok(false) | Err(_) => return Err(error.into()),
             }
         }
         self.identity.finish_rotation()?;
