@@ -3,6 +3,7 @@
 
 use image_cloud_base::protocol::kv::route;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::{job, membership};
 use testkit::files::overwrite_in_place;
 use testkit::nemesis::clock_skew::ClockSkewInjector;
 use testkit::signals::Signal;
@@ -52,6 +53,9 @@ async fn resumed_node_executes_no_write_that_waited() {
     let operations = r#""operations": [{"op": "add", "key": "count", "by": 1}]"#;
     let write = post(route::KV, &format!("{{{operations}}}"));
     let bulk = post(route::BULK, &format!(r#"{{"requests": [{{"write": {{"id": "{:032}", {operations}}}}}]}}"#, 7));
+    let authorization = format!("\r\nauthorization: Bearer {}\r\n", cluster.admin_token().secret());
+    let admin_post = |path, body| post(path, body).replacen("\r\n", &authorization, 1);
+    let remove_stranger = r#"{"change": "remove", "node": 9}"#;
 
     // One is the coordinator, and the other forwards.
     for node in [1, 2] {
@@ -60,6 +64,8 @@ async fn resumed_node_executes_no_write_that_waited() {
         cluster.signal(node, Signal::STOP);
         buffered.write_all(bulk.as_bytes()).await.unwrap();
         let queued = queued_request(&cluster, node, &write).await;
+        let removal = queued_request(&cluster, node, &admin_post(membership::route::MEMBERS, remove_stranger)).await;
+        let upgrade = queued_request(&cluster, node, &admin_post(job::route::UPGRADE, "")).await;
         clocks.set_offset(node, PAUSE_S);
         cluster.signal(node, Signal::CONT);
 
@@ -71,13 +77,20 @@ async fn resumed_node_executes_no_write_that_waited() {
             cluster.run_client_ok(&increment).await;
         }
         retransmitted.write_all(write.as_bytes()).await.unwrap();
-        for connection in [buffered, queued, retransmitted] {
+        for connection in [buffered, queued, retransmitted, removal, upgrade] {
             let response = read_until_closed(connection).await;
             assert!(response.is_empty() || response.contains("outcome_unknown"), "node {node}: {response}");
         }
         assert_eq!(cluster.log(node).matches("the clock jumped forward by 10 min").count(), 1, "{}", cluster.log(node));
     }
     assert_eq!(cluster.run_client("get count").await.1.trim(), "2");
+
+    // A new change reaches the coordinator, although the nodes' connection has outlasted the pauses.
+    for node in [1, 2] {
+        let request = testkit::http::client().post(cluster.url(node) + membership::route::MEMBERS);
+        let response = request.bearer_auth(cluster.admin_token().secret()).body(remove_stranger).send().await.unwrap();
+        assert_eq!(response.status(), 404, "node {node}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

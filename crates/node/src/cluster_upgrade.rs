@@ -12,6 +12,8 @@ use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::VersionMismatchError;
 use thiserror::Error;
 
+use crate::pause;
+use crate::raft::error::stale_write_error;
 use crate::raft::{ProposeError, RaftCommand, RaftNode};
 use crate::transport::framing::PeerProtocolError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
@@ -52,6 +54,9 @@ pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<
     let others = members.into_iter().filter(|(member, _)| *member != raft.group().me());
     let checks = others.map(|(member, addresses)| check_support(raft, peers, member.node, addresses, version));
     futures::future::try_join_all(checks).await?;
+    if pause::is_request_stale() {
+        return Err(stale_write_error().into());
+    }
     raft.group().propose(RaftCommand::Level(version)).await?;
     Ok(version)
 }

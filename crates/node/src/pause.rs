@@ -13,6 +13,8 @@
 //! | for a connection to the leader | `transport/rpc.rs` |
 //! | in a socket between a follower and the leader, at either end | `transport/peer_pauses.rs` |
 //! | in the leader's queue | `raft/proposals.rs` |
+//!
+//! Membership changes and upgrades bypass that queue, so `services/members.rs` and `cluster_upgrade.rs` check them.
 
 use std::io::{self, ErrorKind};
 use std::net::TcpListener;
@@ -67,6 +69,12 @@ pub fn serve_request<F: Future>(arrival: Arrival, handler: F) -> impl Future<Out
 /// Returns when the current task's request arrived. A task that serves no request gets a fresh arrival.
 pub fn request_arrival() -> Arrival {
     REQUEST_ARRIVAL.try_with(|arrival| *arrival).unwrap_or_else(|_| observe().fresh_arrival())
+}
+
+/// Whether the current task's request may have waited through a pause.
+pub(crate) fn is_request_stale() -> bool {
+    let arrival = request_arrival();
+    observe().is_stale(arrival)
 }
 
 /// Logs later pauses in the name of `node`.

@@ -136,6 +136,6 @@ fn full_message(limit: u64) -> String {
 
 /// Returns the error for a write that may have waited through a pause of this process. The outcome is unknown, because
 /// the client may have retried the write on another node.
-pub(super) fn stale_write_error() -> ProposeError {
+pub(crate) fn stale_write_error() -> ProposeError {
     ProposeError::Unknown("the node was paused, and the request may be out of date".to_owned())
 }

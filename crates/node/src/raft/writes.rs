@@ -94,8 +94,7 @@ impl RaftNode {
     /// # Errors
     /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
     pub async fn write_or_forward(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
-        let arrival = pause::request_arrival();
-        if pause::observe().is_stale(arrival) {
+        if pause::is_request_stale() {
             return Err(stale_write_error());
         }
         forward_to_leader::write(self, write).await

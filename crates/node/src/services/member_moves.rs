@@ -33,7 +33,7 @@ impl MembershipService {
             return Ok(false);
         }
         let request = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
-        let response = self.links.forward_membership_change(leader, request, FORWARD_TIMEOUT).await;
+        let response = self.send_to_leader(leader, request, FORWARD_TIMEOUT).await;
         let json = response.map_err(|error| error.to_string())?;
         let leader_result: Result<bool, String> = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
         leader_result

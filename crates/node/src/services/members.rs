@@ -47,6 +47,9 @@
 //! membership that it is meant for, by its position in the log. The leader compares it with the membership from which
 //! it plans the change, and Raft appends the change only if that membership is still current.
 //!
+//! With or without that precondition, a node neither starts, forwards nor redirects a request that may have waited
+//! through a pause (`pause.rs`).
+//!
 //! # Security
 //!
 //! Raft connections are accepted from any node with a valid certificate, unless it is known to be removed or to have
@@ -75,6 +78,7 @@ use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use image_cloud_base::time;
 use image_cloud_core::election;
 use image_cloud_core::membership::{Membership, MembershipChangeRejectedError, ValidatedMembershipChange};
+use image_cloud_core::pause_detector::MIN_PAUSE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -85,10 +89,11 @@ use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::handshake_timeout;
 use crate::cluster_upgrade::{UpgradeError, raise_cluster_version};
 use crate::console::detail;
+use crate::pause;
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
 use crate::transport::framing::PeerProtocolError;
-use crate::transport::{DialError, PeerPool};
+use crate::transport::{DialError, PeerPool, RpcError};
 
 /// Timeout for a departing leader's leadership transfer, which usually takes a few milliseconds.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -187,7 +192,7 @@ impl MembershipService {
             outcome = if leader == self.ledger.shared.node() {
                 self.clone().change_as_leader(change.clone()).await
             } else {
-                self.forward_change(leader, &change).await
+                unless_stale(self.forward_change(leader, &change)).await
             };
         }
         outcome
@@ -212,13 +217,30 @@ impl MembershipService {
         };
         let request_json = encoded.map_err(|error| outcome_unknown(error.to_string()))?;
         let response_json = self
-            .links
-            .forward_membership_change(leader, request_json, timeout)
+            .send_to_leader(leader, request_json, timeout)
             .await
             .map_err(|error| outcome_unknown(error.to_string()))?;
         let response: Result<MembershipChangeResponse, MembershipChangeError> =
             serde_json::from_slice(&response_json).map_err(|error| outcome_unknown(error.to_string()))?;
         response.map_err(ProblemDetails::from)
+    }
+
+    /// Sends an encoded change or move to the leader, at most once.
+    ///
+    /// The leader closes a connection that has outlasted a pause, however long ago, when a change arrives on it. An
+    /// empty request, which changes nothing, therefore goes first, so that the real one gets a usable connection.
+    pub(super) async fn send_to_leader(
+        &self,
+        leader: NodeId,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RpcError> {
+        let probe = self.links.forward_membership_change(leader, Vec::new(), MIN_PAUSE).await;
+        if let Err(error @ RpcError::Timeout(_)) = probe {
+            // The leader may be paused, and could not tell that the request has waited here.
+            return Err(error);
+        }
+        self.links.forward_membership_change(leader, request, timeout).await
     }
 
     /// Handles a change forwarded by a peer. The request and response are JSON. The request has no type tag, so each
@@ -243,7 +265,8 @@ impl MembershipService {
     async fn change_as_leader(self, change: ConditionalChange) -> Result<MembershipChangeResponse, ProblemDetails> {
         let request = ValidatedMembershipChange::from_request(&change.request)
             .map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
-        let task = tokio::spawn(async move { self.execute(request, change.if_membership).await });
+        let execution = async move { unless_stale(self.execute(request, change.if_membership)).await };
+        let task = tokio::spawn(pause::serve_request(pause::request_arrival(), execution));
         match task.await {
             Ok(outcome) => outcome,
             Err(error) => Err(ProblemDetails::new(ProblemCode::Internal, error.to_string())),
@@ -262,6 +285,8 @@ impl MembershipService {
         }
         let _guard = self.try_lock()?;
         let membership = self.ledger.raft.group().membership();
+        // After a later pause, Raft appends the change only if `membership` is still current.
+        reject_if_stale()?;
         check_precondition(if_membership, &membership)?;
         let raft = &self.ledger.raft;
         let identify = |node, addresses| async move { self.identify_peer(node, &addresses).await };
@@ -291,6 +316,10 @@ impl MembershipService {
     /// # Errors
     /// Fails if this node is not the leader or a member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ProblemDetails> {
+        unless_stale(self.upgrade_as_leader()).await
+    }
+
+    async fn upgrade_as_leader(&self) -> Result<ClusterUpgradeResponse, ProblemDetails> {
         self.ledger.leader_read_barrier().await?;
         // Block membership changes, because a joining node might run an older binary.
         let _guard = self.try_lock()?;
@@ -390,6 +419,27 @@ struct ConditionalChange {
     request: MembershipChangeRequest,
     /// The [`MemberList::commit`] of the only membership that the change applies to.
     if_membership: Option<u64>,
+}
+
+/// Runs a step of the current request, unless the request may have waited through a pause.
+async fn unless_stale<T>(step: impl Future<Output = Result<T, ProblemDetails>>) -> Result<T, ProblemDetails> {
+    reject_if_stale()?;
+    let outcome = step.await;
+    if outcome.is_err() {
+        // The error may be a redirect, which would take the request to a node that cannot see the pause.
+        reject_if_stale()?;
+    }
+    outcome
+}
+
+/// The outcome of a stale request is unknown, because its client may have repeated it on another node.
+fn reject_if_stale() -> Result<(), ProblemDetails> {
+    if !pause::is_request_stale() {
+        return Ok(());
+    }
+    let detail = "the outcome is unknown, because the node was paused and the request may be out of date; hint: check \
+                  whether it is still needed before you send it again";
+    Err(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail))
 }
 
 /// Rejects a change that is meant for another membership.

@@ -512,11 +512,14 @@ impl PeerPool {
     ) -> Result<PeerWireFrame, RpcError> {
         let id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        let frame = framing::encode_frame(&build_frame(id))?;
+        let request = build_frame(id);
+        let is_forwarded = is_forwarded_request(purpose, &request);
+        let frame = framing::encode_frame(&request)?;
+        // The request may be large, and the response may take long.
+        drop(request);
         // When forwarding a client's request, note when it arrived here. `rpc.rs` discards the request if this process
         // is suspended between then and sending it.
-        let client_request_arrival =
-            if purpose == FORWARDED_REQUESTS { Some(crate::pause::request_arrival()) } else { None };
+        let client_request_arrival = is_forwarded.then(crate::pause::request_arrival);
         self.enqueue(
             to,
             purpose,
@@ -539,6 +542,11 @@ impl PeerPool {
         let queue = entry.queues.get(&purpose).ok_or(RpcError::UnknownNode)?;
         queue.try_send(outgoing).map_err(|_| RpcError::Busy)
     }
+}
+
+/// Whether a follower sends this frame for a client. It must not be executed after a pause of either node.
+fn is_forwarded_request(purpose: PeerTrafficClass, frame: &PeerWireFrame) -> bool {
+    purpose == FORWARDED_REQUESTS || matches!(frame, PeerWireFrame::Change { .. })
 }
 
 impl PeerPoolState {
