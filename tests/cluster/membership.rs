@@ -45,6 +45,10 @@ async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
         change_membership(&cluster, &cluster.membership_command("add", id)).await;
     }
     cluster.wait_until_stable().await;
+    // A joining node replays the earlier memberships, and must not warn about them.
+    for (id, outdated) in [(2, "a single voter"), (3, "a single voter"), (3, "2 voters"), (3, "no longer a member")] {
+        assert!(!cluster.log(id).contains(outdated), "{}", cluster.log(id));
+    }
     // The configuration still lists only node 1.
     cluster.stop(1).await;
     cluster.spawn(1);

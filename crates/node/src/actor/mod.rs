@@ -277,7 +277,9 @@ impl NodeActor {
     fn log_voters(&self, membership: &Membership) {
         let voters: Vec<String> = membership.voters.iter().map(ToString::to_string).collect();
         detail!(Info, "node {}: voters are now {}", self.node_id(), voters.join(", "));
-        if let Some(warning) = cluster_size_warning(membership.voters.len()) {
+        // A joining node replays the earlier memberships, whose sizes no longer matter.
+        let is_voter = membership.voters.contains(&self.shared.member);
+        if is_voter && let Some(warning) = cluster_size_warning(membership.voters.len()) {
             detail!(Warn, "node {}: {warning}", self.node_id());
         }
     }

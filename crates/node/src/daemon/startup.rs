@@ -16,6 +16,7 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode, read_b
 use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
+use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::pause_detector::OBSERVATION_INTERVAL;
 use image_cloud_image::CoverImage;
 
@@ -118,7 +119,9 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
 fn check_config(options: &NodeOptions, joined: Option<&JoinedNode>) -> Result<(), NodeError> {
     let exposure_warning = bind_policy::check(&options.config, options.config.node(options.id)?)?;
     let file_warning = options.config.origins.warning().map(str::to_owned);
-    let size_warning = if joined.is_none() { options.config.size_warning() } else { None };
+    // The configuration of a node that joins a cluster does not list the voters.
+    let lists_voters = joined.is_none() && options.first_start != BootstrapMode::Never;
+    let size_warning = if lists_voters { options.config.size_warning() } else { None };
     for warning in [exposure_warning, file_warning, size_warning].into_iter().flatten() {
         log::warn!("node {}: {warning}", options.id);
     }

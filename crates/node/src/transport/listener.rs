@@ -261,6 +261,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 discard_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
                 return;
             }
+            Err(reason) if self.is_caused_by_replay(&reason) => return,
             Err(reason) => {
                 let local_id = self.config.me.node;
                 let warning_kind = reason.to_string();
@@ -305,12 +306,25 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             Ok(()) | Err(ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated)) => {
                 verbose!("node {local_id}: the {} connection of node {} ended", hello.purpose, hello.member);
             }
+            Err(reason) if self.is_caused_by_replay(&reason) => {
+                verbose!("node {local_id}: closed a connection of node {} while catching up", hello.member);
+            }
             Err(reason) => {
                 let description = format!("the {} connection of node {}", hello.purpose, hello.member);
                 let warning_kind = format!("{description}: {reason}");
                 self.peer_warnings.warn_closed(local_id, remote_addr, warning_kind, &description, &reason);
             }
         }
+    }
+
+    /// Whether the peer is only missing from an old membership. A joining node replays the memberships from before its
+    /// own admission, which lack the later members. Those reconnect once it has caught up.
+    fn is_caused_by_replay(&self, reason: &ConnectionCloseReason) -> bool {
+        let is_about_membership = matches!(
+            reason,
+            ConnectionCloseReason::Evicted | ConnectionCloseReason::Rejected(HandshakeRejection::NotAMember { .. })
+        );
+        is_about_membership && !self.config.membership.borrow().places.contains_key(&self.config.me)
     }
 
     /// Releases the slot. Returns `false` if a newer connection holds it, in which case this disconnect does not
