@@ -8,6 +8,7 @@ use image_cloud_base::id::{ClusterId, NodeId, RequestId};
 use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
 use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_client::api::follow_members;
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobPlacementSource, UserRequestSigner};
 use testkit::wait::wait_for;
@@ -261,6 +262,35 @@ async fn image_that_is_too_large_for_all_nodes_fails_without_waiting_for_one_tha
     let error = Cluster::new(settings).unwrap().run(job(1)).await.unwrap_err();
     assert_eq!((error.last.code(), upload_counts(&nodes)), ("too_large".to_owned(), vec![1, 1]));
     assert!(error.attempts.len() <= 3, "{error:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn following_client_finds_members_but_keeps_its_tunnel_and_its_cluster() {
+    let given: [FakeNode; 2] = start_nodes();
+    let cluster = connect(&given);
+    cluster.status().await;
+    let [tunnel, before_move] = given;
+    let [behind_tunnel, moved, added, foreign] = [1, 2, 3, 4].map(FakeNode::start);
+    drop(before_move);
+    foreign.configure(|script| script.cluster_id = ClusterId([2; 32]));
+    let advertised = [&behind_tunnel, &moved, &added, &foreign].map(|node| node.url.clone());
+    for node in [&tunnel, &behind_tunnel, &moved, &added, &foreign] {
+        node.configure(|script| script.advertised = advertised.to_vec());
+    }
+
+    follow_members(&cluster);
+    let mut expected = [&tunnel.url, &moved.url, &added.url];
+    expected.sort();
+    wait_for("the client has exactly one address per member", async || {
+        // A second query shows that the first refresh has ended.
+        let has_refreshed = foreign.received().identity_calls >= 2;
+        let reports = cluster.status().await;
+        let mut urls: Vec<_> = reports.iter().map(|report| &report.address).collect();
+        urls.sort();
+        (has_refreshed && urls == expected).then_some(())
+    })
+    .await;
+    assert_eq!(foreign.received().status_calls, 0, "a status query would carry the token");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
-use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, RequestId, Term};
+use image_cloud_base::id::{ClusterId, Incarnation, LogPosition, NodeId, NodeLoad, RequestId, Term};
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash, route as blob_route};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
@@ -67,6 +67,9 @@ pub struct FakeNodeScript {
     pub applied: u64,
     pub without_quorum_ms: Option<u64>,
     pub status_delay: Duration,
+    pub cluster_id: ClusterId,
+    /// The members' URLs in the cluster identity.
+    pub advertised: Vec<String>,
     pub received: FakeNodeRequestLog,
 }
 
@@ -82,6 +85,8 @@ pub struct FakeNodeRequestLog {
     pub fail_durations_ms: Vec<u64>,
     pub hash_calls: usize,
     pub probes: usize,
+    pub identity_calls: usize,
+    pub status_calls: usize,
     pub invitations: usize,
 }
 
@@ -118,6 +123,8 @@ impl FakeNode {
             applied: 10,
             without_quorum_ms: None,
             status_delay: Duration::ZERO,
+            cluster_id: ClusterId([1; 32]),
+            advertised: Vec::new(),
             received: FakeNodeRequestLog::default(),
         }));
         let id = NodeId(id);
@@ -134,6 +141,7 @@ impl FakeNode {
                     .route(route::LIVEZ, web::get().to(handle_probe))
                     .route(blob_route::BLOBS, web::route().to(handle_blob))
                     .route(sharing_route::INVITATIONS, web::post().to(handle_invitation))
+                    .route(sharing_route::IDENTITY, web::get().to(handle_identity))
                     .route(route::STATUS, web::get().to(handle_status))
                     .route(route::EVENTS, web::get().to(handle_events))
                     .route(route::FAIL, web::post().to(handle_fail))
@@ -290,7 +298,24 @@ async fn handle_invitation(node: web::Data<FakeNodeHandlerState>, _body: web::By
     problem_response(&ProblemDetails::new(ProblemCode::Conflict, "the name is taken"))
 }
 
+async fn handle_identity(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
+    let mut script = node.script.lock().unwrap();
+    script.received.identity_calls += 1;
+    if script.advertised.is_empty() {
+        return HttpResponse::NotFound().finish();
+    }
+    HttpResponse::Ok().json(serde_json::json!({
+        "cluster_id": script.cluster_id,
+        "key_id": "0",
+        "public_key": "0".repeat(64),
+        "now": 0,
+        "needs_invitation": false,
+        "nodes": script.advertised,
+    }))
+}
+
 async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
+    node.script.lock().unwrap().received.status_calls += 1;
     hang_if_scripted(&node).await;
     let script = node.script.lock().unwrap().clone();
     tokio::time::sleep(script.status_delay).await;

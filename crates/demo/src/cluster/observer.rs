@@ -14,7 +14,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
-use image_cloud_client::{ClientError, ClientSettings, Cluster, NodeAddress};
+use image_cloud_client::{ClientError, ClientSettings};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::event_log::{EventLog, format_line};
@@ -26,7 +26,7 @@ use super::node_stats::NodeConditions;
 /// Time allowed for the nodes to start and elect a coordinator.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How old the observations that are shared with the live page or a client may get before they are refreshed.
+/// How old the observations that are shared with the live page may get before they are refreshed.
 const MAX_SHARED_AGE_MS: u64 = 1000;
 /// Time allowed for collecting the last events and election records.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -188,18 +188,6 @@ impl DemoClusterObserver {
         on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
     ) -> Result<PolledClusterState, LocalClusterError> {
         self.wait_until(|state| state.is_settled(expected), on_poll).await
-    }
-
-    /// Keeps adding the reachable nodes to `client`, so that it finds those that join or change address. Never returns.
-    pub(crate) async fn share_nodes_with(self: Arc<Self>, client: Cluster) {
-        loop {
-            let reports = self.history().status_results();
-            for report in reports.into_iter().filter(|report| report.result.is_ok()) {
-                // Cannot fail: the node has responded at this address.
-                let _ = client.add_node(&NodeAddress { node: report.node, url: report.address });
-            }
-            tokio::time::sleep(Duration::from_millis(MAX_SHARED_AGE_MS)).await;
-        }
     }
 
     /// Like [`wait_until_settled`](Self::wait_until_settled), but polls until `is_ready` accepts the cluster's state.

@@ -18,6 +18,7 @@ use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::Cluster;
+use image_cloud_client::api::follow_members;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -119,7 +120,11 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let start_unix_ms = observer.run_time_ms(start);
     let context = client_context(prepared, plan, start, verification_queue, record_sender, stop_receiver);
     let counters = context.counters.clone();
-    let watchers = spawn_watchers(prepared, &context.service, start_unix_ms);
+    // The demo's own nodes never move, and its clients must stay on their emulated links.
+    if prepared.own.is_none() {
+        follow_members(&context.service);
+    }
+    let watcher = spawn(watch_nodes(observer.clone(), prepared.progress.clone(), start_unix_ms));
     // The clients start when this future is first awaited. `maybe_done` allows awaiting it again after it completes.
     let mut clients_done = maybe_done(Box::pin(run_clients(context, limits.clone(), conditions.shape.warm_up)));
     run_warm_up(prepared, signals, &mut clients_done, start).await;
@@ -134,7 +139,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     down.end(&mut driver).await;
     let recovery = signals.run_until_interrupted(recover(prepared, &mut driver, total_requests, &down)).await;
     observer.complete_history().await;
-    stop_watchers(prepared, watchers, start_unix_ms);
+    stop_watcher(prepared, &watcher, start_unix_ms);
 
     let (verification, sink) = threads.finish(measurements.clients_waited).await?;
     let result = assemble_result(prepared, &driver, recovery, verification, &measurements, start_unix_ms);
@@ -285,22 +290,9 @@ fn client_context(
     }
 }
 
-/// Starts the tasks that print the nodes' events, and that tell `client` about nodes that join an attached cluster.
-fn spawn_watchers(prepared: &PreparedLoadTest, client: &Cluster, start_unix_ms: u64) -> Vec<JoinHandle<()>> {
-    let PreparedLoadTest { observer, progress, own, .. } = prepared;
-    let mut watchers = Vec::new();
-    if own.is_none() {
-        watchers.push(spawn(observer.clone().share_nodes_with(client.clone())));
-    }
-    watchers.push(spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms)));
-    watchers
-}
-
-/// Stops the watchers, and prints the events that they have not printed yet.
-fn stop_watchers(prepared: &PreparedLoadTest, watchers: Vec<JoinHandle<()>>, start_unix_ms: u64) {
-    for watcher in watchers {
-        watcher.abort();
-    }
+/// Stops the watcher, and prints the events that it has not printed yet.
+fn stop_watcher(prepared: &PreparedLoadTest, watcher: &JoinHandle<()>, start_unix_ms: u64) {
+    watcher.abort();
     for line in prepared.observer.flush_lines(start_unix_ms) {
         prepared.progress.println(&line);
     }

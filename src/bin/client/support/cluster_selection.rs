@@ -9,6 +9,7 @@ use std::time::Duration;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::diagnostic;
 use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::api::follow_members;
 use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
@@ -88,8 +89,16 @@ impl ClusterConnectionArguments {
         settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
         settings.on_wait = warn_waiting;
         let cluster = Cluster::new(settings)?;
+        if !self.has_explicit_addresses() {
+            follow_members(&cluster);
+        }
         // Without `--timeout`, a transfer may take any time, as long as it makes progress.
         Ok(if self.timeout.is_none() { cluster.with_stall_timeout() } else { cluster })
+    }
+
+    /// Whether the user has chosen the addresses, e.g. to use only one node or a proxy.
+    fn has_explicit_addresses(&self) -> bool {
+        self.config.is_some() || self.nodes.iter().any(|address| !address.trim().is_empty())
     }
 
     /// Returns the node addresses and credentials.

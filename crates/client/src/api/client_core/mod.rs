@@ -153,6 +153,14 @@ impl ClientCore {
         self.nodes.add(&address.url, address.node);
     }
 
+    /// Stops using an address if it is silent, unless it is the last one.
+    pub(crate) fn remove_if_silent(&mut self, url: &str) {
+        let Some(index) = self.nodes.find(url) else { return };
+        if self.nodes[index].contact.is_silent() && self.nodes.listed().count() > 1 {
+            self.nodes[index].is_listed = false;
+        }
+    }
+
     pub fn set_id(&mut self, url: &str, id: NodeId) {
         if let Some(index) = self.nodes.find(url) {
             self.nodes[index].id = Some(id);
@@ -161,6 +169,17 @@ impl ClientCore {
 
     pub fn addresses(&self) -> Vec<NodeAddress> {
         self.nodes.listed().map(|(_, node)| NodeAddress { node: node.id, url: node.url.to_string() }).collect()
+    }
+
+    /// Returns the addresses that are not known to be silent.
+    pub(crate) fn responsive_addresses(&self) -> Vec<NodeAddress> {
+        let responsive = self.nodes.listed().filter(|(_, node)| !node.contact.is_silent());
+        responsive.map(|(_, node)| NodeAddress { node: node.id, url: node.url.to_string() }).collect()
+    }
+
+    /// Returns when the client last did anything other than probing.
+    pub(crate) fn used_at(&self) -> MonotonicTime {
+        self.nodes.used_at
     }
 
     pub fn budget(&self) -> &RetryBudget {
