@@ -59,7 +59,7 @@ use crate::transport::peer_addresses::is_own_network_address;
 use crate::transport::peer_pauses::PeerPauses;
 use crate::transport::rate_limited_log::WarningLimiter;
 use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig, PeerTlsStream, TlsHandshakeError};
-use crate::transport::{FORWARDED_REQUESTS, FailureGate, OwnMembershipStatus};
+use crate::transport::{FailureGate, OwnMembershipStatus, is_forwarded_request};
 
 /// Maximum number of requests handled concurrently per connection. Further requests stay in the socket buffer.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -522,9 +522,12 @@ impl<I: PeerMessageHandler> PeerListener<I> {
 
         // A follower's forwarded write may also have waited in the socket while either node was paused. Its client may
         // have completed it elsewhere by now, so executing it could apply it twice. Closing the connection is safe: if
-        // the write is in fact recent, the follower repeats it on a new connection.
+        // the write is in fact recent, the follower or its client repeats it on a new connection.
         let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened_at);
-        if has_paused_since_opened && hello.purpose == FORWARDED_REQUESTS {
+        if has_paused_since_opened
+            && let ExtendedFrame::Released(request) = &frame
+            && is_forwarded_request(hello.purpose, request)
+        {
             return Ok(FrameOutcome::CloseConnection);
         }
 

@@ -20,6 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::*;
+use crate::transport::FORWARDED_REQUESTS;
 use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
 use crate::transport::framing::FRAME_TIMEOUT;
 use crate::transport::log_position::EmptyLogStub;
@@ -827,11 +828,14 @@ async fn request_is_not_taken_from_a_forwarding_connection_that_outlasted_a_paus
     let request = PeerWireFrame::Raft { id: 1, request: OpaqueBytes(vec![7]) };
     let mut old = server.connect_with_handshake(FORWARDED_REQUESTS).await;
     let appends = server.connect_with_handshake(PeerTrafficClass::Raft(RaftConnectionKind::Append)).await;
+    let mut control = server.connect_with_handshake(PeerTrafficClass::Control).await;
     // The pause itself: nothing arrives from the peer.
     tokio::time::sleep(image_cloud_core::pause_detector::MIN_PAUSE).await;
 
     send(&mut old, &request).await;
     assert_eq!(read_until_closed(old).await, b"");
+    send(&mut control, &PeerWireFrame::Change { id: 1, request: OpaqueBytes(vec![7]) }).await;
+    assert_eq!(read_until_closed(control).await, b"");
     let new = server.connect_with_handshake(FORWARDED_REQUESTS).await;
     for mut connection in [appends, new] {
         send(&mut connection, &request).await;
