@@ -74,10 +74,8 @@ impl Drop for DataLock {
         let Some(file) = self.file.take() else { return };
         let Some(created_directory) = &self.created_directory else { return };
         // Other processes may share the lock. Release it and take it again exclusively, which succeeds only if no other
-        // process is using the directory.
-        if file.unlock().is_err() {
-            return;
-        }
+        // process is using the directory. That alone decides, because `unlock` can report an error after it has worked.
+        let _ = file.unlock();
         if file.try_lock().is_err() {
             return;
         }
