@@ -292,3 +292,21 @@ async fn names_match_in_either_unicode_normalization() {
     let albums: Value = serde_json::from_str(&fixture.run_client("album -o json --user alice").await.1).unwrap();
     assert_eq!((&albums[0]["pictures"], &albums[0]["links"], &albums[1]), (&json!([]), &json!({}), &Value::Null));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    write_image(&fixture, "trip/a.png", &test_png(1));
+    write_image(&fixture, "trip/b.png", &test_png(1));
+    let url = fixture.run_client("album Trip @trip --to bob=2 --link Grandma=3 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    fixture.run_ok("revoke @trip/a.png bob --user alice").await;
+    fixture.run_ok("quota @trip/a.png Grandma --views 1 --user alice").await;
+
+    write_image(&fixture, "trip/a.png", &test_png(2));
+    for _ in 0..2 {
+        let output = fixture.run_ok("album Trip @trip --user alice").await;
+        assert!(!output.contains("offered to bob"), "{output}");
+        assert_eq!(link_views(&link).await, [1, 1]);
+    }
+}

@@ -180,12 +180,15 @@ fn record_replacements(
     removals: &mut Vec<AlbumRemoval>,
 ) {
     for old in &outcome.replaced {
-        // If this edit also adds the old image, its original still exists under another name. It stays in the album.
-        if changes.add_images.contains(&old.image) {
+        // If this edit also adds the old image, its original still exists under another name. It stays in the album,
+        // but a new version must still inherit its restrictions.
+        let stays = changes.add_images.contains(&old.image);
+        if stays && outcome.added.is_none() {
             continue;
         }
-        if let Entry::Vacant(entry) = changes.replace_images.entry(old.image) {
-            entry.insert(outcome.image);
+        let Entry::Vacant(entry) = changes.replace_images.entry(old.image) else { continue };
+        entry.insert(outcome.image);
+        if !stays {
             let selector = format!("the previous {} of {}", old.noun, source.name);
             removals.push(AlbumRemoval::Image { selector, image: old.image });
         }

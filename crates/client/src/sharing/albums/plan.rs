@@ -42,7 +42,8 @@ use crate::sharing::LinkRecipient;
 pub struct Changes {
     pub add_images: BTreeSet<ImageId>,
     pub remove_images: BTreeSet<ImageId>,
-    /// Maps images to the added images that replace them and inherit their remaining views.
+    /// Maps images to the added images that replace them and inherit their remaining views. An old image leaves the
+    /// album, unless it is also in `add_images`.
     pub replace_images: BTreeMap<ImageId, ImageId>,
     /// Sets the views of new or existing recipients.
     pub set_recipients: BTreeMap<String, u64>,
@@ -221,7 +222,8 @@ impl Plan {
         }
         album.readers.extend(changes.set_recipients.clone());
         state.removed_recipients.retain(|recipient| !changes.set_recipients.contains_key(recipient));
-        state.removed_images.extend(changes.remove_images.iter().chain(changes.replace_images.keys()));
+        state.removed_images.extend(&changes.remove_images);
+        state.removed_images.extend(changes.replace_images.keys().filter(|old| !changes.add_images.contains(old)));
         state.removed_recipients.extend(changes.remove_recipients.iter().cloned());
         album.preview = changes.preview.or(album.preview);
     }

@@ -139,14 +139,14 @@ impl Plan {
         self.record.state.ended_links.insert(state.name.clone(), state);
     }
 
-    /// Moves the revocations of ended links from replaced images to their replacements, and forgets removed images.
+    /// Copies the revocations of ended links from replaced images to their replacements, and forgets removed images.
     fn update_ended_links(&mut self, changes: &Changes) {
         let images: BTreeSet<ImageId> = self.record.images().collect();
         for ended in self.record.state.ended_links.values_mut() {
             // An ended link remembers no allowances other than revocations.
             let revoked_images = ended.allowances.keys();
             ended.allowances = revoked_images
-                .map(|image| latest_version(*image, changes))
+                .flat_map(|image| [*image, latest_version(*image, changes)])
                 .filter(|image| images.contains(image))
                 .map(|image| (image, Allowance::Revoked))
                 .collect();
