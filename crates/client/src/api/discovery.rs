@@ -4,7 +4,7 @@
 //! is in use, a background task reads that list from one node after another, so no request waits for it.
 //!
 //! - An advertised address is added once it responds as the same cluster, unless the client already reaches that node
-//!   at another address, such as a tunnel.
+//!   at another address, such as a tunnel. A client without a token cannot tell, and uses both.
 //! - An address is removed once it is silent and no longer advertised. A proxy's address was never advertised, so it
 //!   stays unless its node is added at another one.
 

@@ -59,3 +59,4 @@ pub use restore_guard::RunningNode;
 pub use scheme_probe::{detect_scheme as find_scheme, is_node_at, is_reachable};
 pub use settings::{ClientCredentials, ClientSettings, NodeAddress, credentials_directory};
 pub use standby::{NodeRestartOutcome, RemainingVoters};
+pub use write_guard::CHECK_ADVICE;

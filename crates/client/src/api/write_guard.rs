@@ -18,7 +18,7 @@ use super::client_core::{RETRY_WINDOW, RetryWindow};
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 
-pub(super) const CHECK_ADVICE: &str = "check whether it was applied before you send it again";
+pub const CHECK_ADVICE: &str = "check whether it was applied before you send it again";
 
 /// Enforces the retry window for the attempts of one write.
 #[derive(Default)]

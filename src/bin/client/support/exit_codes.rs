@@ -14,6 +14,7 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::terminal::{StandardStream, escape_for};
 use image_cloud_client::ClientError;
+use image_cloud_client::api::CHECK_ADVICE;
 use image_cloud_client::api::describe_command_error;
 use image_cloud_client::sharing::output_file::OutputWriteError;
 use serde_json::json;
@@ -143,7 +144,11 @@ impl CommandError {
         if let Some(message) = &mut self.message
             && !message.contains(&id.to_string())
         {
-            *message += &format!("; hint: the request may have been applied, so retry with --request-id {id}");
+            *message = match message.strip_suffix(CHECK_ADVICE) {
+                // A retry with the ID needs no check.
+                Some(start) => format!("{start}retry with --request-id {id}"),
+                None => format!("{message}; hint: the request may have been applied, so retry with --request-id {id}"),
+            };
         }
         self.request_id = Some(id);
         self
@@ -313,6 +318,10 @@ mod tests {
     #[test]
     fn unknown_outcome_hint_is_added_once() {
         let id = RequestId([7; 16]);
+        let with_advice = CommandError::new(CliExitCode::Unavailable, format!("unknown; hint: {CHECK_ADVICE}"));
+        let message = with_advice.with_unknown_outcome(id).message.unwrap();
+        assert_eq!(message, format!("unknown; hint: retry with --request-id {id}"));
+
         let error = rejection(ProblemDetails::new(ProblemCode::OutcomeUnknown, "the outcome is unknown"))
             .with_unknown_outcome(id);
         assert_eq!(to_json(&error)["request_id"], id.to_string());

@@ -47,7 +47,8 @@ pub enum BatchError {
     #[error("{name} is an image, not a user; hint: specify the user as the last argument, after all images")]
     ImageAsUser { name: String },
     #[error(
-        "the share link for {name} does not include this image; hint: run `client links` to see the images in each link"
+        "the share link for {name} does not include this image, but may include another copy of the photo; \
+         hint: specify the unchanged original, or an ID from `client images`"
     )]
     NotInLink { name: String },
     #[error(
