@@ -50,8 +50,7 @@ fn misconfigured_nodes_explain_the_problem_and_change_nothing() {
         fixture.kill_all();
         fixture.store.proxy.take_requests();
         for variable in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
-            let mut node = fixture.command("1");
-            node.env_remove(variable);
+            let node = fixture.command("1").env_remove(variable);
             let (code, output) = run(node).await;
             assert_eq!(code, 2);
             assert_explains(&output, &format!("{variable} is not set"));
@@ -127,7 +126,7 @@ fn store_that_dies_mid_upload_or_corrupts_an_object_is_reported() {
         let mut fixture = S3Fixture::start_on_bucket().await;
         fixture.share(0..1).await;
         let (keys, first_blob) = (fixture.keys().await, fixture.blob_keys().await.pop_first().unwrap());
-        let backup = fixture.quote(sharing.path("all.icb"));
+        let backup = quote(fixture.sharing.path("all.icb"));
         fixture.sharing.cluster.run_client_ok(&format!("backup {backup} --with-images")).await;
 
         // The store dies during the second part.

@@ -46,9 +46,8 @@ impl S3Fixture {
     }
 
     pub fn command(&self, arguments: &str) -> Program {
-        let mut command = self.store.cloud_node(&self.sharing.cluster, self.location, arguments);
-        command.envs(self.environment.iter().copied());
-        command
+        let command = self.store.cloud_node(&self.sharing.cluster, self.location, arguments);
+        command.envs(self.environment.iter().copied())
     }
 
     /// Runs `cloud-node`, asserts that it exits with `code`, and returns its output.

@@ -33,6 +33,7 @@ const INHERITED_VARIABLES: &[&str] =
     if cfg!(windows) { &["PATH", "TMP", "TEMP", "SystemRoot"] } else { &["PATH", "TMPDIR"] };
 
 /// A command that is yet to be started. Its output is captured, unless the test redirects it.
+#[must_use]
 pub struct Program {
     command: Command,
     input: Option<String>,
@@ -84,6 +85,11 @@ impl Program {
 
     pub fn envs<'a>(mut self, variables: impl IntoIterator<Item = (&'a str, impl AsRef<OsStr>)>) -> Program {
         self.command.envs(variables);
+        self
+    }
+
+    pub fn env_remove(mut self, name: &str) -> Program {
+        self.command.env_remove(name);
         self
     }
 
