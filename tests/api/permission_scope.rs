@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use testkit::files::with_forward_slashes;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
 
@@ -59,7 +60,7 @@ async fn revoke_closes_or_names_a_link_with_the_name_of_a_user() {
         assert_eq!(hint.is_some(), recipient.contains("bob"), "{output}");
         if let Some(command) = hint {
             assert_eq!(views().await, 3);
-            fixture.run_ok(command).await;
+            fixture.run_ok(&with_forward_slashes(command)).await;
         }
         assert_eq!(views().await, 0, "{output}");
     }
