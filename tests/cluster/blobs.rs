@@ -55,7 +55,8 @@ async fn recipient_fetches_images_while_owner_is_offline() {
     // A stolen disk, even with the cluster key on it, does not reveal the images.
     let key = fixture.cluster.directory().join("data/cluster/cluster.key");
     for file in list_blobs(&directory) {
-        let (file, key) = (quote(&file), quote(&key));
+        let file = quote(&file);
+        let key = quote(&key);
         let (code, _, output) = fixture.run_client(&format!("decrypt {file} --cluster-key {key} -o @stolen.png")).await;
         assert!(code != 0 && !fixture.path("stolen.png").exists(), "{output}");
     }

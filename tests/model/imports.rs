@@ -412,7 +412,7 @@ fn cycle_between_top_level_modules_is_detected() {
     assert!(find_cycles(&modules[1..]).is_empty());
 }
 
-/// A plain `Command` would inherit the terminal, the variables and the files of whoever runs the tests.
+/// A plain `Command` would inherit the terminal, the variables and the files of the user.
 #[test]
 fn tests_start_only_system_tools_without_the_test_kit() {
     const SYSTEM_TOOLS: [&str; 7] = ["chromedriver", "cp", "ip", "mount", "pdftotext", "sh", "umount"];
