@@ -281,6 +281,12 @@ fn demo_attaches_to_running_cluster() {
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let second_report = second_sandbox.report();
     assert_eq!(second_report["totals"]["successful"], 15);
+    for name in ["delay", "election", "queue limit"] {
+        let condition = |report: &Value| {
+            report["effective_conditions"].as_array().unwrap().iter().find(|entry| entry["name"] == name).cloned()
+        };
+        assert_eq!(condition(&second_report).unwrap(), condition(&report).unwrap());
+    }
     assert_eq!(
         second_report["run"]["failures"], "none",
         "failures must not be injected into an attached cluster by default"

@@ -6,6 +6,8 @@
 mod flags;
 mod help;
 mod local_nodes;
+#[cfg(test)]
+mod option_tests;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -25,6 +27,7 @@ use image_cloud_base::output::{QueuedStderr, wait_for_diagnostics};
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
+use image_cloud_client::selection::ClusterOptions;
 use tokio::runtime::Runtime;
 
 use self::flags::REPEAT;
@@ -35,7 +38,8 @@ use crate::load::host_info::host_info;
 use crate::merge::{self, MergeArguments};
 use crate::record::earlier_run;
 use crate::record::output_lock::OutputLock;
-use crate::run::options::{DemoArguments, DemoSubcommand, FailureInjectionMode};
+use crate::run::options::{DemoArguments, DemoSubcommand};
+use crate::run::resolve::conflicts;
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
 use crate::sweep::axis::Axis;
@@ -154,7 +158,14 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     if let Some(warning) = flags::ambiguity_warning(matches) {
         diagnostic!("{warning}");
     }
-    let load_test = plan_load_test(matches, |name| std::env::var_os(name), generate_seed())?;
+    let variables = Variables { get: &|name| std::env::var_os(name), cluster: ClusterOptions::from_env() };
+    let load_test = plan_load_test(matches, variables, generate_seed())?;
+    // A single run prints its own warnings.
+    if let LoadTest::Sweep(sweep) = &load_test {
+        for warning in &sweep.warnings {
+            print_warning(warning);
+        }
+    }
 
     let _lock = match matches.get_one::<PathBuf>("out") {
         Some(out) => claim_output(out, &load_test)?,
@@ -181,10 +192,7 @@ fn claim_output(out: &PathBuf, load_test: &LoadTest) -> Result<Option<OutputLock
     let lock = lock_output(Some(out))?;
     sweep::check_not_overwritten(out)?;
     if matches!(load_test, LoadTest::Single(_)) {
-        let replaces_run = earlier_run::check_replaceable(out).map_err(usage_error)?;
-        if replaces_run {
-            diagnostic!("note: this run replaces the one in {}", out.display());
-        }
+        earlier_run::check_replaceable(out).map_err(usage_error)?;
     }
     Ok(lock)
 }
@@ -238,40 +246,28 @@ enum LoadTest {
     Sweep(Box<Sweep>),
 }
 
+/// The environment variables.
+struct Variables<'a> {
+    get: &'a dyn Fn(&str) -> Option<OsString>,
+    /// What they say about the cluster to attach to.
+    cluster: ClusterOptions,
+}
+
 /// Completes the parsed options with the configuration or the attached cluster.
-fn parse_spec(matches: &ArgMatches, variable: fn(&str) -> Option<OsString>) -> Result<RunSpec> {
+fn parse_spec(matches: &ArgMatches, variables: Variables<'_>) -> Result<RunSpec> {
     let mut spec = RunSpec::from_arg_matches(matches)?;
     // Verifying responses fully needs the cluster key. A missing key is an error only if the user asked for `--verify`.
     spec.is_key_optional = !is_on_command_line(matches, "verify");
-    // The shared options are those that an assistant receives from the leading machine.
-    if is_on_command_line(matches, "assist")
-        && let Some(id) = spec.shared_options().keys().find(|id| is_on_command_line(matches, id))
-    {
-        let flag = id.replace('_', "-");
-        return Err(usage_error(format!(
-            "--assist cannot be used with --{flag}; hint: omit --{flag}, because the first machine defines the run"
-        )));
-    }
+    conflicts::check_assistant(&spec, |id| is_on_command_line(matches, id))?;
     if is_on_command_line(matches, "attach") {
-        local_nodes::complete_attach(&mut spec.arguments, spec.cluster.clone())?;
+        local_nodes::complete_attach(&mut spec, variables.cluster)?;
         return Ok(spec);
     }
 
     // The demo has no `--config` flag, so errors must name the environment variable instead.
-    let (node_settings, mut warnings) = NodeSettings::load(variable)
+    let (configured, configuration_warnings) = NodeSettings::load(variables.get)
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
-    // The configuration decides on failures only if the command line does not.
-    if !is_on_command_line(matches, "failures") && !is_on_command_line(matches, "down") {
-        spec.arguments.failures = node_settings.failures.random.then_some(FailureInjectionMode::Random);
-        let has_failure_settings = node_settings.failures != Default::default();
-        if has_failure_settings && !node_settings.failures.random {
-            warnings.push("the [failures] settings have no effect; hint: add --failures random".to_owned());
-        }
-    }
-    for warning in &warnings {
-        print_warning(warning);
-    }
-    Ok(RunSpec { configured: node_settings, ..spec })
+    Ok(RunSpec { configured, configuration_warnings, ..spec })
 }
 
 /// Returns whether `id` is an option that the user typed on the command line.
@@ -281,8 +277,8 @@ fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
 }
 
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
-fn plan_load_test(matches: &ArgMatches, variable: fn(&str) -> Option<OsString>, fresh_seed: u64) -> Result<LoadTest> {
-    let mut spec = parse_spec(matches, variable)?;
+fn plan_load_test(matches: &ArgMatches, variables: Variables<'_>, fresh_seed: u64) -> Result<LoadTest> {
+    let mut spec = parse_spec(matches, variables)?;
     let seed = spec.arguments.seed.unwrap_or(fresh_seed);
     spec.arguments.seed = Some(seed);
     // Record the command that repeats the run. It includes the seed, except for an assistant, which receives its seed.
@@ -312,22 +308,27 @@ fn usage_error(message: impl ToString) -> anyhow::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::options::DemoRunOptions;
+    use crate::run::options::{DemoRunOptions, FailureInjectionMode};
 
-    fn matches(line: &str) -> Result<ArgMatches> {
-        Ok(command().try_get_matches_from(["demo"].into_iter().chain(line.split_whitespace()))?)
+    fn no_variables() -> Variables<'static> {
+        Variables { get: &|_| None, cluster: ClusterOptions::default() }
+    }
+
+    pub(super) fn matches(line: &str) -> Result<ArgMatches> {
+        let parser = command().mut_args(|argument| argument.env(None));
+        Ok(parser.try_get_matches_from(["demo"].into_iter().chain(line.split_whitespace()))?)
     }
 
     fn plan(line: &str) -> Result<LoadTest> {
-        plan_load_test(&matches(line)?, |_| None, 99)
+        plan_load_test(&matches(line)?, no_variables(), 99)
     }
 
     /// Returns the options of each run.
     fn runs(line: &str) -> Vec<DemoRunOptions> {
         match plan(line).unwrap() {
-            LoadTest::Single(spec) => vec![spec.resolve().unwrap()],
+            LoadTest::Single(spec) => vec![spec.resolve().unwrap().options],
             LoadTest::Sweep(sweep) => {
-                sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap().resolve().unwrap()).collect()
+                sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap().resolve().unwrap().options).collect()
             }
         }
     }
@@ -368,7 +369,8 @@ mod tests {
             };
             for mut spec in specs {
                 let command = spec.command.to_string().replace(['\'', '"'], "");
-                let LoadTest::Single(again) = plan_load_test(&matches(&command[4..]).unwrap(), |_| None, 5).unwrap()
+                let LoadTest::Single(again) =
+                    plan_load_test(&matches(&command[4..]).unwrap(), no_variables(), 5).unwrap()
                 else {
                     panic!("{command}")
                 };
@@ -383,7 +385,7 @@ mod tests {
 
     #[test]
     fn nodes_keep_their_size_in_a_sweep() {
-        let workers = |run: DemoRunOptions| RunSpec::from(run.arguments).node_jobs(64)[0].workers;
+        let workers = |run: DemoRunOptions| run.arguments.conditions.node_jobs(run.arguments.nodes, 64, 1)[0].workers;
         let workers: Vec<u32> = runs("--nodes 1,2,7").into_iter().map(workers).collect();
         assert_eq!(workers, [workers[0]; 3]);
     }
@@ -393,15 +395,16 @@ mod tests {
         let Ok(LoadTest::Sweep(sweep)) = plan("--election load,highest-id,raft --simulated-load 2,0,1") else {
             panic!()
         };
+        let own = |spec: &RunSpec| spec.resolve().unwrap().own_nodes.unwrap();
         let [load, highest, mut raft] = [0, 1, 2].map(|index| sweep.spec_for(&sweep.plan.runs[index]).unwrap());
         assert_eq!(
-            (load.resolve().unwrap().failures, load.node_jobs(2)[2].simulated_load),
+            (load.resolve().unwrap().options.failures, own(&load).jobs[2].simulated_load),
             (FailureInjectionMode::Scenario, 1.0)
         );
-        assert_eq!(highest.changed_settings()["election.prefer"], serde_json::json!([3, 2, 1]));
-        assert!(raft.election_note().unwrap().contains("35 ms heartbeat and timeouts of 150 to 300 ms"));
+        assert_eq!(own(&highest).changed_settings["election.prefer"], serde_json::json!([3, 2, 1]));
+        assert!(own(&raft).election_note.unwrap().contains("35 ms heartbeat and timeouts of 150 to 300 ms"));
         raft.configured.election.raft_heartbeat_ms = 90;
-        assert!(raft.election_note().unwrap().contains("90 ms heartbeat and timeouts of 1600 to 2400 ms"));
+        assert!(own(&raft).election_note.unwrap().contains("90 ms heartbeat and timeouts of 1600 to 2400 ms"));
     }
 
     #[test]

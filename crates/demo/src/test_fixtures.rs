@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::{CommandFactory, FromArgMatches};
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::election::{
     CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict,
@@ -22,9 +23,20 @@ use crate::load::request_record::{
 use crate::load::verification_workers::VerificationStats;
 use crate::record::manifest::RunManifest;
 use crate::record::settings::{InputImageStats, LoadTestSettings, ToolVersion};
+use crate::run::options::DemoArguments;
 
 /// Wall-clock start time of the synthetic runs.
 pub const START_UNIX_MS: u64 = 1_795_230_000_000;
+
+/// Returns a parser of [`DemoArguments`] that ignores this process's variables.
+pub fn parser() -> clap::Command {
+    DemoArguments::command().mut_args(|argument| argument.env(None))
+}
+
+pub fn parse_arguments(words: &[&str]) -> DemoArguments {
+    let matches = parser().no_binary_name(true).try_get_matches_from(words).unwrap();
+    DemoArguments::from_arg_matches(&matches).unwrap()
+}
 
 pub fn attempt(node: Option<u16>, placed_by: JobPlacementSource, failure: Option<&str>) -> RequestAttemptRecord {
     RequestAttemptRecord {

@@ -14,6 +14,7 @@ use image_cloud_base::protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::columns::Column;
 use super::failure::NodeFailureReport;
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
@@ -29,7 +30,8 @@ use crate::load::host_info::HostMachineSpecs;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers::VerificationStats;
 use crate::record::command::RunCommand;
-use crate::record::manifest::MergedRunSummary;
+use crate::record::condition_list::ConditionList;
+use crate::record::manifest::{MergedRunSummary, RunManifest};
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 
@@ -154,6 +156,31 @@ pub(crate) struct ReportAdditions {
     pub node_settings: BTreeMap<String, Value>,
     /// The messages of each term's election, if they were counted.
     pub election_messages: BTreeMap<u64, MessageCounts>,
+    /// The columns of a short run's charts. Empty if the charts show the seconds of `timeline`.
+    #[serde(skip)]
+    pub narrow_columns: Vec<Column>,
+    pub effective_conditions: ConditionList,
+    /// The names of the conditions that `command` does not determine.
+    pub not_reproduced: Vec<String>,
+    /// The notes that say what the user asked for, but did not get.
+    pub warnings: Vec<String>,
+}
+
+impl RunReport {
+    /// Derives the conditions if `additions` lacks them, as the reports of older releases do.
+    pub fn new(base: LoadTestReport, mut additions: ReportAdditions) -> RunReport {
+        additions.effective_conditions = ConditionList::of(&RunManifest {
+            tool: base.tool.clone(),
+            host: base.host.clone(),
+            run: base.run.clone(),
+            conditions: base.conditions.clone(),
+            merged_from: base.merged_from.clone(),
+            node_settings: additions.node_settings.clone(),
+            inherited_conditions: additions.effective_conditions,
+            ..RunManifest::default()
+        });
+        RunReport { base, additions }
+    }
 }
 
 impl std::ops::Deref for RunReport {
@@ -166,7 +193,7 @@ impl std::ops::Deref for RunReport {
 
 impl From<&LoadTestReport> for RunReport {
     fn from(base: &LoadTestReport) -> RunReport {
-        RunReport { base: base.clone(), additions: ReportAdditions::default() }
+        RunReport::new(base.clone(), ReportAdditions::default())
     }
 }
 

@@ -9,10 +9,12 @@
 use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::config::FailureConfig;
 use image_cloud_base::protocol::event::NodeEvent;
 
 use super::backlog::BacklogMeter;
 use super::bottleneck::find_bottleneck;
+use super::columns::narrow_columns;
 use super::election_messages::count_messages;
 use super::failure_impact::{Span, measure_impact};
 use super::job_time::JobTimeSums;
@@ -30,6 +32,7 @@ use super::timeline::{OfferedLoad, ends_after_warm_up, requests_in_order};
 use super::utilization::Utilization;
 use super::utilization_meter::UtilizationMeter;
 use crate::cluster::node_stats::NodeReportRow;
+use crate::record::condition_list::ConditionList;
 use crate::record::manifest::RunManifest;
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::request_csv::{self, RequestSource};
@@ -46,13 +49,40 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
     let manifest = &record.manifest;
+    let mut warnings = manifest.warnings.clone();
+    // A manifest that was reconstructed from a report already has this warning.
+    if let Some(warning) = no_random_failure_warning(manifest, &report)
+        && !warnings.contains(&warning)
+    {
+        report.notes.push(warning.clone());
+        warnings.push(warning);
+    }
     let additions = ReportAdditions {
         election_messages: count_messages(&report, &manifest.cluster.usage),
         command: repeat_command(manifest),
         options: manifest.command.clone(),
         node_settings: manifest.node_settings.clone(),
+        narrow_columns: narrow_columns(&report, record.requests.as_ref()),
+        effective_conditions: ConditionList::of(manifest),
+        not_reproduced: manifest.not_reproduced.clone(),
+        warnings,
     };
     RunReport { base: report, additions }
+}
+
+fn no_random_failure_warning(manifest: &RunManifest, report: &LoadTestReport) -> Option<String> {
+    let expects_failures = report.run.failures == "random" && report.has_node_logs();
+    if !expects_failures || !report.failures.is_empty() || report.has_gaps_in_events {
+        return None;
+    }
+    let setting = |key: &str| manifest.node_settings.get(key)?.as_f64();
+    let defaults = FailureConfig::default();
+    let every_s = setting("failures.every_s").unwrap_or(defaults.every_s);
+    let percent = 100.0 * setting("failures.probability").unwrap_or(defaults.probability);
+    Some(format!(
+        "--failures random failed no node, because each has a {percent:.0}% chance only every {every_s} s; hint: use a \
+         longer --duration, or --failures scenario"
+    ))
 }
 
 /// Returns the command that repeats the run, or the merge that produced it.

@@ -51,7 +51,7 @@ pub enum LocalClusterError {
     System { what: String, source: std::io::Error },
     #[error("no free loopback ports between 10000 and 31000 for the nodes")]
     NoPorts,
-    #[error("node {node} exited during startup ({status}); last lines of {log}:\n{tail}")]
+    #[error("node {node} exited unexpectedly ({status}); last lines of {log}:\n{tail}")]
     Ended { node: NodeId, status: String, log: String, tail: String },
     #[error("the nodes are not ready: {0}")]
     NotReady(String),

@@ -96,6 +96,9 @@ fn unused_setting_warnings(config: &ClusterConfig) -> Vec<String> {
     let ignored_settings = differences(&ignored_sections(config), &ignored_sections(&ClusterConfig::default()));
     let mut warnings: Vec<String> =
         ignored_settings.keys().map(|key| format!("the demo's own nodes ignore {key}")).collect();
+    if config.log_level.is_some() {
+        warnings.push("the demo's own nodes ignore log_level; hint: set RUST_LOG instead".to_owned());
+    }
     if let Some(warning) = config.origins.warning() {
         warnings.push(warning.into());
     }

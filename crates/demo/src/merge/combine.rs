@@ -13,6 +13,7 @@ use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::time::format_utc;
 use thiserror::Error;
 
+use super::images::merge_images;
 use crate::analyze::run_analysis::report_of;
 use crate::cluster::history::ClusterObservations;
 use crate::cluster::node_load::MAX_POINTS;
@@ -21,10 +22,11 @@ use crate::load::processor_meter::ProcessorUsage;
 use crate::load::request_record::LoadRequestRecord;
 use crate::load::request_recorder::RecordSink;
 use crate::load::verification_workers::VerificationStats;
+use crate::record::condition_list::ConditionList;
 use crate::record::manifest::{MergedRunSummary, RunManifest};
 use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
-use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
 
 /// A warning is given if all runs were active together for less than this fraction of the combined time span.
 const MIN_OVERLAP: f64 = 0.75;
@@ -53,6 +55,8 @@ pub enum MergeError {
 /// The merge of several runs.
 pub struct MergedRun<'a> {
     parts: Vec<Part<'a>>,
+    /// For each part, the index of each of its images among the merged run's images.
+    image_indices: Vec<Vec<usize>>,
     /// Problems that affect the merged results. They are also the first notes in the manifest.
     pub warnings: Vec<String>,
     pub manifest: RunManifest,
@@ -80,6 +84,12 @@ impl<'a> MergedRun<'a> {
 
         let mut warnings = collect_warnings(&parts, &merged_from, start_ms);
         let mut manifest = merge_manifests(&parts, merged_from, id, start_ms);
+        for condition in manifest.inherited_conditions.disagreements() {
+            warnings.push(format!("the runs differ in {condition}"));
+        }
+        let images = merge_images(&Vec::from_iter(manifests(&parts)));
+        manifest.images = images.images;
+        manifest.image_checksums = images.checksums;
         let mut events = Vec::new();
         if all_used_same_cluster(&parts) {
             manifest.cluster = merge_observations(&parts, start_ms);
@@ -96,8 +106,11 @@ impl<'a> MergedRun<'a> {
             for note in &part.record.manifest.notes {
                 manifest.notes.push(part.prefix_with_directory(note));
             }
+            for warning in &part.record.manifest.warnings {
+                manifest.warnings.push(part.prefix_with_directory(warning));
+            }
         }
-        MergedRun { parts, warnings, manifest, events }
+        MergedRun { parts, image_indices: images.indices_by_run, warnings, manifest, events }
     }
 
     /// Writes the merged record to `directory`, like [`RunRecord::write`]. Fails if the requests cannot be copied.
@@ -122,10 +135,9 @@ impl<'a> MergedRun<'a> {
         let mut request_offset = 0_u64;
         let mut client_offset = 0_u32;
         let mut streams = Vec::new();
-        for part in &self.parts {
+        for (part, image_indices) in self.parts.iter().zip(&self.image_indices) {
             let RunRecord { manifest, requests, .. } = part.record;
             let delay = self.start_delay(part, is_warm_up);
-            let image_indices: Vec<usize> = manifest.images.iter().map(|image| self.image_index(image)).collect();
             // The rows are read twice: once to count the requests, and once to renumber them.
             let rows = || requests.rows().filter(move |record| record.is_warm_up == is_warm_up);
             let request_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
@@ -163,11 +175,6 @@ impl<'a> MergedRun<'a> {
             delay += longest_warm_up.saturating_sub(part.record.manifest.conditions.warm_up());
         }
         delay
-    }
-
-    /// Returns the index of a part's image among the merged run's images.
-    fn image_index(&self, image: &InputImageStats) -> usize {
-        self.manifest.images.iter().position(|other| other.name == image.name).unwrap_or(UNKNOWN_IMAGE)
     }
 }
 
@@ -362,19 +369,6 @@ fn collect_warnings(parts: &[Part<'_>], merged_from: &[MergedRunSummary], start_
         }
     }
 
-    let settings = [
-        ("model", distinct_values(parts, |manifest| manifest.run.model.to_owned())),
-        ("placement", distinct_values(parts, |manifest| manifest.conditions.placement.clone())),
-        ("nodes", distinct_values(parts, |manifest| manifest.run.nodes.to_string())),
-        ("verify", distinct_values(parts, |manifest| manifest.run.verify.clone())),
-        ("operation", distinct_values(parts, |manifest| manifest.run.operation.clone())),
-    ];
-    for (name, values) in settings {
-        if values.len() > 1 {
-            warnings.push(format!("the runs differ in their {name} setting: {}", values.join(", ")));
-        }
-    }
-
     if manifests(parts).any(|manifest| manifest.run.partial) {
         warnings.push("at least one run was interrupted".to_owned());
     }
@@ -385,18 +379,14 @@ fn collect_warnings(parts: &[Part<'_>], merged_from: &[MergedRunSummary], start_
     warnings
 }
 
-/// Returns the sorted values that a setting has in the parts.
-fn distinct_values(parts: &[Part<'_>], setting: fn(&RunManifest) -> String) -> Vec<String> {
-    let values: BTreeSet<String> = manifests(parts).map(setting).collect();
-    values.into_iter().collect()
-}
-
-/// Merges everything except the notes and the observations of the cluster. Settings that cannot be combined come from
-/// the first part. A manifest describes only one machine, so the busiest one is chosen.
+/// Merges everything except the notes, the images and the observations of the cluster. The list of conditions has every
+/// part's values. A field of `run` or `conditions` holds only one, which is the first part's if they cannot be combined.
+/// A manifest measures only one machine, so the busiest one is chosen.
 fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &str, start_ms: u64) -> RunManifest {
     let first = &parts[0].record.manifest;
     let busiest =
         parts.iter().max_by(|left, right| left.utilization().total_cmp(&right.utilization())).unwrap_or(&parts[0]);
+    let lists: Vec<ConditionList> = manifests(parts).map(ConditionList::of).collect();
     RunManifest {
         tool: ToolVersion { profile: first.tool.profile, ..ToolVersion::current() },
         host: busiest.record.manifest.host.clone(),
@@ -413,7 +403,7 @@ fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &
         generator_limits: merge_generator_limits(parts),
         pauses_ms: merge_pauses(parts),
         node_settings: first.node_settings.clone(),
-        images: merge_images(parts),
+        inherited_conditions: ConditionList::merge(&Vec::from_iter(&lists)),
         merged_from,
         ..RunManifest::default()
     }
@@ -444,6 +434,7 @@ fn merge_conditions(parts: &[Part<'_>]) -> RunConditions {
     RunConditions {
         duration_s: if have_same_length(parts) { first.duration_s } else { None },
         warm_up_s: manifests(parts).filter_map(|manifest| manifest.conditions.warm_up_s).reduce(f64::max),
+        down: manifests(parts).map(|manifest| manifest.conditions.down).max().unwrap_or(0),
         fail_for_s: failure_injector(parts).conditions.fail_for_s,
         ..first.clone()
     }
@@ -460,19 +451,6 @@ fn have_same_length(parts: &[Part<'_>]) -> bool {
 /// Returns the first run that injected failures, or the first of all runs if none did.
 fn failure_injector<'a>(parts: &[Part<'a>]) -> &'a RunManifest {
     manifests(parts).find(|manifest| manifest.run.failures != "none").unwrap_or(&parts[0].record.manifest)
-}
-
-/// Returns the input images of all parts, keeping the first one of each name.
-fn merge_images(parts: &[Part<'_>]) -> Vec<InputImageStats> {
-    let mut images = Vec::new();
-    let mut names = BTreeSet::new();
-    for image in manifests(parts).flat_map(|manifest| &manifest.images) {
-        let is_new = names.insert(&image.name);
-        if is_new {
-            images.push(image.clone());
-        }
-    }
-    images
 }
 
 /// Returns the start and end of each period in which a load generator did not run, in time order.

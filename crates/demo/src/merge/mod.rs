@@ -1,6 +1,7 @@
 //! `demo merge RUN…`: combines runs that several client machines sent to one cluster at the same time.
 
 pub mod combine;
+mod images;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -19,7 +20,7 @@ use crate::record::output_lock::OutputLock;
 use crate::record::run_directory;
 use crate::record::run_record::RecordedRunError;
 use crate::render::files::write_report_files;
-use crate::render::summary::render_summary;
+use crate::render::summary::render_run_summary;
 use crate::run::setup::SetupError;
 
 const EXIT_FAILED: u8 = 1;
@@ -93,7 +94,7 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     // The nodes of an interrupted run are not expected to have recovered.
     let skips_recovery_warning =
         report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
-    print_result(&render_summary(&report, skips_recovery_warning, terminal::detect_color_mode()));
+    print_result(&render_run_summary(&report, skips_recovery_warning, terminal::detect_color_mode()));
     Ok(())
 }
 

@@ -68,7 +68,7 @@ pub(crate) fn parse_report(mut json: Value) -> Result<RunReport, serde_json::Err
     if !has_plausible_times(&base) {
         return Err(Error::custom("a time is out of range"));
     }
-    Ok(RunReport { base, additions })
+    Ok(RunReport::new(base, additions))
 }
 
 fn has_plausible_times(report: &LoadTestReport) -> bool {
@@ -126,6 +126,8 @@ fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -
         target_in_flight: has_one_request_per_client.then_some(run.clients),
         images: report.pictures,
         node_settings: additions.node_settings,
+        inherited_conditions: additions.effective_conditions,
+        warnings: additions.warnings,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
         rights: report.rights,
         merged_from: report.merged_from,

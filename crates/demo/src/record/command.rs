@@ -12,6 +12,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct RunCommand(pub BTreeMap<String, Vec<String>>);
 
 impl RunCommand {
+    pub fn has(&self, option: &str) -> bool {
+        self.0.contains_key(option)
+    }
+
     pub fn with(&self, option: &str, value: impl ToString) -> RunCommand {
         let mut command = self.clone();
         command.0.insert(option.to_owned(), vec![value.to_string()]);

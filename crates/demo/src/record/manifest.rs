@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use image_cloud_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::command::RunCommand;
+use super::condition_list::ConditionList;
 use super::metrics::LoadTestMetrics;
 use super::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 use crate::cluster::history::ClusterObservations;
@@ -51,7 +53,32 @@ pub(crate) struct RunManifest {
     /// The result of reconciling the view counts of shared images, if the run shared any.
     pub rights: Option<ViewReconciliationTotals>,
     pub notes: Vec<String>,
+    /// The notes that say what the user asked for, but did not get. The summary shows them.
+    pub warnings: Vec<String>,
     pub merged_from: Vec<MergedRunSummary>,
+    /// `None` if an older release recorded the run.
+    pub details: Option<RunDetails>,
+    /// The checksum of each image's contents, by name. Empty if an older release recorded the run.
+    pub image_checksums: BTreeMap<String, String>,
+    /// The conditions of the merged runs or of the report from which this manifest was built. If this is empty, the
+    /// conditions follow from the other fields.
+    pub inherited_conditions: ConditionList,
+    /// The names of the conditions that `command` does not determine.
+    pub not_reproduced: Vec<String>,
+}
+
+/// The settings for which the public types have no field.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RunDetails {
+    pub has_generated_images: bool,
+    /// Whether the load generator had the key of the attached cluster.
+    pub has_attached_key: bool,
+    /// Each node's queue limit. Empty if it is unknown.
+    pub waiting_per_worker: Vec<u32>,
+    /// Each attached node's election strategy. Empty if it is unknown.
+    pub attached_strategies: Vec<String>,
+    pub nodes_kept_down: Vec<NodeId>,
 }
 
 /// One of the runs in a merged run.

@@ -2,6 +2,7 @@
 
 pub(crate) mod checksum;
 pub(crate) mod command;
+pub(crate) mod condition_list;
 pub(crate) mod earlier_run;
 pub mod manifest;
 pub mod metrics;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::node_stats::NodeConditions;
 use crate::static_text;
 
+pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_WARM_UP_S: f64 = 24.0 * 3600.0;
 
 /// The tool that produced the report.
@@ -172,4 +173,16 @@ impl Default for RunConditions {
 /// Returns a node's value from a list that has no value, one for all nodes, or one per node.
 pub(crate) fn value_for_node<T: Copy>(values: &[T], index: usize) -> Option<T> {
     values.get(index).or(values.first()).copied()
+}
+
+/// Returns the manual's word for a recorded operation or kind of request.
+pub(crate) fn describe_operation(name: &str) -> &str {
+    match name {
+        "seal" => "encryption",
+        "label" => "labeling",
+        "mix" => "encryption and labeling",
+        "share" => "sharing",
+        "refusal" => "denied view",
+        other => other,
+    }
 }

@@ -1,20 +1,16 @@
 //! `report.html`: the report as one self-contained page. The first screen and the first printed page have the
 //! headline numbers, the timeline and the summary; charts and tables with the details follow.
 
-use image_cloud_base::units::format::format_size;
-
 use crate::analyze::narrative::HEADLINE_SENTENCES;
 use crate::analyze::report::{LoadTestReport, RunReport};
-use crate::format::{format_count, format_thousands};
+use crate::format::format_thousands;
+use crate::record::condition_list::catalog::Topic;
 pub use crate::render::chart::escape;
 use crate::render::distribution::distribution_section;
 use crate::render::elections::elections;
 use crate::render::headline::headline_tiles;
 use crate::render::page;
-use crate::render::run_conditions::{
-    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_operation,
-    describe_settings, describe_workers,
-};
+use crate::render::run_conditions::{describe_not_reproduced, describe_topic};
 use crate::render::sections;
 use crate::render::svg::RunTimeline;
 use crate::render::utilization::utilization;
@@ -68,25 +64,14 @@ pub(super) fn render_run_report(report: &RunReport) -> String {
 
 /// Lists the conditions that matter most when comparing runs.
 fn subtitle(report: &RunReport) -> String {
-    let LoadTestReport { run, conditions, .. } = &report.base;
-    let parts = [
-        Some(format!("Image {}", describe_operation(&run.operation))),
-        Some(describe_amount(run, conditions)),
-        Some(describe_model(run, conditions)),
-        Some(format_count(run.nodes as u64, "node")),
-        Some(format!("placement: {}", conditions.placement)),
-        describe_workers(run, conditions).map(|workers| format!("workers: {workers}")),
-        describe_delays(conditions).map(|delays| format!("delay: {delays}")),
-        describe_links(conditions).map(|links| format!("links: {links}")),
-        Some(format!("failures: {}", describe_failures(run, conditions))),
-        describe_settings(&report.additions.node_settings),
-        Some(report.tool.profile.to_owned()),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
+    let list = &report.additions.effective_conditions;
+    let mut parts = [Topic::Load, Topic::Cluster, Topic::Failures].map(|topic| describe_topic(list, topic)).concat();
+    parts.push(format!("{} build", list.text("build")));
+    parts.join(" · ")
 }
 
 /// Renders the totals, the timeline, and the summary with the thresholds.
-fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
+fn overview(report: &RunReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
     // `story` is the report in sentences. Its headline is two sentences: the outcome, and then the throughput.
     let mut headline = report.story.iter().take(HEADLINE_SENTENCES);
@@ -101,6 +86,7 @@ fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
         summary_sentences.push(throughput);
     }
     summary_sentences.extend(details);
+    summary_sentences.extend(&report.additions.warnings);
     // A no-break space keeps each number on the same line as its unit.
     let sentences = summary_sentences.iter().map(|text| text.replace(" ms", "\u{a0}ms"));
     let summary = sections::thresholds(report).content_html() + &page::list(sentences);
@@ -133,29 +119,13 @@ fn totals_html(report: &LoadTestReport) -> String {
     facts + &page::note(&note)
 }
 
-fn conditions_html(report: &LoadTestReport) -> String {
-    let LoadTestReport { run, conditions, host, tool, .. } = report;
-    let nodes = format_count(run.nodes as u64, "node");
-    let is_local = run.attached.is_empty();
-    let cluster = if is_local { format!("{nodes}, local") } else { format!("{nodes}, attached") };
-    // The demo did not start the nodes of an attached cluster, so they may have a delay that it does not know of.
-    let no_delay = if is_local { "none" } else { "unknown" };
-    page::facts(&[
-        ("Load", describe_amount(run, conditions)),
-        ("Model", describe_model(run, conditions)),
-        ("Operation", describe_operation(&run.operation).to_owned()),
-        ("Cluster", cluster),
-        ("Placement", conditions.placement.clone()),
-        ("Workers per node", describe_workers(run, conditions).unwrap_or_else(|| "unknown".to_owned())),
-        ("Simulated delay", describe_delays(conditions).unwrap_or_else(|| no_delay.to_owned())),
-        ("Emulated links", describe_links(conditions).unwrap_or_else(|| "none".to_owned())),
-        ("Failures", describe_failures(run, conditions)),
-        ("Verification", run.verify.clone()),
-        ("Run", run.id.clone()),
-        ("Seed", run.seed.to_string()),
-        ("Host", format!("{}, {}", format_count(host.cores as u64, "core"), format_size(host.memory_bytes))),
-        ("Version", format!("{}, {}", tool.version, tool.profile)),
-    ])
+fn conditions_html(report: &RunReport) -> String {
+    let mut facts = vec![("run", report.run.id.clone())];
+    for condition in report.additions.effective_conditions.notable() {
+        facts.push((&condition.name, condition.text().to_owned()));
+    }
+    let caveat = describe_not_reproduced(report).map(|text| page::note(&text));
+    page::facts(&facts) + &caveat.unwrap_or_default()
 }
 
 /// Renders links to the run's other files.
@@ -225,7 +195,8 @@ mod tests {
         let mut rest = page.split_once("<body>").unwrap().1;
         for expected in [
             "2026-11-21 03:00:00 UTC",
-            "Image encryption · 50 clients × 2 requests = 100 · closed loop · 3 nodes · placement: load",
+            "Image encryption · 50 clients × 2 requests = 100 · closed loop",
+            "3 nodes (local) · placement: load",
             "<dt>Throughput</dt><dd>10.1<small> req/s",
             "<dt>Success rate</dt><dd class=\"bad\">98.36%",
             "<dt>P95 latency</dt><dd>46.0<small> ms",

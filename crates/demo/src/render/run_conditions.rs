@@ -1,98 +1,74 @@
-//! Pure descriptions of the conditions of a run, shared by the text and HTML reports.
+//! Puts the conditions of a run into words for the headers of the text and HTML reports.
 
-use std::collections::BTreeMap;
-
-use serde_json::Value;
-
+use crate::analyze::report::RunReport;
 use crate::format::{format_count, format_rate, format_thousands};
-use crate::record::settings::LoadTestSettings;
-use crate::record::settings::RunConditions;
+use crate::record::condition_list::catalog::{Topic, topic};
+use crate::record::condition_list::{Condition, ConditionList, NONE};
+pub(super) use crate::record::settings::describe_operation;
 
-/// Describes how much load was requested, e.g. `50 clients × 200 requests = 10,000` or `50 clients for 10 s`.
-pub(super) fn describe_amount(run: &LoadTestSettings, conditions: &RunConditions) -> String {
-    let clients = format_count(run.clients.into(), "client");
-    let total = format_thousands(u64::from(run.clients) * u64::from(run.requests_each));
-    match conditions.duration_s {
-        Some(seconds) => format!("{clients} for {seconds} s"),
-        // A merge of runs of different lengths has neither a duration nor a number of requests.
-        None if run.requests_each == 0 => clients,
-        None => format!("{clients} × {} = {total}", format_count(run.requests_each.into(), "request")),
+/// Returns a phrase for each notable condition of a topic.
+pub(super) fn describe_topic(list: &ConditionList, wanted: Topic) -> Vec<String> {
+    let conditions = list.notable().filter(|condition| topic(&condition.name) == wanted);
+    conditions.flat_map(|condition| phrases(condition, list)).collect()
+}
+
+fn phrases(condition: &Condition, list: &ConditionList) -> Vec<String> {
+    let text = condition.text();
+    match condition.name.as_str() {
+        "operation" => vec![format!("Image {text}")],
+        "clients" => vec![describe_amount(list), describe_model(list)],
+        "nodes" => vec![format!("{} ({})", count(text, "node"), list.text("cluster"))],
+        "failures" => vec![describe_failures(list)],
+        // The phrases above and the header's first line include these.
+        "requests" | "duration" | "rate" | "cluster" | "down" | "seed" | "version" => Vec::new(),
+        _ => vec![condition.to_string()],
     }
 }
 
-/// Describes how requests are sent, e.g. `open loop at 50 req/s, Poisson arrivals, 5 s warm-up`.
-pub(super) fn describe_model(run: &LoadTestSettings, conditions: &RunConditions) -> String {
-    let mut text = match run.rate {
-        Some(rate) => format!("open loop at {} req/s", format_rate(rate)),
-        None => "closed loop".to_owned(),
-    };
-    if conditions.arrivals == "poisson" {
-        text += ", Poisson arrivals";
+fn count(text: &str, noun: &str) -> String {
+    text.parse().map_or_else(|_| format!("{text} {noun}s"), |number| format_count(number, noun))
+}
+
+/// Describes how much load was requested, e.g. `50 clients × 200 requests = 10,000` or `50 clients for 10 s`.
+fn describe_amount(list: &ConditionList) -> String {
+    let [clients, requests, duration] = ["clients", "requests", "duration"].map(|name| list.text(name));
+    let mut text = count(clients, "client");
+    if requests != NONE {
+        text += &format!(" × {}", count(requests, "request"));
     }
-    let times = [("warm-up", conditions.warm_up_s), ("ramp", conditions.ramp_s), ("timeout", conditions.timeout_s)];
-    for (name, seconds) in times {
-        if let Some(seconds) = seconds {
-            text += &format!(", {seconds} s {name}");
-        }
+    if let (Ok(clients), Ok(requests)) = (clients.parse::<u64>(), requests.parse()) {
+        text += &format!(" = {}", format_thousands(clients.saturating_mul(requests)));
+    }
+    if duration != NONE {
+        text += &format!(" for {duration}");
     }
     text
 }
 
-/// Returns the manual's word for a recorded operation or kind of request.
-pub(super) fn describe_operation(name: &str) -> &str {
-    match name {
-        "seal" => "encryption",
-        "label" => "labeling",
-        "mix" => "encryption and labeling",
-        "share" => "sharing",
-        "refusal" => "denied view",
-        other => other,
+fn describe_model(list: &ConditionList) -> String {
+    let text = list.text("rate");
+    match text.parse() {
+        Ok(rate) => format!("open loop at {} req/s", format_rate(rate)),
+        Err(_) if text == NONE => "closed loop".to_owned(),
+        Err(_) => format!("rate: {text}"),
     }
 }
 
-pub(super) fn describe_failures(run: &LoadTestSettings, conditions: &RunConditions) -> String {
-    if conditions.down > 0 {
-        return format!("{} down", format_count(conditions.down.into(), "node"));
-    }
-    match conditions.fail_for_s {
-        Some(seconds) => format!("{}, {seconds} s each", run.failures),
-        None => run.failures.clone(),
+fn describe_failures(list: &ConditionList) -> String {
+    match (list.text("failures"), list.text("down")) {
+        (mode, NONE) => format!("failures: {mode}"),
+        (NONE, down) => format!("failures: {} down", count(down, "node")),
+        (mode, down) => format!("failures: {mode}, {} down", count(down, "node")),
     }
 }
 
-/// Describes the image workers per node, e.g. `2` or `1, 2, 8`. Returns `None` if they are unknown.
-pub(super) fn describe_workers(run: &LoadTestSettings, conditions: &RunConditions) -> Option<String> {
-    let per_node = format_per_node(conditions.nodes.iter().map(|node| node.workers).collect());
-    per_node.or_else(|| run.workers_per_node.map(|count| count.to_string()))
-}
-
-/// Describes the simulated delay per job, e.g. `50, 50, 500 ms`. Returns `None` if there is none or it is unknown.
-pub(super) fn describe_delays(conditions: &RunConditions) -> Option<String> {
-    let delays: Vec<u64> = conditions.nodes.iter().map(|node| node.delay_ms).collect::<Option<_>>()?;
-    if delays.iter().all(|delay| *delay == 0) {
-        return None;
-    }
-    format_per_node(delays).map(|values| values + " ms")
-}
-
-/// Describes the emulated links, e.g. `5 ms; 200, 200, 20 Mbit/s`. Returns `None` if there are none.
-pub(super) fn describe_links(conditions: &RunConditions) -> Option<String> {
-    let latency = format_per_node(conditions.latency_ms.clone()).map(|values| values + " ms");
-    let bandwidth = format_per_node(conditions.bandwidth_mbit.clone()).map(|values| values + " Mbit/s");
-    let parts: Vec<String> = latency.into_iter().chain(bandwidth).collect();
-    if parts.is_empty() { None } else { Some(parts.join("; ")) }
-}
-
-/// Formats the value that all nodes share, or else each node's value.
-fn format_per_node<T: PartialEq + ToString>(values: Vec<T>) -> Option<String> {
-    let first = values.first()?;
-    if values.iter().all(|value| value == first) {
-        return Some(first.to_string());
-    }
-    Some(values.iter().map(T::to_string).collect::<Vec<_>>().join(", "))
-}
-
-/// Lists the settings that differ from the defaults, e.g. `election.strategy="raft"`.
-pub(crate) fn describe_settings(settings: &BTreeMap<String, Value>) -> Option<String> {
-    settings.iter().map(|(key, value)| format!("{key}={value}")).reduce(|list, setting| format!("{list}, {setting}"))
+/// Names the conditions that the report's command does not reproduce, if there are any.
+pub(super) fn describe_not_reproduced(report: &RunReport) -> Option<String> {
+    let list = &report.additions.effective_conditions;
+    let mut conditions: Vec<&Condition> =
+        report.additions.not_reproduced.iter().filter_map(|name| list.get(name)).collect();
+    conditions.extend(list.notable().find(|condition| condition.name == "CPU quota" && condition.value.is_some()));
+    let texts: Vec<String> =
+        conditions.iter().map(|condition| format!("{} ({})", condition.name, condition.text())).collect();
+    (!texts.is_empty()).then(|| format!("The command does not reproduce: {}.", texts.join(", ")))
 }

@@ -2,7 +2,7 @@
 
 use crate::analyze::balance::describe_balance;
 use crate::analyze::narrative::{self, MAX_SENTENCES};
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::console::terminal::TerminalTextStyle::{Bad, Bold, Good};
 use crate::console::terminal::{ColorMode, TerminalTextStyle, paint};
 use crate::format::{format_count, format_thousands, printable, wrap_text};
@@ -16,6 +16,11 @@ const COLUMNS: usize = 80;
 
 /// Renders the summary, with as many failures as fit on one screen, and at least one.
 pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
+    render_run_summary(&RunReport::from(report), all_recovered, color)
+}
+
+/// Like [`render_summary`], with the run's own warnings.
+pub(crate) fn render_run_summary(report: &RunReport, all_recovered: bool, color: ColorMode) -> String {
     for max_failures in (2..=MAX_SENTENCES).rev() {
         let text = render_with_failure_limit(report, max_failures, all_recovered, color);
         if text.lines().count() <= MAX_LINES {
@@ -25,12 +30,7 @@ pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: Color
     render_with_failure_limit(report, 1, all_recovered, color)
 }
 
-fn render_with_failure_limit(
-    report: &LoadTestReport,
-    max_failures: usize,
-    all_recovered: bool,
-    color: ColorMode,
-) -> String {
+fn render_with_failure_limit(report: &RunReport, max_failures: usize, all_recovered: bool, color: ColorMode) -> String {
     let mut text = format!("\n{}\n\n", paint(&format_headline(&report.metrics), Bold, color));
     if let Some(requests) = describe_requests(report) {
         text += &row("Requests", Bold, &[requests], color);
@@ -55,6 +55,7 @@ fn render_with_failure_limit(
     }
 
     let mut warnings: Vec<String> = narrative::warnings(report).collect();
+    warnings.extend(report.additions.warnings.iter().cloned());
     if !all_recovered {
         warnings.push("Not all nodes had recovered by the end of the run.".to_owned());
     }

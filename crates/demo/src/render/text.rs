@@ -3,75 +3,58 @@
 //! The public functions take a [`LoadTestReport`]. Their crate-internal counterparts take a `RunReport`, which is
 //! that report (`base`) with further fields (`additions`), such as the command line.
 
-use std::collections::BTreeMap;
-
 use image_cloud_base::cli::ShellSyntax;
-use serde_json::Value;
 
 use super::elections::elections;
-use super::run_conditions::{
-    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_operation,
-    describe_settings, describe_workers,
-};
+use super::run_conditions::{describe_not_reproduced, describe_topic};
 use super::sections;
-use super::summary::render_summary;
+use super::summary::render_run_summary;
 use super::table::{Block, Section};
 use super::utilization::utilization;
 use crate::analyze::leadership::Election;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::console::terminal::ColorMode;
-use crate::format::{format_count, format_offset, format_rate, printable, wrap_text};
+use crate::format::{format_offset, format_rate, printable, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
-use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
+use crate::record::condition_list::ConditionList;
+use crate::record::condition_list::catalog::Topic;
+use crate::record::manifest::RunManifest;
+use crate::record::settings::{LoadTestSettings, ToolVersion};
 
 const COLUMNS: usize = 80;
 
 /// Renders the run settings and seed for a run with the default conditions.
 pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
-    render_header_with_conditions(tool, host, run, &RunConditions::default(), &BTreeMap::new())
+    let manifest = RunManifest { tool: tool.clone(), host: host.clone(), run: run.clone(), ..RunManifest::default() };
+    render_manifest_header(&manifest)
 }
 
-/// Renders the run settings and seed, which the demo also prints before the load starts.
-pub(crate) fn render_header_with_conditions(
-    tool: &ToolVersion,
-    host: &HostMachineSpecs,
-    run: &LoadTestSettings,
-    conditions: &RunConditions,
-    node_settings: &BTreeMap<String, Value>,
-) -> String {
-    let build = tool.profile;
-    let cores = format_count(host.cores as u64, "core");
-    let operation = describe_operation(&run.operation);
-    let mut lines = vec![
-        format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id),
-        describe_cluster(run, conditions),
-        format!("{}   {}   {operation}", describe_amount(run, conditions), describe_model(run, conditions)),
-        format!("failures: {}   verify: {}   {build}   {cores}", describe_failures(run, conditions), run.verify),
-    ];
-    if let Some(settings) = describe_settings(node_settings) {
-        lines.push(format!("node settings: {settings}"));
-    }
-    lines.iter().map(|line| wrap_text("", &printable(line), COLUMNS) + "\n").collect()
+/// Renders the header that the demo prints before the load starts.
+pub(crate) fn render_manifest_header(manifest: &RunManifest) -> String {
+    render_conditions(manifest.tool.name, &manifest.run.id, &ConditionList::of(manifest))
 }
 
-fn describe_cluster(run: &LoadTestSettings, conditions: &RunConditions) -> String {
-    let nodes = format_count(run.nodes as u64, "node");
-    let placement = format!("placement: {}", conditions.placement);
-    if !run.attached.is_empty() {
-        return format!("{nodes} attached: {}   {placement}", run.attached.join(", "));
-    }
+/// Starts a line for each topic, and breaks lines between conditions where possible.
+fn render_conditions(tool_name: &str, run_id: &str, list: &ConditionList) -> String {
+    const GAP: &str = "   ";
+    /// Leaves room for the indentation in `report.txt`.
+    const WIDTH: usize = COLUMNS - 2;
 
-    let mut text = format!("{nodes} (local)   {placement}");
-    if let Some(workers) = describe_workers(run, conditions) {
-        text += &format!("   workers: {workers}");
+    let mut lines =
+        vec![format!("seed {}{GAP}{tool_name} {}{GAP}run {run_id}", list.text("seed"), list.text("version"))];
+    for topic in [Topic::Cluster, Topic::Load, Topic::Failures, Topic::Checks, Topic::Host] {
+        let mut topic_lines: Vec<String> = Vec::new();
+        for phrase in describe_topic(list, topic) {
+            match topic_lines.last_mut() {
+                Some(line) if line.chars().count() + GAP.len() + phrase.chars().count() <= WIDTH => {
+                    *line += &format!("{GAP}{phrase}");
+                }
+                _ => topic_lines.push(phrase),
+            }
+        }
+        lines.extend(topic_lines);
     }
-    if let Some(delays) = describe_delays(conditions) {
-        text += &format!("   delay: {delays}");
-    }
-    if let Some(links) = describe_links(conditions) {
-        text += &format!("   links: {links}");
-    }
-    text
+    lines.iter().map(|line| wrap_text("", &printable(line), WIDTH) + "\n").collect()
 }
 
 /// Renders the contents of `report.txt`.
@@ -81,8 +64,7 @@ pub fn render_text(report: &LoadTestReport) -> String {
 
 /// Like [`render_text`], for a [`RunReport`].
 pub(super) fn render_run_report(report: &RunReport) -> String {
-    let LoadTestReport { tool, host, run, conditions, .. } = &report.base;
-    let header = render_header_with_conditions(tool, host, run, conditions, &report.additions.node_settings);
+    let header = render_conditions(report.tool.name, &report.run.id, &report.additions.effective_conditions);
     let header_section =
         Section { title: "Conditions", blocks: vec![Block::List(header.lines().map(str::to_owned).collect())] };
     format!("{}{}{}", plain_summary(report).trim_start(), header_section.to_text(), details(report))
@@ -99,9 +81,9 @@ pub(crate) fn render_run_report_body(report: &RunReport) -> String {
 }
 
 /// Renders the summary without colors, and without the warning about nodes that have not recovered.
-fn plain_summary(report: &LoadTestReport) -> String {
+fn plain_summary(report: &RunReport) -> String {
     let all_recovered = true;
-    render_summary(report, all_recovered, ColorMode::Off)
+    render_run_summary(report, all_recovered, ColorMode::Off)
 }
 
 /// Renders what the summary leaves out.
@@ -137,6 +119,9 @@ fn footer(report: &RunReport) -> String {
     let mut steps = String::new();
     for (purpose, command) in next_steps(report) {
         steps += &format!("  {purpose:<14}{}\n", printable(&command));
+    }
+    if let Some(caveat) = describe_not_reproduced(report) {
+        steps += &(wrap_text("  ", &printable(&caveat), COLUMNS) + "\n");
     }
     format!("\nFILES\n{files}\nNEXT STEPS\n{steps}")
 }

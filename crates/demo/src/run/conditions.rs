@@ -15,7 +15,7 @@ use image_cloud_client::jobs::PlacementPolicy;
 
 use crate::cluster::link_emulator::LinkShape;
 use crate::cluster::node_stats::NodeConditions;
-use crate::record::settings::{RunConditions, value_for_node};
+use crate::record::settings::{DEFAULT_REQUEST_TIMEOUT, RunConditions, value_for_node};
 use crate::run::shape_arguments::{Arrivals, ShapeArguments};
 use crate::run::team_arguments::TeamArguments;
 
@@ -27,8 +27,6 @@ const MAX_LATENCY_MS: u64 = 2000;
 /// Extra length of a `--down` failure. The nodes fail before the load starts, so their failure must also cover the
 /// election of a new coordinator and the wait until all client machines start together.
 const DOWN_MARGIN: Duration = Duration::from_secs(6);
-
-const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flags that set an experiment's conditions.
 #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
@@ -129,48 +127,6 @@ impl ConditionArguments {
         // Either all nodes have an emulated link or none has, so checking the first is enough.
         let emulates_links = self.link(0).is_some();
         if emulates_links { 3 } else { 1 }
-    }
-
-    /// Returns the job settings of each of the demo's own nodes.
-    ///
-    /// Every node can queue all `concurrent_requests`. With shorter queues, a run with many clients would measure their
-    /// backoff after rejections instead of the cluster.
-    pub fn node_jobs(&self, nodes: u16, cores: usize, concurrent_requests: u32) -> Vec<JobsConfig> {
-        self.node_jobs_from(&JobsConfig::default(), nodes, cores, concurrent_requests)
-    }
-
-    /// Like [`Self::node_jobs`], but starts from the `configured` settings. The queues are lengthened only if
-    /// `configured` has the default queue length.
-    pub(super) fn node_jobs_from(
-        &self,
-        configured: &JobsConfig,
-        nodes: u16,
-        cores: usize,
-        concurrent_requests: u32,
-    ) -> Vec<JobsConfig> {
-        let default_workers = match configured.workers {
-            // Zero means that the number is not configured, so the nodes divide the cores among them.
-            0 => (cores / usize::from(nodes)).max(1) as u32,
-            workers => workers,
-        };
-        let has_default_queue = configured.waiting_per_worker == JobsConfig::default().waiting_per_worker;
-
-        let mut node_jobs = Vec::new();
-        for index in 0..usize::from(nodes) {
-            let workers = value_for_node(&self.workers, index).unwrap_or(default_workers);
-            let mut waiting_per_worker = configured.waiting_per_worker;
-            if has_default_queue {
-                let requests_per_worker = concurrent_requests.div_ceil(workers);
-                waiting_per_worker = waiting_per_worker.max(requests_per_worker);
-            }
-            node_jobs.push(JobsConfig {
-                workers,
-                waiting_per_worker,
-                simulated_delay_ms: value_for_node(&self.delay, index).unwrap_or(configured.simulated_delay_ms),
-                ..configured.clone()
-            });
-        }
-        node_jobs
     }
 }
 

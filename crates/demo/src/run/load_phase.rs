@@ -77,6 +77,8 @@ pub(crate) struct RecordedLoad<S> {
     pub result: LoadTestResult,
     pub sink: S,
     pub measurements: Measurements,
+    /// The notes about planned failures that did not happen.
+    pub warnings: Vec<String>,
 }
 
 /// Sends the planned requests until all complete or the user interrupts, keeping every record in memory.
@@ -86,7 +88,7 @@ pub(crate) struct RecordedLoad<S> {
 pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
     let down = NodesDown::begin(prepared).await?;
     let in_memory_sink = Vec::new();
-    let RecordedLoad { mut result, sink, measurements } =
+    let RecordedLoad { mut result, sink, measurements, .. } =
         run_load_into(prepared, signals, down, in_memory_sink).await?;
     result.records = sink;
     result.records.retain(|record| !record.is_warm_up);
@@ -142,8 +144,10 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     stop_watcher(prepared, &watcher, start_unix_ms);
 
     let (verification, sink) = threads.finish(measurements.clients_waited).await?;
+    let warnings = scenario_warnings(&driver, prepared, recovery.is_err());
+    prepared.notes.extend(warnings.iter().cloned());
     let result = assemble_result(prepared, &driver, recovery, verification, &measurements, start_unix_ms);
-    Ok(RecordedLoad { result, sink, measurements })
+    Ok(RecordedLoad { result, sink, measurements, warnings })
 }
 
 /// If the run has a warm-up, lets the clients send requests until `start`, when the measured load begins.
@@ -456,7 +460,7 @@ async fn wait_for_recovery(driver: &mut FailureScenarioDriver, total_requests: u
         let snapshot = driver.observer.snapshot();
         // Reporting all requests as done lets the scenario end its current failure, and keeps it from starting another.
         driver.step(total_requests, &snapshot).await;
-        if !driver.is_failing() && snapshot.is_settled(snapshot.nodes.len()) {
+        if driver.has_recovered(&snapshot) {
             return true;
         }
         if now() >= deadline {
@@ -482,21 +486,6 @@ fn take_report_notes(
         }
     }
 
-    // The scenario fails the coordinator, and then another node if there is one.
-    let planned = if run.nodes > 1 { 2 } else { 1 };
-    let injected = driver.commanded;
-    if driver.scenario.is_some() && injected < planned && !is_interrupted {
-        let next_step = if options.arguments.conditions.duration.is_some() {
-            "use a longer --duration"
-        } else {
-            "send more requests"
-        };
-        notes.push(format!(
-            "only {injected} of the scenario's {planned} failures were injected: the load ended before every node was \
-             Active again with a known coordinator; {next_step} to run the full scenario"
-        ));
-    }
-
     if options.arguments.op == OperationMix::Share {
         if is_interrupted {
             notes.push("the view counts were not checked, because the run was interrupted".to_owned());
@@ -515,4 +504,24 @@ fn take_report_notes(
     }
     notes.extend(driver.troubles.iter().cloned());
     notes
+}
+
+/// Explains why any of the scenario's failures did not happen.
+fn scenario_warnings(driver: &FailureScenarioDriver, prepared: &PreparedLoadTest, is_interrupted: bool) -> Vec<String> {
+    let PreparedLoadTest { options, run, .. } = prepared;
+    let mut warnings = Vec::new();
+    // The scenario fails the coordinator, and then another node if there is one.
+    let planned = if run.nodes > 1 { 2 } else { 1 };
+    let injected = driver.commanded;
+    if driver.scenario.is_some() && injected < planned && !is_interrupted {
+        let next_step = if options.arguments.conditions.duration.is_some() {
+            "use a longer --duration"
+        } else {
+            "send more requests"
+        };
+        let too_short = format!("the load ended too soon; hint: {next_step} to run the full scenario");
+        let reason = driver.quorum_skip_reason().unwrap_or(too_short);
+        warnings.push(format!("only {injected} of the scenario's {planned} failures were injected: {reason}"));
+    }
+    warnings
 }

@@ -5,6 +5,7 @@
 
 pub mod conditions;
 pub mod dashboard;
+pub(crate) mod describe;
 mod election_rule;
 pub mod idle_after_report;
 mod idle_load;
@@ -12,6 +13,7 @@ mod instruments;
 pub mod load_phase;
 pub(crate) mod nodes_down;
 pub mod options;
+pub(crate) mod resolve;
 pub mod scenario_driver;
 pub mod setup;
 mod setup_error;
@@ -19,6 +21,8 @@ mod setup_images;
 pub mod shape_arguments;
 pub(crate) mod spec;
 pub mod team_arguments;
+
+use std::path::Path;
 
 use anyhow::Result;
 use image_cloud_base::output::print_result;
@@ -37,12 +41,10 @@ use crate::analyze::run_analysis::report_of;
 use crate::analyze::threshold::ThresholdMetric;
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::console::terminal;
-use crate::load::input_images::InputImage;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::record::manifest::RunManifest;
 use crate::record::request_csv::RequestCsv;
 use crate::record::run_record::RunRecord;
-use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 use crate::record::{earlier_run, run_directory};
 use crate::render::files::write_report_files;
 use crate::render::{headline, summary, text};
@@ -61,23 +63,24 @@ pub(crate) struct FinishedRun {
 }
 
 impl FinishedRun {
-    /// Sends the load, and records it in the run directory in place of any earlier run.
+    /// Sends the load, and records it in the run directory in place of any earlier run. `manifest` comes from
+    /// [`prepare_run`].
     pub async fn record(
-        spec: &RunSpec,
+        mut manifest: RunManifest,
         prepared: &mut PreparedLoadTest,
         signals: &ShutdownSignalWatcher,
         down: NodesDown,
     ) -> Result<Self> {
-        let images: Vec<InputImageStats> = prepared.pictures.iter().map(initial_image_stats).collect();
+        manifest.details.get_or_insert_default().nodes_kept_down = down.nodes();
         // The demo's own nodes are already writing their logs to the directory.
         let node_logs_to_keep = if prepared.own.is_some() { prepared.run.nodes } else { 0 };
         let subdirectory_to_keep = None;
         earlier_run::remove(&prepared.directory, node_logs_to_keep, subdirectory_to_keep);
-        let csv = run_directory::start_recording(&prepared.directory, &images)?;
+        let csv = run_directory::start_recording(&prepared.directory, &manifest.images)?;
         let load = run_load_into(prepared, signals, down, csv).await?;
         let interrupted_by = load.result.cut_short_by;
         let all_recovered = load.result.all_back;
-        let (record, write_result) = write_record(spec, prepared, images, load);
+        let (record, write_result) = write_record(manifest, prepared, load);
         Ok(FinishedRun { record, write_result, interrupted_by, all_recovered })
     }
 
@@ -86,7 +89,7 @@ impl FinishedRun {
         // An interrupted run does not wait for the nodes, so they do not count as having failed to recover.
         let skips_recovery_warning = self.all_recovered || self.interrupted_by.is_some();
         // Show a short summary on a terminal and the full report when output is redirected.
-        let summary = summary::render_summary(report, skips_recovery_warning, terminal::detect_color_mode());
+        let summary = summary::render_run_summary(report, skips_recovery_warning, terminal::detect_color_mode());
         if terminal::is_terminal() {
             print_result(&summary);
         } else {
@@ -103,19 +106,27 @@ impl FinishedRun {
     }
 }
 
+/// Says so if `directory` holds a run. Call this just before removing that run, which survives a failed start.
+pub(crate) fn announce_replacement(directory: &Path, prepared: &PreparedLoadTest) {
+    if earlier_run::check_replaceable(directory) == Ok(true) {
+        prepared.progress.println(&format!("note: this run replaces the one in {}", directory.display()));
+    }
+}
+
 /// Performs the run and returns its exit code.
 pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
     let start = async {
-        let prepared = prepare_run(spec, spec.resolve()?).await?;
+        let (prepared, manifest) = prepare_run(spec.resolve()?).await?;
         let down = NodesDown::begin(&prepared).await?;
-        anyhow::Ok((down, prepared))
+        anyhow::Ok((down, prepared, manifest))
     };
-    let (down, mut prepared) = match signals.run_until_interrupted(start).await {
+    let (down, mut prepared, manifest) = match signals.run_until_interrupted(start).await {
         Ok(start_result) => start_result?,
         Err(signal) => return Ok(signal.exit_code()),
     };
 
-    let finished = FinishedRun::record(spec, &mut prepared, signals, down).await?;
+    announce_replacement(&prepared.directory, &prepared);
+    let finished = FinishedRun::record(manifest, &mut prepared, signals, down).await?;
     let interrupted_by = finished.interrupted_by;
     let all_recovered = finished.all_recovered;
 
@@ -150,34 +161,25 @@ fn show_on_live_page(prepared: &PreparedLoadTest, report: &RunReport) {
 /// Writes the settings, the observations and the events next to the requests. Returns the record, which is usable even
 /// if writing failed, and the result of writing it.
 fn write_record(
-    spec: &RunSpec,
+    mut manifest: RunManifest,
     prepared: &PreparedLoadTest,
-    images: Vec<InputImageStats>,
     load: RecordedLoad<RequestCsv>,
 ) -> (RunRecord, Result<()>) {
-    let PreparedLoadTest { options, run, conditions, host, directory, observer, own, .. } = prepared;
-    let RecordedLoad { result, sink, measurements } = load;
-    let Measurements { writes, generator_limits, pauses_ms, processors, .. } = measurements;
-    let arguments = &options.arguments;
+    let PreparedLoadTest { directory, observer, own, .. } = prepared;
+    let RecordedLoad { result, sink, measurements, warnings } = load;
+    let Measurements { writes, generator_limits, pauses_ms, mut processors, .. } = measurements;
     let start_ms = result.start_unix_ms;
-    let cluster = observer.observations();
-    let is_timed = conditions.duration_s.is_some();
-    let is_open_loop = run.rate.is_some();
-    let nodes = if own.is_some() { conditions.nodes.clone() } else { observer.node_conditions() };
+    if own.is_none() {
+        describe::describe_attached_nodes(&mut manifest, observer);
+    }
+    // A short run ends before the quota is first measured.
+    processors.quota_cores = processors.quota_cores.or(manifest.processors.quota_cores);
+    manifest.run.started_unix_ms = start_ms;
+    manifest.run.partial = result.cut_short_by.is_some();
+    manifest.warnings.extend(warnings);
     let manifest = RunManifest {
-        tool: ToolVersion::current(),
-        host: host.clone(),
-        spec: spec.shared_options().into(),
-        command: Some(spec.command.clone()),
-        node_settings: spec.changed_settings(),
         processors,
-        run: LoadTestSettings { started_unix_ms: start_ms, partial: result.cut_short_by.is_some(), ..run.clone() },
-        conditions: RunConditions { nodes, ..conditions.clone() },
-        planned: if is_timed { None } else { Some(arguments.total()) },
-        target_in_flight: if is_open_loop { None } else { Some(arguments.concurrent_requests()) },
-        images,
-        thresholds: arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect(),
-        cluster,
+        cluster: observer.observations(),
         demo_process: result.demo_process,
         verification: result.verification,
         generator_limits,
@@ -185,7 +187,7 @@ fn write_record(
         writes,
         rights: result.rights,
         notes: result.notes,
-        merged_from: Vec::new(),
+        ..manifest
     };
 
     let mut events = observer.events();
@@ -204,20 +206,6 @@ fn describes_state(event: &NodeEvent) -> bool {
         event.what,
         StateChanged { .. } | Elected(_) | CoordinatorKnown { .. } | HandedOver { .. } | LinkFaults { .. }
     )
-}
-
-/// Describes an input image. The statistics of its responses (`answers`) are filled in when the report is computed.
-fn initial_image_stats(image: &InputImage) -> InputImageStats {
-    let (width, height) = image.size;
-    InputImageStats {
-        name: image.name.clone(),
-        format: image.format,
-        width,
-        height,
-        bytes: image.bytes.len() as u64,
-        answers: 0,
-        mean_answer_bytes: None,
-    }
 }
 
 pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_recovered: bool) -> u8 {

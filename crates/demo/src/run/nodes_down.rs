@@ -63,6 +63,10 @@ impl NodesDown {
         Ok(NodesDown { failed_at: failed_at.into_iter().collect(), recover_at })
     }
 
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        self.failed_at.keys().copied().collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.failed_at.is_empty()
     }

@@ -1,12 +1,12 @@
 //! The demo's command line: [`DemoArguments`] holds the parsed flags and [`DemoRunOptions`] the validated settings.
 //! Adding a field to either would break the public API, so new options go into `RunSpec`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
 use image_cloud_base::cli::split_hints;
-use image_cloud_base::config::secrets::{self, AdminToken, SecretsError};
-use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, max_open_file_limit};
+use image_cloud_base::config::secrets;
+use image_cloud_base::platform::process::OPEN_FILE_LIMIT_SETTING;
 use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::ClientCredentials;
@@ -14,9 +14,9 @@ use thiserror::Error;
 
 use crate::analyze::threshold::MetricThreshold;
 use crate::load::request_plan::OperationMix;
+use crate::load::share_workload;
 use crate::load::verification_workers::ResponseVerifyMode;
-use crate::load::{generator_limits, share_workload};
-use crate::run::conditions::{ConditionArguments, Placement};
+use crate::run::conditions::ConditionArguments;
 use crate::{compare_runs, lesson, tour};
 
 pub(crate) const MAX_CLIENTS: u32 = 10_000;
@@ -261,278 +261,21 @@ impl DemoRunOptions {
     pub const DEFAULT_KEY: &str = "data/cluster/cluster.key";
     /// Default admin token path for a cluster on this machine.
     pub const DEFAULT_TOKEN: &str = "data/cluster/admin.token";
-
-    /// Validates the arguments and applies defaults. Uses `fresh_seed` if no seed is given.
-    ///
-    /// # Errors
-    /// Fails on invalid or conflicting arguments.
-    pub fn resolve(arguments: DemoArguments, fresh_seed: u64) -> Result<DemoRunOptions, CliUsageError> {
-        check_load(&arguments)?;
-        let target = if arguments.attach.is_empty() {
-            ClusterTarget::Own { nodes: arguments.nodes }
-        } else {
-            ClusterTarget::Attached {
-                addresses: arguments.attach.iter().map(|text| parse_address(text)).collect::<Result<_, _>>()?,
-            }
-        };
-        let is_attached = matches!(target, ClusterTarget::Attached { .. });
-
-        let default_failures = if is_attached || arguments.conditions.down.is_some() {
-            FailureInjectionMode::None
-        } else {
-            FailureInjectionMode::Scenario
-        };
-        let failures = arguments.failures.unwrap_or(default_failures);
-        check_conditions(&arguments, failures)?;
-        check_open_files(&arguments, max_open_file_limit())?;
-
-        // Only the verification of encrypted images needs the key, and `--op label` encrypts nothing.
-        let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
-        let cluster_key = if is_attached && needs_cluster_key { Some(load_cluster_key(&arguments)?) } else { None };
-        Ok(DemoRunOptions {
-            target,
-            failures,
-            seed: arguments.seed.unwrap_or(fresh_seed),
-            cluster_key,
-            credentials: if is_attached { load_credentials(&arguments)? } else { ClientCredentials::default() },
-            arguments,
-        })
-    }
-}
-
-/// Checks the rate and the numbers of requests and clients.
-fn check_load(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    if let Some(rate) = arguments.rate
-        && !(0.1..=100_000.0).contains(&rate)
-    {
-        return Err(CliUsageError::Rate(rate.to_string()));
-    }
-    let total = arguments.total();
-    if total > DemoRunOptions::MAX_TOTAL_REQUESTS && arguments.conditions.duration.is_none() {
-        return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
-    }
-    if arguments.op == OperationMix::Share && arguments.clients < 2 {
-        return Err(CliUsageError::Alone);
-    }
-    Ok(())
-}
-
-/// Checks that the conditions fit each other and the cluster. Only the first conflict is reported.
-fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
-    check_down(arguments, failures)?;
-    check_machines_and_shape(arguments)?;
-    check_links_and_capacity(arguments)?;
-    check_duration_and_placement(arguments)?;
-    check_fail_for(arguments, failures)?;
-    check_list_lengths(arguments)
-}
-
-/// Returns the error "`flag` cannot be used with `other`".
-fn conflict(flag: &'static str, other: &'static str, hint: &'static str) -> CliUsageError {
-    CliUsageError::Conflict { flag, other, hint }
-}
-
-fn conflict_with_share(flag: &'static str) -> CliUsageError {
-    conflict(flag, "--op share", "use --op seal, label or mix")
-}
-
-fn check_down(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
-    let conditions = &arguments.conditions;
-    if conditions.down.is_some() && failures != FailureInjectionMode::None {
-        return Err(conflict("--down", "--failures scenario or random", "omit one of the two options"));
-    }
-    if conditions.down.is_some() && conditions.fail_for.is_some() {
-        return Err(conflict("--down", "--fail-for", "omit --fail-for"));
-    }
-
-    let is_attached = !arguments.attach.is_empty();
-    // Even `--down 0` conflicts with the options above. The remaining checks concern the number of nodes.
-    let nodes_down = conditions.down.unwrap_or(0);
-    if !is_attached && nodes_down >= arguments.nodes {
-        return Err(conflict("--down", "--nodes that leave no node running", "lower --down or raise --nodes"));
-    }
-    if is_attached && nodes_down > 0 {
-        if arguments.op == OperationMix::Share {
-            return Err(conflict("--down", "both --attach and --op share", "omit --down"));
-        }
-        // The demo cannot tell attached nodes to recover, so the whole run must fit in one failure of a known length.
-        if conditions.down_duration().is_none() {
-            return Err(conflict(
-                "--down",
-                "--attach unless the run has a short --duration",
-                "use a --duration instead of --requests, of at most 9m54s with its --warm-up, so that the nodes \
-                 return by themselves",
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Checks `--machines` and the options that shape the load over time.
-fn check_machines_and_shape(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    let ConditionArguments { shape, team, .. } = &arguments.conditions;
-    let machines = team.machines.unwrap_or(1);
-    if machines > arguments.clients {
-        return Err(conflict("--machines", "a lower number of --clients", "use at least one client per machine"));
-    }
-    if arguments.op == OperationMix::Share {
-        if machines > 1 {
-            return Err(conflict_with_share("--machines"));
-        }
-        if shape.warm_up.is_some() {
-            return Err(conflict_with_share("--warm-up"));
-        }
-        if shape.timeout.is_some() {
-            return Err(conflict_with_share("--timeout"));
-        }
-        if shape.ramp.is_some() {
-            return Err(conflict_with_share("--ramp"));
-        }
-    }
-    Ok(())
-}
-
-fn check_links_and_capacity(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    let conditions = &arguments.conditions;
-    let is_attached = !arguments.attach.is_empty();
-    // Either all nodes have an emulated link or none has, so checking the first is enough.
-    let emulates_links = conditions.link(0).is_some();
-    if emulates_links {
-        let flag = if conditions.latency.is_empty() { "--bandwidth" } else { "--latency" };
-        if is_attached {
-            return Err(conflict(flag, "--attach", "omit --latency and --bandwidth, which need the demo's own nodes"));
-        }
-        if arguments.op == OperationMix::Share {
-            return Err(conflict_with_share(flag));
-        }
-    }
-    if is_attached && !conditions.delay.is_empty() {
-        return Err(conflict(
-            "--delay",
-            "--attach",
-            "start each node with `cloud-node N --simulated-delay MS` instead",
-        ));
-    }
-    if is_attached && !conditions.workers.is_empty() {
-        return Err(conflict("--workers", "--attach", "start each node with `cloud-node N --workers COUNT` instead"));
-    }
-    Ok(())
-}
-
-fn check_duration_and_placement(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    let is_share = arguments.op == OperationMix::Share;
-    if is_share && arguments.conditions.duration.is_some() {
-        let hint = "replace --duration with --requests, which determines the number of views to grant";
-        return Err(conflict("--duration", "--op share", hint));
-    }
-    if is_share && arguments.conditions.placement != Placement::Load {
-        let hint = "use --op seal, label or mix, because views always go to the coordinator";
-        return Err(conflict("--placement", "--op share", hint));
-    }
-    Ok(())
-}
-
-fn check_fail_for(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
-    let Some(fail_for) = arguments.conditions.fail_for else { return Ok(()) };
-    let is_attached = !arguments.attach.is_empty();
-    if is_attached && failures != FailureInjectionMode::Scenario {
-        return Err(conflict("--fail-for", "--attach unless the demo injects failures", "set --failures to scenario"));
-    }
-    if failures == FailureInjectionMode::None {
-        return Err(conflict("--fail-for", "--failures none", "omit --fail-for, or set --failures to scenario"));
-    }
-    if arguments.conditions.duration.is_some_and(|duration| fail_for >= duration) {
-        return Err(conflict(
-            "--fail-for",
-            "a --duration that is not longer",
-            "shorten --fail-for or lengthen --duration",
-        ));
-    }
-    Ok(())
-}
-
-/// Checks that each per-node option has one value for all nodes, or one for each.
-fn check_list_lengths(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    let conditions = &arguments.conditions;
-    let lengths = [
-        ("--delay", conditions.delay.len()),
-        ("--workers", conditions.workers.len()),
-        ("--latency", conditions.latency.len()),
-        ("--bandwidth", conditions.bandwidth.len()),
-    ];
-    for (flag, values) in lengths {
-        if values > 1 && values != usize::from(arguments.nodes) {
-            return Err(CliUsageError::ListLength { flag, values, nodes: arguments.nodes });
-        }
-    }
-    Ok(())
-}
-
-/// Checks that all clients can connect within the `limit` on open files. With `--rate` (an open loop), the demo lowers
-/// its number of requests in flight to fit the limit, so only one request needs to fit.
-fn check_open_files(arguments: &DemoArguments, limit: u64) -> Result<(), CliUsageError> {
-    let in_flight = if arguments.rate.is_some() { 1 } else { arguments.concurrent_requests() };
-    let in_flight_per_machine = in_flight.div_ceil(arguments.conditions.team.machines.unwrap_or(1));
-    let sockets = in_flight_per_machine * arguments.conditions.sockets_per_connection();
-    // The size of an attached cluster is not known yet, so assume at least the default of `--nodes`.
-    let nodes = arguments.attach.len().max(arguments.nodes.into());
-    let needed = generator_limits::files_needed(sockets, nodes);
-    if needed > limit { Err(CliUsageError::OpenFiles { clients: arguments.clients, needed, limit }) } else { Ok(()) }
-}
-
-fn load_cluster_key(arguments: &DemoArguments) -> Result<secrets::ClusterKeyBytes, CliUsageError> {
-    let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_KEY));
-    secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
-        verify: arguments.verify.to_string(),
-        looked_at: path.display().to_string(),
-        why: error.to_string(),
-    })
-}
-
-/// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
-/// token is optional.
-fn load_credentials(arguments: &DemoArguments) -> Result<ClientCredentials, CliUsageError> {
-    let mut credentials = ClientCredentials { authorities: Vec::new(), token: None, cluster: None };
-    if let Some(path) = &arguments.ca {
-        credentials.authorities = secrets::read_certificates(path).map_err(|error| secret_error("--ca", &error))?;
-    }
-
-    let token_path = arguments.admin_token_file.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_TOKEN));
-    if arguments.admin_token_file.is_some() || token_path.exists() {
-        let token = AdminToken::read(token_path).map_err(|error| secret_error("--admin-token-file", &error))?;
-        credentials.token = Some(token);
-    }
-    Ok(credentials)
-}
-
-fn secret_error(flag: &'static str, error: &SecretsError) -> CliUsageError {
-    CliUsageError::Secret { flag, why: error.to_string() }
-}
-
-/// Validates an address of `--attach`, and returns it as a URL. The default scheme is `http`.
-fn parse_address(text: &str) -> Result<String, CliUsageError> {
-    let invalid = || CliUsageError::Address(text.to_owned());
-    let trimmed = text.trim().trim_end_matches('/');
-    let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
-    let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
-    let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
-    let is_valid_host = !host.is_empty() && !host.contains(['/', '@']);
-    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
-    if is_valid_host && is_valid_port { Ok(with_scheme) } else { Err(invalid()) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::resolve::conflicts::check_open_files;
+    use crate::test_fixtures::{parse_arguments, parser};
 
     fn resolve(line: &[&str]) -> Result<DemoRunOptions, CliUsageError> {
-        let arguments = DemoArguments::try_parse_from(std::iter::once(&"demo").chain(line)).unwrap();
-        DemoRunOptions::resolve(arguments, 99)
+        DemoRunOptions::resolve(parse_arguments(line), 99)
     }
 
     #[test]
     fn help_has_description_usage_examples_and_exit_codes_in_order() {
-        let help = DemoArguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
+        let help = parser().try_get_matches_from(["demo", "--help"]).unwrap_err().to_string();
         let positions = ["Stress a cluster", "\nUsage: ", "\nExamples:\n  demo ", "\n  99        a threshold failed"]
             .map(|section| help.find(section).unwrap_or_else(|| panic!("{section:?} is missing in\n{help}")));
         assert!(positions[0] == 0 && positions.is_sorted(), "{help}");
@@ -540,7 +283,7 @@ mod tests {
 
     #[test]
     fn threshold_hint_is_on_its_own_line() {
-        let error = DemoArguments::try_parse_from(["demo", "--threshold", "p95"]).unwrap_err().to_string();
+        let error = parser().try_get_matches_from(["demo", "--threshold", "p95"]).unwrap_err().to_string();
         assert!(error.starts_with("error: ") && error.contains("operator\nhint: use METRIC<LIMIT"), "{error}");
     }
 
@@ -586,7 +329,7 @@ mod tests {
         for line in
             [["--clients", "0"], ["--verify", "some"], ["--threshold", "p95<250"], ["--nodes", "0"], ["--nodes", "32"]]
         {
-            let error = DemoArguments::try_parse_from(["demo", line[0], line[1]]).unwrap_err();
+            let error = parser().try_get_matches_from(["demo", line[0], line[1]]).unwrap_err();
             assert!(error.exit_code() == 2 && error.to_string().contains(line[0]), "{error}");
         }
     }
@@ -620,6 +363,7 @@ mod tests {
             ("--fail-for 1s --attach 127.0.0.1:8001", "hint: set --failures to scenario"),
             ("--fail-for 5s --duration 5s", "hint: shorten --fail-for"),
             ("--down 1 --failures random", "--down cannot be used with --failures"),
+            ("--down 1 --failures random --attach h:1 -d 5s", "--down cannot be used with --failures"),
             ("--down 3", "hint: lower --down"),
             ("--down 1 --attach h:1", "hint: use a --duration"),
             ("--down 1 --attach h:1 --duration 9m50s --warm-up 5s", "hint: use a --duration"),
@@ -648,14 +392,14 @@ mod tests {
             "--team red",
             "--team ../red --assist --attach h:1",
         ] {
-            let error = DemoArguments::try_parse_from(words(&format!("demo {line}"))).unwrap_err();
+            let error = parser().try_get_matches_from(words(&format!("demo {line}"))).unwrap_err();
             assert!(error.exit_code() == 2 && error.to_string().contains(words(line)[0]), "{line}: {error}");
         }
     }
 
     #[test]
     fn closed_loop_must_fit_the_open_file_limit() {
-        let check = |line, limit| check_open_files(&DemoArguments::try_parse_from(words(line)).unwrap(), limit);
+        let check = |line, limit| check_open_files(&parse_arguments(&words(line)[1..]), limit);
         assert_eq!(check("demo", 256), Ok(()));
         assert_eq!(check("demo --clients 1000 --rate 50", 256), Ok(()));
         let error = CliUsageError::OpenFiles { clients: 1000, needed: 2084, limit: 1024 };

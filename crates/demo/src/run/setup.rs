@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use image_cloud_base::config::JobsConfig;
+use image_cloud_base::cli::format_warning;
 use image_cloud_base::output::print_result;
-use image_cloud_base::platform::process::raise_open_file_limit;
+use image_cloud_base::platform::process::{cpu_quota, raise_open_file_limit};
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
@@ -36,16 +36,18 @@ use crate::load::input_images::InputImage;
 use crate::load::request_plan::OperationMix;
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
-use crate::load::verification_workers::ResponseVerifyMode;
-use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
+use crate::record::manifest::RunManifest;
+use crate::record::settings::{LoadTestSettings, RunConditions};
 use crate::record::{earlier_run, run_directory};
 use crate::render::text;
 use crate::run::conditions::ConditionArguments;
 use crate::run::dashboard;
+use crate::run::describe::{describe_attached_nodes, describe_run};
 use crate::run::options::{ClusterTarget, DemoArguments, DemoRunOptions};
+use crate::run::resolve::ResolvedRun;
+use crate::run::resolve::own_nodes::OwnNodes;
 use crate::run::scenario_driver::POLL_INTERVAL;
 use crate::run::setup_images::load_or_generate_images;
-use crate::run::spec::RunSpec;
 
 /// Leaves time for a TLS handshake on a slow link.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,9 +92,6 @@ pub struct PreparedLoadTest {
     pub own: Option<SharedLocalCluster>,
 }
 
-const NO_KEY_NOTE: &str = "This computer does not have the cluster key, so encrypted images are checked for their format \
-                           and checksums, but not decrypted. Pass --cluster-key for a full check.";
-
 pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: run `client join` with a code from \
                                    `cloud-node code`, or pass --admin-token-file";
 
@@ -101,32 +100,29 @@ pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: r
 /// # Errors
 /// Returns a [`SetupError`] or a system error.
 pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
-    // The nodes are configured from the spec, so copy the resolved failure mode and number of nodes into it.
-    let mut spec = RunSpec::from(options.arguments.clone());
-    spec.arguments.failures = Some(options.failures);
-    if let ClusterTarget::Own { nodes } = options.target {
-        spec.arguments.nodes = nodes;
-    }
-    prepare_run(&spec, options).await
+    let (prepared, _manifest) = prepare_run(options.into()).await?;
+    Ok(prepared)
 }
 
-/// Like [`prepare`]. `options` is the result of [`RunSpec::resolve`].
-pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Result<PreparedLoadTest> {
-    let mut prepared = start_and_connect(spec, options).await?;
+/// Like [`prepare`], but also returns the run's manifest, which still lacks the measurements.
+pub(crate) async fn prepare_run(resolved: ResolvedRun) -> Result<(PreparedLoadTest, RunManifest)> {
+    let (mut prepared, mut manifest) = start_and_connect(resolved).await?;
     wait_until_ready(&mut prepared).await?;
     if prepared.own.is_none() {
         // The settings of attached nodes are known only now that the nodes have responded.
-        prepared.conditions.nodes = prepared.observer.node_conditions();
+        describe_attached_nodes(&mut manifest, &prepared.observer);
+        prepared.conditions = manifest.conditions.clone();
+        print_result(&text::render_manifest_header(&manifest));
     }
     if prepared.options.arguments.op == OperationMix::Share {
         prepared.share = Some(Arc::new(register_users(&prepared).await?));
     }
-    Ok(prepared)
+    Ok((prepared, manifest))
 }
 
 /// Loads the images, starts or finds the nodes, and creates their clients. The nodes may not be ready yet.
-async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<PreparedLoadTest> {
-    let arguments = &options.arguments;
+async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, RunManifest)> {
+    let arguments = &resolved.options.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let host = host_info();
     let echo = if std::env::var_os("RUST_LOG").is_some() { NodeLogEcho::On } else { NodeLogEcho::Off };
@@ -136,31 +132,30 @@ async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<Pr
     // Measuring the system's timers blocks briefly, so do it before the load.
     image_cloud_base::timer::calibrate();
 
-    let (images, mut notes) = load_or_generate_images(spec, options.seed).await?;
-    notes.extend(option_notes(spec, &options));
+    let (images, mut notes) = load_or_generate_images(&resolved).await?;
+    notes.extend(resolved.own_nodes.as_ref().and_then(|own| own.election_note.clone()));
     for note in &notes {
         progress.println(note);
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    let TargetNodes { local_cluster, client_settings, node_jobs } =
-        start_or_find_nodes(spec, &options, host.cores, &run_id, &directory, echo).await?;
+    let TargetNodes { local_cluster, client_settings } =
+        start_or_find_nodes(&resolved, &run_id, &directory, echo).await?;
     check_down_leaves_a_node(&arguments.conditions, client_settings.nodes.len())?;
 
-    // Describe the run.
-    let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
-    let run = run_settings(&options, run_id, &client_settings, conditions.uniform_workers());
-    let changed_node_settings = spec.changed_settings();
-    print_result(&text::render_header_with_conditions(
-        &ToolVersion::current(),
-        &host,
-        &run,
-        &conditions,
-        &changed_node_settings,
-    ));
+    let node_urls = client_settings.nodes.iter().map(|node| node.url.clone()).collect();
+    let mut manifest = describe_run(&resolved, run_id, host.clone(), node_urls, &images);
+    manifest.processors.quota_cores = cpu_quota().map(|quota| quota.cores);
+    for warning in &manifest.warnings {
+        progress.println(&format_warning(warning));
+        notes.push(warning.clone());
+    }
+    if local_cluster.is_some() {
+        print_result(&text::render_manifest_header(&manifest));
+    }
 
     // Connect the clients, the observer and the live page.
-    let max_in_flight = max_in_flight(arguments, run.nodes, open_file_limit);
+    let max_in_flight = max_in_flight(arguments, manifest.run.nodes, open_file_limit);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
     let load_settings = ClientSettings { upload_limit, ..client_settings.clone() };
     let cluster = connect(load_settings.clone(), &arguments.conditions)?;
@@ -172,10 +167,10 @@ async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<Pr
         dashboard::open(client_settings, &live_stats, local_cluster.as_ref(), &observer, &progress)
     };
 
-    Ok(PreparedLoadTest {
-        options,
-        run,
-        conditions,
+    let prepared = PreparedLoadTest {
+        options: resolved.options,
+        run: manifest.run.clone(),
+        conditions: manifest.conditions.clone(),
         max_in_flight,
         host,
         directory,
@@ -189,7 +184,8 @@ async fn start_and_connect(spec: &RunSpec, options: DemoRunOptions) -> Result<Pr
         answers: live_stats,
         page,
         own: local_cluster,
-    })
+    };
+    Ok((prepared, manifest))
 }
 
 fn progress_display(arguments: &DemoArguments, echo: NodeLogEcho) -> ProgressDisplay {
@@ -204,74 +200,52 @@ fn progress_display(arguments: &DemoArguments, echo: NodeLogEcho) -> ProgressDis
     }
 }
 
-/// Returns the report's notes about a missing cluster key and about the election rule.
-fn option_notes(spec: &RunSpec, options: &DemoRunOptions) -> Vec<String> {
-    let arguments = &options.arguments;
-    let needs_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
-    let lacks_key = !arguments.attach.is_empty() && options.cluster_key.is_none();
-    let mut notes = Vec::new();
-    if needs_key && lacks_key {
-        notes.push(NO_KEY_NOTE.to_owned());
-    }
-    if let Some(note) = spec.election_note() {
-        notes.push(note);
-    }
-    notes
-}
-
 /// The nodes that a run sends its load to.
 struct TargetNodes {
     /// `None` for an attached cluster.
     local_cluster: Option<SharedLocalCluster>,
     /// The addresses and credentials with which a client reaches the nodes.
     client_settings: ClientSettings,
-    /// The job settings of each node. Empty for an attached cluster.
-    node_jobs: Vec<JobsConfig>,
 }
 
 async fn start_or_find_nodes(
-    spec: &RunSpec,
-    options: &DemoRunOptions,
-    cores: usize,
+    resolved: &ResolvedRun,
     run_id: &str,
     directory: &Path,
     echo: NodeLogEcho,
 ) -> Result<TargetNodes> {
-    match &options.target {
-        ClusterTarget::Own { nodes } => start_own_nodes(spec, *nodes, cores, options.seed, run_id, directory, echo),
-        ClusterTarget::Attached { addresses } => {
-            let client_settings = discover_nodes(addresses, options).await?;
-            Ok(TargetNodes { local_cluster: None, client_settings, node_jobs: Vec::new() })
-        }
+    let options = &resolved.options;
+    if let ClusterTarget::Attached { addresses } = &options.target {
+        let client_settings = discover_nodes(addresses, options).await?;
+        return Ok(TargetNodes { local_cluster: None, client_settings });
     }
+    let own = resolved.own_nodes.as_ref().context("the run has no nodes to start")?;
+    start_own_nodes(own, options.seed, run_id, directory, echo)
 }
 
 fn start_own_nodes(
-    spec: &RunSpec,
-    nodes: u16,
-    cores: usize,
+    own: &OwnNodes,
     seed: u64,
     run_id: &str,
     directory: &Path,
     echo: NodeLogEcho,
 ) -> Result<TargetNodes> {
+    let nodes = own.jobs.len() as u16;
     earlier_run::rotate_logs(directory, nodes).context("cannot rename the old node logs in --out")?;
-    let node_jobs = spec.node_jobs(cores);
-    let node_settings = spec.node_settings();
     let plan = LocalClusterSettings {
         nodes,
-        // This is only a default, which each node's entry in `node_jobs` overrides.
-        workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
-        failures: node_settings.failures.clone(),
+        // This is only a default, which each node's entry in `own.jobs` overrides.
+        workers: own.jobs.first().map_or(1, |jobs| jobs.workers),
+        failures: own.settings.failures.clone(),
         seed,
         run_id: run_id.to_owned(),
         logs: directory.to_owned(),
         echo,
     };
-    let local_cluster = LocalCluster::start_configured(&plan, &node_jobs, node_settings)
+    let local_cluster = LocalCluster::start_configured(&plan, &own.jobs, own.settings.clone())
         .map_err(|error| SetupError::Unavailable(error.to_string()))?;
     let client_settings = local_cluster.client_settings(seed);
-    Ok(TargetNodes { local_cluster: Some(SharedLocalCluster::from(local_cluster)), client_settings, node_jobs })
+    Ok(TargetNodes { local_cluster: Some(SharedLocalCluster::from(local_cluster)), client_settings })
 }
 
 fn check_down_leaves_a_node(conditions: &ConditionArguments, node_count: usize) -> Result<(), SetupError> {
@@ -363,40 +337,6 @@ pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOption
         }
     }
     Ok(settings)
-}
-
-fn run_settings(
-    options: &DemoRunOptions,
-    id: String,
-    settings: &ClientSettings,
-    workers_per_node: Option<usize>,
-) -> LoadTestSettings {
-    let arguments = &options.arguments;
-    LoadTestSettings {
-        id,
-        // The start time and `partial` are filled in after the load.
-        started_unix_ms: 0,
-        seed: options.seed,
-        model: if arguments.rate.is_some() { "open" } else { "closed" },
-        rate: arguments.rate,
-        clients: arguments.clients,
-        // Zero means that the time limits the run, and not a number of requests.
-        requests_each: if arguments.conditions.duration.is_some() { 0 } else { arguments.requests },
-        operation: value_name(&arguments.op),
-        failures: value_name(&options.failures),
-        verify: arguments.verify.to_string(),
-        nodes: settings.nodes.len(),
-        workers_per_node,
-        attached: match options.target {
-            ClusterTarget::Own { .. } => Vec::new(),
-            ClusterTarget::Attached { .. } => settings.nodes.iter().map(|node| node.url.clone()).collect(),
-        },
-        partial: false,
-    }
-}
-
-fn value_name(value: &impl clap::ValueEnum) -> String {
-    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 /// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough,

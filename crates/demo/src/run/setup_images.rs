@@ -6,16 +6,17 @@ use anyhow::{Context, Result};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_image::ImageSizeLimits;
 
+use super::resolve::ResolvedRun;
 use super::setup_error::SetupError;
-use super::spec::RunSpec;
 use crate::format::format_count;
 use crate::load::input_images::{self, InputImage};
 
 /// Loads images from the user's directory, or generates them. Also returns notes that name the skipped files.
-pub(super) async fn load_or_generate_images(spec: &RunSpec, seed: u64) -> Result<(Vec<InputImage>, Vec<String>)> {
-    let directory = spec.arguments.images.clone();
-    let mix = spec.arguments.op;
-    let limits = input_limits(spec);
+pub(super) async fn load_or_generate_images(resolved: &ResolvedRun) -> Result<(Vec<InputImage>, Vec<String>)> {
+    let directory = resolved.options.arguments.images.clone();
+    let mix = resolved.options.arguments.op;
+    let limits = input_limits(resolved);
+    let seed = resolved.options.seed;
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
     let task = spawn_blocking(move || {
         let mut skipped_by_reason = BTreeMap::<_, Vec<_>>::new();
@@ -44,12 +45,13 @@ pub(super) async fn load_or_generate_images(spec: &RunSpec, seed: u64) -> Result
 
 /// Returns the limits for input images. An image must fit both the nodes' configured limits and the default limits,
 /// which verification uses.
-fn input_limits(spec: &RunSpec) -> ImageSizeLimits {
+fn input_limits(resolved: &ResolvedRun) -> ImageSizeLimits {
     /// Converts MiB to bytes.
     const MIB_SHIFT: u32 = 20;
 
-    let configured = &spec.configured.limits;
     let mut limits = ImageSizeLimits::default();
+    let Some(own) = &resolved.own_nodes else { return limits };
+    let configured = &own.settings.limits;
     limits.original_bytes = limits.original_bytes.min(configured.original_mib << MIB_SHIFT);
     limits.pixels = limits.pixels.min(configured.megapixels * 1_000_000);
     limits.side = limits.side.min(configured.side);

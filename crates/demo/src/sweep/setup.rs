@@ -1,13 +1,12 @@
-//! Validates a sweep, and derives each run's options (its [`RunSpec`]) from those of the sweep. Defaults that would
-//! disturb the comparison are replaced, so that only the swept options vary.
+//! Validates a sweep, and derives each run's options (its [`RunSpec`]) from those of the sweep.
 //!
 //! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*.
 
+use std::collections::BTreeSet;
+
 use super::axis::Axis;
 use super::plan::{Combination, PlannedRun, SweepPlan};
-use crate::format::format_count;
-use crate::render::run_conditions::describe_settings;
-use crate::run::options::FailureInjectionMode;
+use crate::run::resolve::sweep_defaults::{self, Variation};
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
 
@@ -21,35 +20,21 @@ pub struct Sweep {
     pub command: String,
     /// Notes on the conditions, for the terminal and the report.
     pub notes: Vec<String>,
+    /// The warnings about the options of any run.
+    pub warnings: BTreeSet<String>,
 }
 
 impl Sweep {
-    pub fn new(spec: RunSpec, plan: SweepPlan, cores: usize) -> Result<Sweep, SetupError> {
-        if spec.arguments.keep_running {
-            let message = "--keep-running cannot be used in a sweep; hint: omit it, or start a single run";
-            return Err(SetupError::Usage(message.to_owned()));
-        }
+    pub fn new(mut spec: RunSpec, plan: SweepPlan, cores: usize) -> Result<Sweep, SetupError> {
         let command = spec.command.to_string();
-        let mut sweep = Sweep { plan, spec, command, notes: Vec::new() };
-
-        let machines = sweep.spec.arguments.conditions.team.machines.unwrap_or(1);
-        if machines > 1 {
-            sweep.notes.push(format!("The load comes from {machines} machines."));
-        }
-        sweep.disable_default_failures()?;
-        let has_load_per_node = sweep.spec.simulated_load.len() > 1;
-        if sweep.plan.varies(Axis::ELECTION) && !has_load_per_node {
-            let note = "Nodes may tie for the lowest load; give them unequal loads with --simulated-load.";
-            sweep.notes.push(note.to_owned());
-        }
-        sweep.pin_workers_per_node(cores);
+        let sizes = plan.combinations.iter().filter_map(|combination| combination.value(Axis::NODES));
+        let variation = Variation {
+            compares_elections: plan.varies(Axis::ELECTION),
+            largest_cluster: sizes.filter_map(|size| size.parse().ok()).max(),
+        };
+        let notes = sweep_defaults::apply(&mut spec, &variation, cores)?;
+        let mut sweep = Sweep { plan, spec, command, notes, warnings: BTreeSet::new() };
         sweep.validate_combinations()?;
-
-        // The election rule can differ between the runs, so it is not listed among their common settings.
-        let common = RunSpec { election: None, ..sweep.spec.clone() };
-        if let Some(list) = describe_settings(&common.changed_settings()) {
-            sweep.notes.push(format!("Node settings: {list}."));
-        }
         Ok(sweep)
     }
 
@@ -73,46 +58,12 @@ impl Sweep {
         Ok(spec)
     }
 
-    /// Turns failure injection off, unless the user configured failures or the sweep compares election rules.
-    fn disable_default_failures(&mut self) -> Result<(), SetupError> {
-        let arguments = &mut self.spec.arguments;
-        let is_configured = arguments.failures.is_some() || arguments.conditions.down.is_some();
-        if is_configured || self.plan.varies(Axis::ELECTION) {
-            return Ok(());
-        }
-        if arguments.conditions.fail_for.is_some() {
-            let message = "--fail-for requires --failures in a sweep; hint: add --failures scenario";
-            return Err(SetupError::Usage(message.to_owned()));
-        }
-        arguments.failures = Some(FailureInjectionMode::None);
-        self.spec.command = self.spec.command.with("failures", "none");
-        self.notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
-        Ok(())
-    }
-
-    /// If the number of nodes varies, gives a node the same number of workers in every run: its share of the cores in
-    /// the largest cluster. A number that the user configured is kept.
-    fn pin_workers_per_node(&mut self, cores: usize) {
-        let sizes = self.plan.combinations.iter().filter_map(|combination| combination.value(Axis::NODES));
-        let Some(largest) = sizes.filter_map(|size| size.parse::<usize>().ok()).max() else { return };
-        let conditions = &mut self.spec.arguments.conditions;
-        let is_set_by_flag = !conditions.workers.is_empty();
-        let is_set_by_configuration = self.spec.configured.jobs.workers > 0;
-        if is_set_by_flag || is_set_by_configuration {
-            return;
-        }
-        let workers = (cores / largest).max(1) as u32;
-        conditions.workers = vec![workers];
-        self.spec.command = self.spec.command.with("workers", workers);
-        self.notes.push(format!("Every node has {}.", format_count(workers.into(), "worker")));
-    }
-
-    /// Checks the options of each combination before anything runs, and adds the notes on their election rules.
+    /// Checks the options of each combination before anything runs, and collects their warnings and notes.
     fn validate_combinations(&mut self) -> Result<(), SetupError> {
         for run in self.plan.runs.iter().filter(|run| run.repeat == 1) {
-            let spec = self.spec_for(run)?;
-            spec.resolve()?;
-            if let Some(note) = spec.election_note()
+            let resolved = self.spec_for(run)?.resolve()?;
+            self.warnings.extend(resolved.warnings);
+            if let Some(note) = resolved.own_nodes.and_then(|own| own.election_note)
                 && !self.notes.contains(&note)
             {
                 self.notes.push(note);

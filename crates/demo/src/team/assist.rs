@@ -21,6 +21,7 @@ use super::post::{AssistantState, LeadState, MachineId, Role};
 use super::{print_status, transfer, without_hint};
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::format::printable;
+use crate::record::manifest::RunManifest;
 use crate::record::run_directory;
 use crate::run::FinishedRun;
 use crate::run::nodes_down::NodesDown;
@@ -33,7 +34,7 @@ const NEXT_RUN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Assists in one run or sweep, and returns the exit code. `own_spec` has this machine's options.
 pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
     let team = own_spec.arguments.conditions.team.team.as_ref();
-    let board = match signals.run_until_interrupted(Board::connect(&own_spec.resolve()?, team)).await {
+    let board = match signals.run_until_interrupted(Board::connect(&own_spec.resolve()?.options, team)).await {
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
@@ -242,17 +243,17 @@ impl Assistant {
         }
         // The run stops on a signal to this machine, or when the lead stops.
         let stop = signals.also_interrupted_by(self.clone().wait_until_lead_stops());
-        let (mut prepared, nodes_down) = match stop.run_until_interrupted(self.prepare_and_wait_for_start(&spec)).await
-        {
-            Ok(started) => started?,
-            Err(signal) => {
-                self.check_stop_was_interrupt(signals)?;
-                return Ok(RunEnd::Interrupted(signal));
-            }
-        };
+        let (mut prepared, manifest, nodes_down) =
+            match stop.run_until_interrupted(self.prepare_and_wait_for_start(&spec)).await {
+                Ok(started) => started?,
+                Err(signal) => {
+                    self.check_stop_was_interrupt(signals)?;
+                    return Ok(RunEnd::Interrupted(signal));
+                }
+            };
         // Remember where the lead collects the records. If the lead is lost later, the error's hint needs that path.
         let lead_directory = printable(&self.lead_state().unwrap_or_default().parts);
-        let finished = FinishedRun::record(&spec, &mut prepared, &stop, nodes_down).await?;
+        let finished = FinishedRun::record(manifest, &mut prepared, &stop, nodes_down).await?;
         prepared.progress.end();
         // The records can be delivered only if they were written to disk.
         finished.write_result?;
@@ -285,8 +286,8 @@ impl Assistant {
 
     /// Prepares the run, tells the lead that this machine is ready, and returns at the start time that the lead
     /// announces.
-    async fn prepare_and_wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
-        let prepared = prepare_run(spec, spec.resolve()?).await?;
+    async fn prepare_and_wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, RunManifest, NodesDown)> {
+        let (prepared, manifest) = prepare_run(spec.resolve()?).await?;
         // Only the lead fails nodes. On an assistant, this call just refreshes the nodes' states.
         let nodes_down = NodesDown::begin(&prepared).await?;
         self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });
@@ -294,7 +295,7 @@ impl Assistant {
             self.board.check_contact()?;
             tick().await;
         }
-        Ok((prepared, nodes_down))
+        Ok((prepared, manifest, nodes_down))
     }
 
     fn is_time_to_start(&self) -> bool {

@@ -30,7 +30,7 @@ use crate::run::nodes_down::NodesDown;
 use crate::run::options::DemoArguments;
 use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
 use crate::run::spec::RunSpec;
-use crate::run::{FinishedRun, exit_code};
+use crate::run::{FinishedRun, announce_replacement, exit_code};
 
 const EXIT_FAILURE: u8 = 1;
 /// How long the lead waits for its assistants without `--wait`.
@@ -94,7 +94,7 @@ enum RunEnd {
 
 /// Posts the plan, unless another run of the team is in progress.
 async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
-    let board = Board::connect(&spec.resolve()?, spec.arguments.conditions.team.team.as_ref()).await?;
+    let board = Board::connect(&spec.resolve()?.options, spec.arguments.conditions.team.team.as_ref()).await?;
     // The post of a lead that was just killed still looks live, so wait long enough for such a post to expire.
     let deadline = now() + LIVE_AGE + Duration::from_secs(1);
     while let Some(other) = board.live_posts().into_iter().find(|received| received.post.is_lead) {
@@ -146,8 +146,8 @@ impl Lead {
     /// Returns this machine's run and the assistants' records, or `None` after an interrupt before the start.
     async fn run(&mut self, spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<CollectedRecords>> {
         let Ok(started) = signals.run_until_interrupted(self.start(spec)).await else { return Ok(None) };
-        let (mut prepared, nodes_down) = started?;
-        let own = FinishedRun::record(spec, &mut prepared, signals, nodes_down).await?;
+        let (mut prepared, manifest, nodes_down) = started?;
+        let own = FinishedRun::record(manifest, &mut prepared, signals, nodes_down).await?;
         prepared.progress.end();
 
         // The load may have delayed the assistants' posts, so restart the timeout after which they count as lost.
@@ -164,14 +164,15 @@ impl Lead {
     }
 
     /// Prepares this machine's share and waits for the assistants. Returns at the moment when all machines start.
-    async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
+    async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, RunManifest, NodesDown)> {
         let plan = Plan::new(spec);
         let own_index = 0;
         let mut share = plan.spec_for(spec, own_index)?;
         let own_label = format!("1-{}", self.board.name);
         share.arguments.out = Some(self.directory.join(part_path(&own_label)));
         print_status(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
-        let prepared = prepare_run(&share, share.resolve()?).await?;
+        let (prepared, mut manifest) = prepare_run(share.resolve()?).await?;
+        manifest.spec = spec.shared_options().into();
 
         let team = &spec.arguments.conditions.team;
         let team_flag = team.team.as_ref().map(|name| format!(" --team {name}")).unwrap_or_default();
@@ -180,13 +181,14 @@ impl Lead {
         self.wait_until_ready(&images_checksum(&prepared.pictures)).await?;
 
         // Remove an earlier run from the directory, but keep the part that this machine has just prepared.
+        announce_replacement(&self.directory, &prepared);
         let node_logs_to_keep = 0;
         earlier_run::remove(&self.directory, node_logs_to_keep, Some(&prepared.directory));
         let nodes_down = NodesDown::begin(&prepared).await?;
         let start = now() + COUNTDOWN;
         self.board.state.lock().load_starts_at = Some(start);
         tokio::time::sleep(start.since(now())).await;
-        Ok((prepared, nodes_down))
+        Ok((prepared, manifest, nodes_down))
     }
 
     /// Accepts assistants until there are `machines` machines, including this one.
@@ -348,8 +350,10 @@ async fn read_record(directory: PathBuf) -> Result<RunRecord> {
 fn complete_manifest(merged: &mut RunManifest, own: &RunManifest, arguments: &DemoArguments, lost: &[LostMachine<'_>]) {
     merged.spec = own.spec.clone();
     merged.command = own.command.clone();
+    merged.not_reproduced = own.not_reproduced.clone();
     merged.thresholds = arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect();
     merged.run.verify = arguments.verify.to_string();
+    merged.inherited_conditions.set("verify", arguments.verify);
     // The requested rate describes the merged run only if no machine's share is missing.
     if lost.is_empty() {
         merged.run.rate = arguments.rate;

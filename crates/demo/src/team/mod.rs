@@ -11,7 +11,7 @@
 mod assist;
 mod board;
 mod lead;
-mod plan;
+pub(crate) mod plan;
 mod post;
 mod transfer;
 

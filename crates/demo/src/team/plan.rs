@@ -10,8 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::load::input_images::InputImage;
 use crate::load::load_shape::MachineShare;
-use crate::load::verification_workers::ResponseVerifyMode;
-use crate::run::options::{FailureInjectionMode, MAX_CLIENTS};
+use crate::run::options::MAX_CLIENTS;
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
 
@@ -64,24 +63,6 @@ impl Plan {
             return Err(SetupError::Usage("the run's options are out of range; hint: check the first machine".into()));
         }
         conditions.team.share = Some(MachineShare { index, machines, all_clients: arguments.clients });
-
-        let is_assistant = index > 0;
-        if is_assistant {
-            // Only the lead injects failures. An assistant just needs to know how long they may outlast the load.
-            let injects_failures = arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
-            let keeps_nodes_down = conditions.down.is_some_and(|nodes| nodes > 0);
-            let max_time_after_load =
-                if injects_failures || keeps_nodes_down { Some(conditions.failure_overhang()) } else { None };
-            conditions.team.remote_failure_overhang = max_time_after_load;
-            arguments.failures = None;
-            conditions.down = None;
-            conditions.fail_for = None;
-
-            // An assistant may not have the cluster key, and then verifies as much as it can without it.
-            if arguments.verify == ResponseVerifyMode::All {
-                spec.is_key_optional = true;
-            }
-        }
         Ok(spec)
     }
 }
@@ -98,14 +79,14 @@ pub fn images_checksum(images: &[InputImage]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
+    use crate::load::verification_workers::ResponseVerifyMode;
     use crate::record::settings::RunConditions;
     use crate::run::options::{DemoArguments, DemoRunOptions};
+    use crate::test_fixtures::parse_arguments;
 
     fn parse(line: &str) -> RunSpec {
-        DemoArguments::parse_from(["demo", "--attach=h:1"].into_iter().chain(line.split_whitespace())).into()
+        parse_arguments(&Vec::from_iter(line.split_whitespace().chain(["--attach=h:1"]))).into()
     }
 
     const LINE: &str = "--machines 3 -c 10 -r 50 -d 90s --op label --placement single --verify 30 --warm-up 1.5s \
@@ -114,7 +95,8 @@ mod tests {
     #[test]
     fn assistant_gets_the_leads_settings_and_its_own_share() {
         let lead = parse(LINE);
-        let shares = [0, 1, 2].map(|index| Plan::new(&lead).spec_for(&parse(""), index).unwrap().resolve().unwrap());
+        let shares =
+            [0, 1, 2].map(|index| Plan::new(&lead).spec_for(&parse(""), index).unwrap().resolve().unwrap().options);
         let sizes = shares.each_ref().map(|share| (share.arguments.clients, share.arguments.rate.unwrap()));
         assert_eq!(sizes, [(4, 20.0), (3, 15.0), (3, 15.0)]);
         let [.., DemoRunOptions { arguments, seed, .. }] = &shares;

@@ -120,3 +120,19 @@ fn histories_of_different_clusters_are_not_mixed() {
     );
     assert!(report.notes[0].contains("different clusters"), "{:?}", report.notes);
 }
+
+#[test]
+fn merge_states_the_conditions_and_images_of_every_run_in_either_order() {
+    let mut runs = ["a", "b"].map(|id| run(id, 0, 0, &records(5, 10)));
+    runs[1].manifest.conditions.timeout_s = Some(2.0);
+    runs[1].manifest.conditions.down = 1;
+    runs[1].manifest.images[0].bytes += 1;
+    let forward = report_of(&merge(&runs).unwrap());
+    runs.reverse();
+    let backward = report_of(&merge(&runs).unwrap());
+    let conditions = &forward.additions.effective_conditions;
+    assert_eq!(*conditions, backward.additions.effective_conditions);
+    assert_eq!(["clients", "machines", "down"].map(|name| conditions.text(name)), ["100", "2", "1"]);
+    assert_eq!(forward.notes[0], "the runs differ in timeout: 2 s | 30 s");
+    assert_eq!(Vec::from_iter(forward.pictures.iter().map(|image| image.answers)), [3, 4, 3]);
+}

@@ -1,0 +1,44 @@
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::test_fixtures::manifest;
+
+fn random_list(rng: &mut Xoshiro256PlusPlus) -> ConditionList {
+    let mut list = ConditionList::of(&manifest());
+    for condition in list.0.iter_mut().filter(|condition| condition.name != "cluster") {
+        *condition = from_text(&condition.name, [NONE, UNKNOWN, "0.1", "0.7", "3"].choose(rng).unwrap());
+    }
+    for key in ["jobs.finish_s", "limits.side"] {
+        if rng.random() {
+            list.0.push(from_text(key, "9"));
+        }
+    }
+    list
+}
+
+#[test]
+fn merge_depends_on_neither_order_nor_grouping() {
+    for seed in 0..100 {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let lists = [(); 4].map(|()| random_list(&mut rng));
+        let mut lists = lists.each_ref();
+        let merged = ConditionList::merge(&lists);
+        lists.shuffle(&mut rng);
+        assert_eq!(ConditionList::merge(&lists), merged, "seed {seed}");
+        let pair = ConditionList::merge(&lists[..2]);
+        assert_eq!(ConditionList::merge(&[lists[2], &pair, lists[3]]), merged, "seed {seed}");
+    }
+}
+
+#[test]
+fn unknown_condition_is_shown_but_is_no_disagreement() {
+    let old = ConditionList::of(&manifest());
+    let mut new = old.clone();
+    new.set("queue limit", "50 per worker");
+    assert!(!old.differences(&new).iter().any(Difference::is_known));
+    let merged = ConditionList::merge(&[&old, &new]);
+    assert_eq!(merged.text("queue limit"), "50 per worker | unknown");
+    assert_eq!(merged.disagreements().count(), 0);
+}

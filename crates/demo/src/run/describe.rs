@@ -1,0 +1,111 @@
+//! Describes a resolved run in a manifest, before its load starts. The header is printed from this manifest, and the
+//! measurements are added to it after the load.
+
+use super::options::DemoRunOptions;
+use super::resolve::ResolvedRun;
+use crate::cluster::observer::DemoClusterObserver;
+use crate::load::host_info::HostMachineSpecs;
+use crate::load::input_images::InputImage;
+use crate::load::request_plan::OperationMix;
+use crate::record::manifest::{RunDetails, RunManifest};
+use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+
+const NO_LABELS: &str = "--op mix only encrypts, because no image can be labeled; hint: use larger images";
+
+/// `node_urls` has the address of every member of the cluster.
+pub(crate) fn describe_run(
+    resolved: &ResolvedRun,
+    id: String,
+    host: HostMachineSpecs,
+    node_urls: Vec<String>,
+    images: &[InputImage],
+) -> RunManifest {
+    let ResolvedRun { options, own_nodes, .. } = resolved;
+    let arguments = &options.arguments;
+    let node_jobs = own_nodes.as_ref().map(|own| own.jobs.as_slice()).unwrap_or_default();
+    let conditions = RunConditions::new(&arguments.conditions, node_jobs);
+    let mut run = LoadTestSettings {
+        id,
+        nodes: node_urls.len(),
+        workers_per_node: conditions.uniform_workers(),
+        attached: if own_nodes.is_some() { Vec::new() } else { node_urls },
+        ..load_settings(options)
+    };
+    let mut warnings = resolved.warnings.clone();
+    if arguments.op == OperationMix::Mix && !images.iter().any(|image| image.takes_label) {
+        run.operation = value_name(&OperationMix::Seal);
+        warnings.push(NO_LABELS.to_owned());
+    }
+    let details = RunDetails {
+        has_generated_images: arguments.images.is_none(),
+        has_attached_key: options.cluster_key.is_some(),
+        waiting_per_worker: node_jobs.iter().map(|jobs| jobs.waiting_per_worker).collect(),
+        ..RunDetails::default()
+    };
+    let checksums = images.iter().map(|image| (image.name.clone(), blake3::hash(&image.bytes).to_string()));
+    RunManifest {
+        tool: ToolVersion::current(),
+        spec: resolved.requested.clone(),
+        command: Some(resolved.command.clone()),
+        not_reproduced: resolved.not_reproduced(),
+        node_settings: own_nodes.as_ref().map(|own| own.changed_settings.clone()).unwrap_or_default(),
+        planned: conditions.duration_s.is_none().then(|| arguments.total()),
+        target_in_flight: run.rate.is_none().then(|| arguments.concurrent_requests()),
+        images: images.iter().map(initial_image_stats).collect(),
+        image_checksums: checksums.collect(),
+        thresholds: arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect(),
+        details: Some(details),
+        host,
+        run,
+        conditions,
+        warnings,
+        ..RunManifest::default()
+    }
+}
+
+/// Adds the settings that attached nodes have reported so far.
+pub(super) fn describe_attached_nodes(manifest: &mut RunManifest, observer: &DemoClusterObserver) {
+    manifest.conditions.nodes = observer.node_conditions();
+    let reported = observer.reported_settings();
+    // A list is unknown unless every node has reported its value.
+    let limits: Option<Vec<u32>> = reported.values().map(|node| node.waiting_per_worker).collect();
+    let strategies: Option<Vec<String>> =
+        reported.values().map(|node| node.strategy.as_ref().map(value_name)).collect();
+    let details = manifest.details.get_or_insert_default();
+    details.waiting_per_worker = limits.unwrap_or_default();
+    details.attached_strategies = strategies.unwrap_or_default();
+}
+
+fn load_settings(options: &DemoRunOptions) -> LoadTestSettings {
+    let arguments = &options.arguments;
+    LoadTestSettings {
+        seed: options.seed,
+        model: if arguments.rate.is_some() { "open" } else { "closed" },
+        rate: arguments.rate,
+        clients: arguments.clients,
+        // Zero means that the time limits the run, and not a number of requests.
+        requests_each: if arguments.conditions.duration.is_some() { 0 } else { arguments.requests },
+        operation: value_name(&arguments.op),
+        failures: value_name(&options.failures),
+        verify: arguments.verify.to_string(),
+        ..LoadTestSettings::default()
+    }
+}
+
+fn value_name(value: &impl clap::ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// Describes an input image. The statistics of its responses (`answers`) are filled in when the report is computed.
+fn initial_image_stats(image: &InputImage) -> InputImageStats {
+    let (width, height) = image.size;
+    InputImageStats {
+        name: image.name.clone(),
+        format: image.format,
+        width,
+        height,
+        bytes: image.bytes.len() as u64,
+        answers: 0,
+        mean_answer_bytes: None,
+    }
+}

@@ -1,0 +1,98 @@
+//! The addresses and secrets of a cluster that is already running.
+
+use std::path::Path;
+
+use image_cloud_base::config::secrets::{
+    self, AdminToken, CA_CERT_FILE, SecretsError, cluster_name_from_ca, read_certificates,
+};
+use image_cloud_client::ClientCredentials;
+
+use crate::load::request_plan::OperationMix;
+use crate::load::verification_workers::ResponseVerifyMode;
+use crate::run::options::{CliUsageError, ClusterTarget, DemoArguments, DemoRunOptions};
+use crate::run::spec::RunSpec;
+
+pub(super) fn target(arguments: &DemoArguments) -> Result<ClusterTarget, CliUsageError> {
+    let addresses = arguments.attach.iter().map(|text| parse_address(text)).collect::<Result<_, _>>()?;
+    Ok(ClusterTarget::Attached { addresses })
+}
+
+/// Only the verification of encrypted images needs the cluster key, and `--op label` encrypts nothing.
+pub(super) fn needs_key(arguments: &DemoArguments) -> bool {
+    arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None
+}
+
+/// Returns `None` if the run does not need the key, or lacks it and may do without.
+pub(super) fn cluster_key(spec: &RunSpec) -> Result<Option<secrets::ClusterKeyBytes>, CliUsageError> {
+    let arguments = &spec.arguments;
+    let has_key = arguments.cluster_key.is_some() || has_default_key_for(arguments.ca.as_deref());
+    if !needs_key(arguments) || (spec.is_key_optional && !has_key) {
+        return Ok(None);
+    }
+    load_cluster_key(arguments).map(Some)
+}
+
+fn load_cluster_key(arguments: &DemoArguments) -> Result<secrets::ClusterKeyBytes, CliUsageError> {
+    let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_KEY));
+    secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
+        verify: arguments.verify.to_string(),
+        looked_at: path.display().to_string(),
+        why: error.to_string(),
+    })
+}
+
+/// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
+/// token is optional.
+pub(super) fn load_credentials(spec: &RunSpec) -> Result<ClientCredentials, CliUsageError> {
+    let arguments = &spec.arguments;
+    let mut credentials =
+        ClientCredentials { authorities: Vec::new(), token: None, cluster: spec.expected_cluster.clone() };
+    if let Some(path) = &arguments.ca {
+        credentials.authorities = secrets::read_certificates(path).map_err(|error| secret_error("--ca", &error))?;
+    }
+
+    let token_path = arguments.admin_token_file.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_TOKEN));
+    if arguments.admin_token_file.is_some() || token_path.exists() {
+        let token = AdminToken::read(token_path).map_err(|error| secret_error("--admin-token-file", &error))?;
+        credentials.token = Some(token);
+    }
+    Ok(credentials)
+}
+
+fn secret_error(flag: &'static str, error: &SecretsError) -> CliUsageError {
+    CliUsageError::Secret { flag, why: error.to_string() }
+}
+
+/// Validates an address of `--attach`, and returns it as a URL. The default scheme is `http`.
+fn parse_address(text: &str) -> Result<String, CliUsageError> {
+    let invalid = || CliUsageError::Address(text.to_owned());
+    let trimmed = text.trim().trim_end_matches('/');
+    let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
+    let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
+    let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
+    let is_valid_host = !host.is_empty() && !host.contains(['/', '@']);
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+    if is_valid_host && is_valid_port { Ok(with_scheme) } else { Err(invalid()) }
+}
+
+/// Returns whether the default cluster key exists and may belong to the attached cluster, whose CA file is `ca`.
+fn has_default_key_for(ca: Option<&Path>) -> bool {
+    let key = Path::new(DemoRunOptions::DEFAULT_KEY);
+    if !key.exists() {
+        return false;
+    }
+    // The CA file next to the key identifies the key's cluster.
+    let ca_of_key = key.with_file_name(CA_CERT_FILE);
+    let is_for_other_cluster = ca.is_some_and(|ca| are_different_clusters(ca, &ca_of_key));
+    !is_for_other_cluster
+}
+
+/// Returns `true` only if both CA files name a cluster and they have no certificate in common.
+fn are_different_clusters(first_file: &Path, second_file: &Path) -> bool {
+    let first = read_certificates(first_file).unwrap_or_default();
+    let second = read_certificates(second_file).unwrap_or_default();
+    let first_names_cluster = first.iter().any(|ca| cluster_name_from_ca(ca).is_some());
+    let second_names_cluster = second.iter().any(|ca| cluster_name_from_ca(ca).is_some());
+    let have_common_ca = second.iter().any(|ca| first.contains(ca));
+    first_names_cluster && second_names_cluster && !have_common_ca
+}
