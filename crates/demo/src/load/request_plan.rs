@@ -74,7 +74,7 @@ impl LoadTestPlan {
         id.0.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
 
         let labelable_images = &self.labelled;
-        if self.is_label_request(index) && !labelable_images.is_empty() {
+        if self.is_label_request(client, sequence) && !labelable_images.is_empty() {
             let picture = labelable_images[pick_index(random, labelable_images.len())];
             // The label's contents are arbitrary, except that the quota makes it unique to this request.
             let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
@@ -88,12 +88,13 @@ impl LoadTestPlan {
         }
     }
 
-    fn is_label_request(&self, index: u64) -> bool {
+    fn is_label_request(&self, client: u32, sequence: u32) -> bool {
         match self.mix {
             // With `--op share`, the clients follow `ShareWorkloadPlan` and use only this request's ID and image.
             OperationMix::Seal | OperationMix::Share => false,
             OperationMix::Label => true,
-            OperationMix::Mix => !index.is_multiple_of(2),
+            // Each client alternates. Every other client starts with a label, so that both kinds run from the start.
+            OperationMix::Mix => client % 2 != sequence % 2,
         }
     }
 }
@@ -164,5 +165,27 @@ mod tests {
         assert_eq!(images_for(&[1, 4], ImageJobKind::Label), [1, 4].into());
         assert_eq!(images_for(&[1, 4], ImageJobKind::Seal), (0..8).collect());
         assert_eq!(images_for(&[], ImageJobKind::Label), [].into());
+    }
+
+    #[test]
+    fn every_client_alternates_and_every_image_gets_both_operations() {
+        for clients in 1..=6 {
+            for images in 1..=4 {
+                let plan = LoadTestPlan {
+                    clients,
+                    requests_each: 100,
+                    pictures: images,
+                    labelled: (0..images).collect(),
+                    ..plan(7, "a")
+                };
+                let is_seal = |request: &PlannedRequest| request.work.operation() == ImageJobKind::Seal;
+                let requests = all_requests(&plan);
+                for (request, next_of_client) in requests.iter().zip(&requests[clients as usize..]) {
+                    assert_ne!(is_seal(request), is_seal(next_of_client), "{clients} clients");
+                }
+                let jobs: BTreeSet<_> = requests.iter().map(|request| (request.picture, is_seal(request))).collect();
+                assert_eq!(jobs.len(), 2 * images, "{clients} clients, {images} images");
+            }
+        }
     }
 }
