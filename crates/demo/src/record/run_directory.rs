@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
-use image_cloud_base::platform::fs::{link_directory, remove_dir_all};
+use image_cloud_base::cli::format_warning;
+use image_cloud_base::diagnostic;
+use image_cloud_base::platform::fs::{link_directory, remove_dir_all, rename};
 
 use super::request_csv::{self, RequestCsv};
 use super::settings::InputImageStats;
@@ -63,7 +65,11 @@ pub(crate) fn start_recording(directory: &Path, images: &[InputImageStats]) -> R
 /// not move the link.
 pub fn update_latest_link(run_id: &str) {
     if let Err(error) = replace_latest(Path::new(RUNS_DIR), run_id, link_directory) {
-        log::warn!("cannot update {RUNS_DIR}/latest: {error}");
+        let warning = format!(
+            "cannot update {RUNS_DIR}/latest, so it does not show this run: {error}; hint: open {RUNS_DIR}/{run_id} \
+             instead, and rename {RUNS_DIR}/latest before the next run"
+        );
+        diagnostic!("{}", format_warning(warning));
     }
 }
 
@@ -72,6 +78,11 @@ fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Resul
     let latest = runs.join("latest");
     if latest.join(COPY_MARKER_FILE).exists() {
         remove_dir_all(&latest)?;
+    } else if is_run_directory(&latest) {
+        // Tools such as `scp -r` and zip turn the link into a directory. It may be the only copy of that run.
+        let kept = runs.join(format!("before-{run_id}"));
+        rename(&latest, &kept)?;
+        diagnostic!("{} was a directory instead of a link; moved it to {}", latest.display(), kept.display());
     }
     if let Err(link_error) = link(Path::new(run_id), &latest) {
         // Fall back to a copy. If `latest` is the user's own directory, `create_dir` fails and nothing is overwritten.
@@ -81,6 +92,12 @@ fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Resul
         copy_contents(&runs.join(run_id), &latest)?;
     }
     Ok(())
+}
+
+/// Returns whether `path` is itself the directory of a run, sweep or merge, rather than a link to one.
+fn is_run_directory(path: &Path) -> bool {
+    let [html_file, ..] = REPORT_FILES;
+    !path.is_symlink() && path.join(html_file).exists()
 }
 
 fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
@@ -175,5 +192,21 @@ mod tests {
         }
         assert!(replace_latest(runs.path(), "a", link_directory).is_err());
         assert_eq!(fs::read_to_string(runs.path().join("latest/report.txt")).unwrap(), "latest");
+    }
+
+    #[test]
+    fn copied_run_in_place_of_the_link_is_moved_aside() {
+        let runs = tempfile::tempdir().unwrap();
+        let report = |name: &str| runs.path().join(name).join("report.html");
+        for name in ["a", "b", "latest"] {
+            fs::create_dir(runs.path().join(name)).unwrap();
+            fs::write(report(name), name).unwrap();
+        }
+        for id in ["a", "b"] {
+            replace_latest(runs.path(), id, link_directory).unwrap();
+            assert_eq!(fs::read_to_string(report("latest")).unwrap(), id);
+        }
+        assert_eq!(fs::read_to_string(report("before-a")).unwrap(), "latest");
+        assert!(!report("before-b").exists(), "a link should be replaced");
     }
 }
