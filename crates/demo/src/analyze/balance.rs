@@ -60,9 +60,10 @@ fn failed_requests(report: &LoadTestReport, node_index: usize) -> u64 {
 }
 
 /// Estimates how many jobs a node could have completed: its workers × its uptime ÷ the time per job. Returns `None` if
-/// links are emulated, because the estimate ignores the network.
+/// links are emulated, because the estimate ignores the network, and for attached nodes, whose computers may differ.
 fn capacity_in_jobs(report: &LoadTestReport, node: NodeId) -> Option<f64> {
-    if !report.conditions.latency_ms.is_empty() || !report.conditions.bandwidth_mbit.is_empty() {
+    let has_emulated_links = !report.conditions.latency_ms.is_empty() || !report.conditions.bandwidth_mbit.is_empty();
+    if has_emulated_links || !report.run.attached.is_empty() {
         return None;
     }
     let conditions = report.conditions.nodes.iter().find(|conditions| conditions.node == node)?;
@@ -106,33 +107,31 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
     let shares = node_shares(report);
     let responses = shares.iter().map(|share| format_share(share.response_share)).collect::<Vec<_>>().join(", ");
 
-    let Some(most_overloaded) = node_with_largest_excess(&shares) else {
+    if shares.iter().any(|share| share.capacity_share.is_none()) {
         // The capacities are unknown, so the balance cannot be judged.
         return Some(format!("Responses by node: {responses}."));
-    };
+    }
     if (report.totals.requests as f64) < MIN_REQUESTS {
         return Some(format!("Responses by node: {responses}; more requests would show the balance."));
     }
-    if shares.iter().filter_map(NodeShare::excess).all(|excess| excess.abs() <= SHARE_TOLERANCE) {
+    let Some(outlier) = find_outlier(&shares) else {
         return Some(format!("Responses by node: {responses}, in line with capacity."));
-    }
-
-    let received = format_share(most_overloaded.request_share);
-    let capacity = format_share(most_overloaded.capacity_share?);
-    let failed = if most_overloaded.failed_count > 0 {
-        format!("; {} of them failed", most_overloaded.failed_count)
-    } else {
-        String::new()
     };
-    Some(format!(
-        "Node {} received {received} of the requests with {capacity} of the capacity{failed}.",
-        most_overloaded.node
-    ))
+
+    let received = format_share(outlier.request_share);
+    let capacity = format_share(outlier.capacity_share?);
+    let failed =
+        if outlier.failed_count > 0 { format!("; {} of them failed", outlier.failed_count) } else { String::new() };
+    Some(format!("Node {} received {received} of the requests with {capacity} of the capacity{failed}.", outlier.node))
 }
 
-fn node_with_largest_excess(shares: &[NodeShare]) -> Option<&NodeShare> {
-    let with_excess = shares.iter().filter_map(|share| Some((share, share.excess()?)));
-    let (share, _) = with_excess.max_by(|(_, left), (_, right)| left.total_cmp(right))?;
+/// Returns a node that is outside the tolerance: the most overloaded one, because it slows requests down, or else the
+/// most underused one.
+fn find_outlier(shares: &[NodeShare]) -> Option<&NodeShare> {
+    let mut by_excess: Vec<_> = shares.iter().filter_map(|share| Some((share, share.excess()?))).collect();
+    by_excess.sort_by(|(_, left), (_, right)| left.total_cmp(right));
+    let extremes = [*by_excess.last()?, *by_excess.first()?];
+    let (share, _) = extremes.into_iter().find(|(_, excess)| excess.abs() > SHARE_TOLERANCE)?;
     Some(share)
 }
 
@@ -163,5 +162,21 @@ mod tests {
         assert_eq!(describe([20, 20, 20], true), "Node 3 received 33% of the requests with 5% of the capacity.");
         assert!(describe([1, 0, 1], true).contains("more requests"));
         assert_eq!(describe([20, 20, 20], false), "Responses by node: 33%, 33%, 33%.");
+    }
+
+    #[test]
+    fn named_node_is_outside_the_tolerance() {
+        let capacity_percent = [47.5, 47.5, 4.9];
+        for first in (20..=70).step_by(5) {
+            for third in [1, 6, 12, 20] {
+                let counts = [first, 100 - first - third, third];
+                let text = describe(counts, true);
+                let outliers: Vec<usize> =
+                    (0..3).filter(|&index| (counts[index] as f64 - capacity_percent[index]).abs() > 10.0).collect();
+                let names_outlier = outliers.iter().any(|index| text.starts_with(&format!("Node {}", index + 1)));
+                assert_eq!(names_outlier, !outliers.is_empty(), "{counts:?}: {text}");
+                assert_eq!(text.contains("in line"), outliers.is_empty(), "{counts:?}: {text}");
+            }
+        }
     }
 }
