@@ -10,6 +10,7 @@ use image_cloud_client::web::dashboard::{DashboardError, DashboardServer, open_r
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::analyze::columns::chart_columns;
 use crate::analyze::report::RunReport;
 use crate::reader::read_report;
 use crate::record::run_record::{RecordedRunError, read_events};
@@ -32,7 +33,7 @@ impl RecordedRun {
     /// # Errors
     /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
     pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
-        let (RunReport { base: report, .. }, warnings) = read_report(directory)?;
+        let (RunReport { base: report, additions }, warnings) = read_report(directory)?;
         let expected_checksum = None;
         let (events, damage) = read_events(directory, expected_checksum);
         if let Some(error) = damage {
@@ -40,8 +41,8 @@ impl RecordedRun {
         }
 
         // The dashboard has its own type for the parts of a report that it needs, so convert them through JSON.
-        let parts =
-            json!({"run": report.run, "nodes": report.nodes, "timeline": report.timeline, "failures": report.failures});
+        let columns = chart_columns(&report, &additions.narrow_columns);
+        let parts = json!({"run": report.run, "nodes": report.nodes, "timeline": columns, "failures": report.failures});
         let dashboard_report =
             RecordedRunReport::deserialize(parts).map_err(|error| RecordedRunError::damaged(directory, error))?;
 

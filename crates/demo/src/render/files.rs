@@ -40,7 +40,7 @@ pub(crate) fn write_report_files(
     let [html_file, text_file, json_file, svg_file, hgrm_file, hlog_file, _events_file] = REPORT_FILES;
     write_text(&directory.join(html_file), &html::render_run_report(report))?;
     write_text(&directory.join(text_file), &text::render_run_report(report))?;
-    write_text(&directory.join(svg_file), &svg::render_svg_file(report))?;
+    write_text(&directory.join(svg_file), &svg::RunTimeline::new(report).draw().into_file())?;
     write_text(&directory.join(hgrm_file), &hdr_histogram::format_hgrm(&report.latencies))?;
 
     let tagged_log = directory.join(TAGGED_LOG_FILE);

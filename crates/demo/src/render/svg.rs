@@ -9,9 +9,9 @@
 
 use image_cloud_base::id::NodeId;
 
+use crate::analyze::columns::{Column, chart_columns};
 use crate::analyze::failure::NodeFailureReport;
-use crate::analyze::report::LoadTestReport;
-use crate::analyze::statistics::TimelineBucket;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_count;
 use crate::render::chart::{self, Canvas, Panel, Point, Scale, Stroke, format_tick, round_up};
 pub use crate::render::chart::{STYLE, escape};
@@ -58,12 +58,12 @@ pub fn node_color(position: usize) -> &'static str {
 
 /// Renders the `<svg>` element.
 pub fn render_chart(report: &LoadTestReport) -> String {
-    RunTimeline::new(report).draw().into_element()
+    RunTimeline::new(&RunReport::from(report)).draw().into_element()
 }
 
 /// Renders the chart as a standalone file with an embedded stylesheet.
 pub fn render_svg_file(report: &LoadTestReport) -> String {
-    RunTimeline::new(report).draw().into_file()
+    RunTimeline::new(&RunReport::from(report)).draw().into_file()
 }
 
 /// Draws the charts that share the run's time axis.
@@ -71,15 +71,10 @@ pub(super) struct RunTimeline<'a> {
     report: &'a LoadTestReport,
     /// The end of the time axis, in seconds since the start of the load.
     end_s: f64,
-    seconds_per_column: usize,
-}
-
-/// One or more consecutive seconds that are drawn as one bar or point.
-struct Column<'a> {
-    left: f64,
-    right: f64,
-    /// One bucket per second.
-    buckets: &'a [TimelineBucket],
+    /// Each column is drawn as one bar, and as one point of each latency curve.
+    columns: Vec<Column>,
+    /// The number of seconds that a long run joins in one column, and otherwise 1.
+    joined_count: usize,
 }
 
 /// The position of one node's lane.
@@ -92,17 +87,21 @@ struct Lane {
 }
 
 impl<'a> RunTimeline<'a> {
-    pub(super) fn new(report: &'a LoadTestReport) -> RunTimeline<'a> {
-        let last_recovery = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(0.0, f64::max);
-        let end_s = (report.timeline.len() as f64).max(last_recovery).max(1.0);
+    pub(super) fn new(report: &'a RunReport) -> RunTimeline<'a> {
+        let parts = chart_columns(report, &report.additions.narrow_columns);
         // Each column stacks one bar per node.
         let max_columns = (MAX_BARS / report.nodes.len().max(1)).clamp(1, MAX_COLUMNS);
-        RunTimeline { report, end_s, seconds_per_column: report.timeline.len().div_ceil(max_columns).max(1) }
+        let joined_count = parts.len().div_ceil(max_columns).max(1);
+        let columns: Vec<Column> = parts.chunks(joined_count).map(Column::join).collect();
+
+        let load_end_s = columns.last().map_or(1.0, |column| column.until_s);
+        let end_s = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(load_end_s, f64::max);
+        RunTimeline { report, end_s, columns, joined_count }
     }
 
     /// Describes what the chart of a long run leaves out.
     pub(super) fn caveats(&self) -> Vec<String> {
-        let seconds = self.seconds_per_column;
+        let seconds = self.joined_count;
         let mut caveats = Vec::new();
         if seconds > 1 {
             caveats.push(format!(
@@ -123,13 +122,6 @@ impl<'a> RunTimeline<'a> {
         (seconds / self.end_s).clamp(0.0, 1.0)
     }
 
-    fn columns(&self) -> impl Iterator<Item = Column<'a>> {
-        self.report.timeline.chunks(self.seconds_per_column).map(|buckets| {
-            let from = buckets[0].t as f64;
-            Column { left: self.x(from), right: self.x(from + buckets.len() as f64), buckets }
-        })
-    }
-
     fn failures(&self) -> impl Iterator<Item = &'a NodeFailureReport> {
         self.report.failures.iter().take(MAX_MARKERS)
     }
@@ -143,7 +135,7 @@ impl<'a> RunTimeline<'a> {
         let latency_top = throughput_top + PANEL_HEIGHT + PANEL_GAP;
         let bottom = latency_top + PANEL_HEIGHT;
         let description = format!(
-            "Throughput, latency and node states over {:.0} seconds, with {} and {}",
+            "Throughput, latency and node states over {:.1} seconds, with {} and {}",
             self.end_s,
             format_count(report.failures.len() as u64, "failure"),
             format_count(report.elections.len() as u64, "election")
@@ -185,10 +177,11 @@ impl<'a> RunTimeline<'a> {
         let interval_s = history.interval_s as f64;
         let mut points = Vec::new();
         for (index, load) in samples.iter().enumerate() {
-            if index as f64 * interval_s >= self.end_s {
+            let from_s = index as f64 * interval_s;
+            if from_s >= self.end_s {
                 break;
             }
-            let x = self.x((index as f64 + 0.5) * interval_s);
+            let x = self.x(from_s).midpoint(self.x(from_s + interval_s));
             points.push(load.map(|load| (x, panel.y(load))));
         }
         points
@@ -213,16 +206,17 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_throughput(&self, canvas: &mut Canvas, top: f64) {
-        let rates = self.columns().map(|column| mean_rate(column.buckets, |bucket| bucket.completed + bucket.failed));
+        let rates = self.columns.iter().map(|column| column.rate(column.completed + column.failed));
         let highest = rates.fold(1.0, f64::max);
         let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::linear(highest * HEADROOM) };
         self.draw_failure_bands(canvas, &panel);
         canvas.grid(&panel, "Throughput by node (req/s)");
 
-        let class = if self.columns().count() > MAX_SPACED_COLUMNS { "dense" } else { "bar" };
-        for column in self.columns() {
+        let class = if self.columns.len() > MAX_SPACED_COLUMNS { "dense" } else { "bar" };
+        for column in &self.columns {
             self.draw_stacked_bar(canvas, &panel, column, class);
         }
+        self.draw_load_end(canvas, &panel);
         if self.report.totals.failed > 0 {
             canvas.legend(top - LEGEND_OFFSET, &[(Stroke::Class("key-errors"), "errors")]);
         }
@@ -232,16 +226,31 @@ impl<'a> RunTimeline<'a> {
         }
     }
 
+    /// Marks the time between the end of the load and the last recovery, which would otherwise look like an outage.
+    fn draw_load_end(&self, canvas: &mut Canvas, panel: &Panel) {
+        const LABEL_WIDTH: f64 = 0.1;
+
+        let Some(last) = self.columns.last().filter(|last| last.until_s < self.end_s) else { return };
+        let left = self.x(last.until_s);
+        let tooltip = format!("the load ended at {:.2} s", last.until_s);
+        canvas.rect([left, panel.top, 1.0, panel.bottom], "class=\"ground\" opacity=\"0.8\"", &tooltip);
+        if let Some(fit) = label_fit(1.0 - left, LABEL_WIDTH) {
+            let center = (left.midpoint(1.0), panel.top.midpoint(panel.bottom));
+            canvas.text(center, &fit.css_classes("tick middle"), "load ended");
+        }
+    }
+
     /// Stacks the throughput of each node, with the failed requests on top.
-    fn draw_stacked_bar(&self, canvas: &mut Canvas, panel: &Panel, column: Column<'_>, class: &str) {
+    fn draw_stacked_bar(&self, canvas: &mut Canvas, panel: &Panel, column: &Column, class: &str) {
         /// Keeps a single failed request visible.
         const MIN_FAILED_HEIGHT: f64 = 3.0;
 
-        let Column { left, right, buckets } = column;
-        let start_s = buckets[0].t;
+        let left = self.x(column.from_s);
+        let right = self.x(column.until_s);
+        let start_s = column.from_s;
         let mut stacked = 0.0;
         for (position, row) in self.report.nodes.iter().enumerate() {
-            let rate = mean_rate(buckets, |bucket| bucket.by_node.get(&row.node).copied().unwrap_or(0));
+            let rate = column.rate(column.by_node.get(&row.node).copied().unwrap_or(0));
             if rate > 0.0 {
                 let attributes = format!("fill=\"{}\" class=\"{class}\"", node_color(position));
                 let tooltip = format!("{start_s} s: node {}, {} req/s", row.node, format_tick(rate));
@@ -250,7 +259,7 @@ impl<'a> RunTimeline<'a> {
             }
         }
 
-        let failed_rate = mean_rate(buckets, |bucket| bucket.failed);
+        let failed_rate = column.rate(column.failed);
         if failed_rate > 0.0 {
             let bottom = panel.y(stacked);
             // y grows downward, so the smaller value gives the taller bar.
@@ -285,27 +294,24 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_latency(&self, canvas: &mut Canvas, top: f64) {
-        let timeline = &self.report.timeline;
-        let highest = timeline.iter().filter_map(|bucket| bucket.max).fold(MIN_LATENCY_AXIS_MS, f64::max);
-        let lowest = timeline.iter().filter_map(|bucket| bucket.p50).fold(highest, f64::min);
+        let highest = self.columns.iter().filter_map(|column| column.max).fold(MIN_LATENCY_AXIS_MS, f64::max);
+        let lowest = self.columns.iter().filter_map(|column| column.p50).fold(highest, f64::min);
         let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::log(lowest, highest) };
         self.draw_failure_bands(canvas, &panel);
         canvas.grid(&panel, "Latency (ms, log)");
 
-        type LatencyGetter = fn(&TimelineBucket) -> Option<f64>;
+        type LatencyGetter = fn(&Column) -> Option<f64>;
         let curves: [(&str, LatencyGetter); 4] = [
-            ("p50", |bucket| bucket.p50),
-            ("p95", |bucket| bucket.p95),
-            ("p99", |bucket| bucket.p99),
-            ("max", |bucket| bucket.max),
+            ("p50", |column| column.p50),
+            ("p95", |column| column.p95),
+            ("p99", |column| column.p99),
+            ("max", |column| column.max),
         ];
         for (name, latency_of) in curves {
             let mut points = Vec::new();
-            for Column { left, right, buckets } in self.columns() {
-                // Percentiles cannot be averaged, and the worst second keeps a short stall visible.
-                let worst_ms = buckets.iter().filter_map(latency_of).reduce(f64::max);
-                let center = (left + right) / 2.0;
-                points.push(worst_ms.map(|ms| (center, panel.y(ms))));
+            for column in &self.columns {
+                let center = self.x(column.from_s.midpoint(column.until_s));
+                points.push(latency_of(column).map(|ms| (center, panel.y(ms))));
             }
             draw_curve_with_gaps(canvas, &points, Stroke::Class(name));
         }
@@ -445,14 +451,10 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_time_axis(&self, canvas: &mut Canvas, y: f64) {
-        let step = round_up(self.end_s / MAX_TIME_STEPS).max(1.0);
+        let step = round_up(self.end_s / MAX_TIME_STEPS);
         let times = (0..=(self.end_s / step) as u32).map(|index| f64::from(index) * step);
         canvas.x_axis(y, times.map(|at| (self.x(at), format_tick(at))), "Time since first request (s)");
     }
-}
-
-fn mean_rate(buckets: &[TimelineBucket], count: impl Fn(&TimelineBucket) -> u64) -> f64 {
-    buckets.iter().map(count).sum::<u64>() as f64 / buckets.len() as f64
 }
 
 /// The screens on which a label has enough space.
@@ -493,7 +495,9 @@ fn draw_curve_with_gaps(canvas: &mut Canvas, points: &[Option<Point>], stroke: S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_fixtures::sample_report;
+    use crate::analyze::columns::narrow_columns;
+    use crate::load::request_record::LoadRequestRecord;
+    use crate::test_fixtures::{build_report, sample_report, success_record};
 
     #[test]
     fn chart_marks_failures_and_elections_and_is_well_formed() {
@@ -529,6 +533,41 @@ mod tests {
     fn unreplaced_coordinator_resumes_after_recovery() {
         let mut report = sample_report();
         report.elections.truncate(1);
-        assert_eq!(RunTimeline::new(&report).coordinator_spans(NodeId(1)), [(-0.4, 2.0), (4.14, 6.0)]);
+        let spans = RunTimeline::new(&RunReport::from(&report)).coordinator_spans(NodeId(1));
+        assert_eq!(spans, [(-0.4, 2.0), (4.14, report.totals.duration_s)]);
+    }
+
+    /// Returns the rates in the tooltips of a run in which `clients` requests complete together every `job_ms`.
+    fn drawn_rates(duration_ms: u64, clients: u64, job_ms: u64) -> Vec<f64> {
+        let record = |index| {
+            let sent_ms = index / clients * job_ms;
+            success_record(index, 1, sent_ms, sent_ms + job_ms)
+        };
+        let records: Vec<LoadRequestRecord> = (0..duration_ms / job_ms * clients).map(record).collect();
+        let mut report = RunReport::from(&build_report(&[], &[], &records, None));
+        report.additions.narrow_columns = narrow_columns(&report, &records);
+        let timeline = RunTimeline::new(&report);
+        assert_eq!(timeline.columns.iter().map(|column| column.completed).sum::<u64>(), records.len() as u64);
+
+        let svg = timeline.draw().into_element();
+        let tooltips = svg.split(" s: node 1, ").skip(1);
+        tooltips.map(|text| text.split_once(' ').unwrap().0.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn steady_load_is_drawn_as_steady_wherever_it_ends() {
+        for duration_ms in (700..13_000).step_by(730).chain([1000, 3000, 3010]) {
+            for (clients, job_ms) in [(1, 10), (1, 70), (20, 150)] {
+                let expected = (clients * 1000) as f64 / job_ms as f64;
+                let rates = drawn_rates(duration_ms, clients, job_ms);
+                let is_steady = rates.iter().all(|rate| (rate / expected - 1.0).abs() < 0.35);
+                assert!(is_steady && !rates.is_empty(), "{duration_ms} ms at {expected} req/s: {rates:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn short_run_has_narrower_columns() {
+        assert_eq!([1000, 3000, 7000, 30_000].map(|ms| drawn_rates(ms, 1, 10).len()), [10, 15, 14, 30]);
     }
 }

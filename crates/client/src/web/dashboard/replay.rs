@@ -69,8 +69,10 @@ struct RecordedNodeId {
 
 #[derive(Clone, Debug, Deserialize)]
 struct RecordedTimelineSample {
-    /// The second of the load test that this sample covers, counted from 0.
-    t: u64,
+    /// When this sample starts, in seconds since the start of the load test.
+    t: f64,
+    /// When it ends. By default, a sample covers one second.
+    until_s: Option<f64>,
     completed: u64,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
@@ -105,6 +107,10 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let interval_ms = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
     let mut frame_times: BTreeSet<u64> = (start..=end).step_by(interval_ms as usize).collect();
     frame_times.insert(end);
+    // The samples of a short run can be shorter than the interval, and none may be skipped.
+    if interval_ms == MIN_FRAME_INTERVAL_MS {
+        frame_times.extend(report.timeline.iter().map(|sample| report.timestamp_at(sample.t)));
+    }
     // Give each event its own frame, so that the user can step to it.
     for event in node_entries.iter().chain(&outage_entries).take(MAX_EVENTS) {
         frame_times.insert(event.at);
@@ -130,12 +136,11 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
 /// Returns the start and end of the replay: the period of the load test, widened to include the sorted `events`.
 fn replay_period(report: &RecordedRunReport, events: &[NodeEvent]) -> (u64, u64) {
     let load_start = report.run.started_unix_ms;
-    let duration_ms = match report.timeline.last() {
+    let load_end = match report.timeline.last() {
         // The load test ends with the last millisecond of its last sample.
-        Some(sample) => sample.t.saturating_mul(1000).saturating_add(999),
-        None => 0,
+        Some(sample) => report.timestamp_at(sample.end_s()).saturating_sub(1).max(load_start),
+        None => load_start,
     };
-    let load_end = load_start.saturating_add(duration_ms);
 
     let earliest_start = load_start.saturating_sub(MAX_LEAD_IN_MS);
     let start = match events.first() {
@@ -201,7 +206,8 @@ impl RecordedRunReport {
 
     fn sample_at(&self, timestamp: u64) -> Option<&RecordedTimelineSample> {
         let elapsed_ms = timestamp.checked_sub(self.run.started_unix_ms)?;
-        self.timeline.iter().find(|sample| sample.t == elapsed_ms / 1000)
+        let elapsed_s = elapsed_ms as f64 / 1000.0;
+        self.timeline.iter().find(|sample| (sample.t..sample.end_s()).contains(&elapsed_s))
     }
 }
 
@@ -293,7 +299,7 @@ impl ReplayedNodeState {
         NodeObservation {
             node: Some(node),
             leads: self.claims_leadership && coordinator.is_some(),
-            jobs_per_s: sample.map(|sample| sample.by_node.get(&node).copied().unwrap_or_default() as f64),
+            jobs_per_s: sample.map(|sample| sample.rate(sample.by_node.get(&node).copied().unwrap_or_default())),
             cut: cut_links.map(|fault| fault.peer).collect(),
             slow: slow_links.map(|fault| fault.peer).collect(),
             term: self.term,
@@ -303,10 +309,18 @@ impl ReplayedNodeState {
 }
 
 impl RecordedTimelineSample {
+    fn end_s(&self) -> f64 {
+        self.until_s.unwrap_or(self.t + 1.0)
+    }
+
+    fn rate(&self, count: u64) -> f64 {
+        count as f64 / (self.end_s() - self.t)
+    }
+
     fn metrics(&self) -> LiveMetrics {
         LiveMetrics {
-            per_s: self.completed as f64,
-            failed_per_s: self.failed as f64,
+            per_s: self.rate(self.completed),
+            failed_per_s: self.rate(self.failed),
             typical_ms: self.p50,
             p95_ms: self.p95,
             slow_ms: self.p99,
@@ -368,5 +382,18 @@ mod tests {
         assert_eq!(labels(5000), ["unreachable", "coordinator", "active"]);
         assert_eq!(labels(8000), ["active", "coordinator", "active"]);
         assert_eq!(labels(9000), ["active", "active", "coordinator"]);
+    }
+
+    #[test]
+    fn sample_is_divided_by_the_time_that_it_covers() {
+        let json = serde_json::json!({"run": {"started_unix_ms": 0}, "nodes": [], "timeline": [
+            {"t": 0, "completed": 40, "failed": 0, "by_node": {}},
+            {"t": 1, "until_s": 1.25, "completed": 10, "failed": 0, "by_node": {}},
+        ]});
+        let report: RecordedRunReport = serde_json::from_value(json).unwrap();
+        assert_eq!(replay_period(&report, &[]), (0, 1249));
+        for timestamp in 0..1250 {
+            assert_eq!(report.sample_at(timestamp).unwrap().metrics().per_s, 40.0);
+        }
     }
 }
