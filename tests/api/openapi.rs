@@ -190,7 +190,8 @@ async fn read_first_event(mut response: reqwest::Response) -> Vec<u8> {
 /// document.
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_match_openapi_document() {
-    let cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}[limits]\noriginal_mib = 1\n")).await;
+    let settings = "[limits]\noriginal_mib = 1\n[jobs]\nsimulated_delay_ms = 1\nwaiting_per_worker = 40\n";
+    let cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}{settings}")).await;
     let leader = cluster.wait_until_stable().await.node.0;
     let follower = (1..=3).find(|node| *node != leader).unwrap();
     let base_url = cluster.url(leader);
@@ -302,7 +303,9 @@ async fn responses_match_openapi_document() {
         .await;
     let removal = json!({"change": "remove", "node": follower});
     contract.check(membership::MEMBERS, change_members(removal).bearer_auth(token.secret()), 200).await;
-    contract.check(job::STATUS, get(job::STATUS), 200).await;
+    let status = contract.check(job::STATUS, get(job::STATUS), 200).await;
+    let reported: Value = serde_json::from_slice(status.headers["x-node-settings"].as_bytes()).unwrap();
+    assert_eq!(reported, json!({"simulated_delay_ms": 1, "waiting_per_worker": 40, "strategy": "bully"}));
     let add_load = |body: Value| post(job::LOAD, body.to_string().into_bytes());
     contract.check(job::LOAD, add_load(json!({"load": 5, "duration_ms": 1000})), 401).await;
     for (body, status) in [

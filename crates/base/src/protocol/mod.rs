@@ -32,6 +32,7 @@ pub mod pasted_code;
 pub mod peer_frame;
 pub mod placement;
 pub mod problem_details;
+pub mod reported_settings;
 pub mod rights;
 pub mod share_links;
 pub mod sharing_api;

@@ -5,10 +5,12 @@ use std::ops::RangeInclusive;
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::node_counters::{NODE_COUNTERS, NodeCounters};
+use image_cloud_base::protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::time::parse_http_date;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
+use serde::de::DeserializeOwned;
 
 use super::{Cluster, NodeRequestError, http};
 
@@ -23,6 +25,7 @@ pub struct ClockedStatus {
     /// Bounds on the node's wall-clock time when it responded, in Unix milliseconds.
     pub clock: Option<RangeInclusive<u64>>,
     pub counters: Option<NodeCounters>,
+    pub settings: Option<ReportedSettings>,
 }
 
 /// Fetches the status of the node at `address`, without a timeout.
@@ -32,8 +35,13 @@ pub struct ClockedStatus {
 pub async fn fetch_status(cluster: &Cluster, address: &str) -> Result<ClockedStatus, NodeRequestError> {
     let response = http::send(cluster.unsigned_request(Method::GET, &format!("{address}{}", route::STATUS))).await?;
     let clock = read_clock(response.headers());
-    let counters = response.headers().get(NODE_COUNTERS).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
-    Ok(ClockedStatus { status: http::read_json(response).await?, clock, counters })
+    let counters = read_json_header(response.headers(), NODE_COUNTERS);
+    let settings = read_json_header(response.headers(), NODE_SETTINGS);
+    Ok(ClockedStatus { status: http::read_json(response).await?, clock, counters, settings })
+}
+
+fn read_json_header<T: DeserializeOwned>(headers: &HeaderMap, name: &str) -> Option<T> {
+    serde_json::from_slice(headers.get(name)?.as_bytes()).ok()
 }
 
 fn read_clock(headers: &HeaderMap) -> Option<RangeInclusive<u64>> {

@@ -5,17 +5,21 @@
 //! A timed run, which sends for a given duration, uses the same percentages of that duration. The user can also give
 //! the failures a fixed length.
 //!
+//! A member may also be down for another reason. For as long as it is, no failure starts that would cost the quorum.
+//!
 //! A node that simulates a failure ignores the network, so the demo's own nodes receive the recover command on stdin.
 //! That is not possible for an attached cluster, which the demo did not start. There, the fail command includes a
 //! duration estimated from the progress so far.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::status::NodeState;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+
+use super::members::Members;
 
 /// Number of failures in the scenario.
 const FAILURE_COUNT: u64 = 2;
@@ -67,6 +71,10 @@ impl ScenarioObservation {
     pub fn all_active(&self) -> bool {
         self.nodes.values().all(|state| *state == Some(NodeState::Active))
     }
+
+    fn is_active(&self, node: NodeId) -> bool {
+        self.nodes.get(&node) == Some(&Some(NodeState::Active))
+    }
 }
 
 /// A command for the caller to execute.
@@ -94,6 +102,10 @@ pub struct FailureScenario {
     settings: FailureScenarioSettings,
     phase: FailureScenarioPhase,
     last_failed: Option<NodeId>,
+    /// The node whose failure has ended, until it is Active again.
+    recovering: Option<NodeId>,
+    /// The members that were down when the next failure was last held back to keep the quorum.
+    blocked_by: BTreeSet<NodeId>,
     /// The duration of a timed run, in which progress is elapsed time.
     run_duration: Option<Duration>,
     /// The duration of every failure, if it does not depend on progress.
@@ -104,7 +116,15 @@ impl FailureScenario {
     /// Creates a scenario with no failures yet.
     pub fn new(settings: FailureScenarioSettings) -> Self {
         let phase = FailureScenarioPhase::Waiting { completed_failures: 0 };
-        FailureScenario { settings, phase, last_failed: None, run_duration: None, fixed_duration: None }
+        FailureScenario {
+            settings,
+            phase,
+            last_failed: None,
+            recovering: None,
+            blocked_by: BTreeSet::new(),
+            run_duration: None,
+            fixed_duration: None,
+        }
     }
 
     /// Follows elapsed time instead of completed requests if `run_duration` is set, and makes every failure last
@@ -122,11 +142,37 @@ impl FailureScenario {
         matches!(self.phase, FailureScenarioPhase::Failing { .. })
     }
 
+    /// Returns whether every node that the scenario failed has become Active again.
+    pub(crate) fn have_victims_recovered(&self) -> bool {
+        !self.is_failing() && self.recovering.is_none()
+    }
+
+    /// Returns the members that kept the next failure from starting, because they were down.
+    pub(crate) fn blocked_by(&self) -> &BTreeSet<NodeId> {
+        &self.blocked_by
+    }
+
     /// Advances the scenario and returns the commands that are due.
     pub fn step(&mut self, observed: &ScenarioObservation) -> Vec<FailureCommand> {
+        let mut members = Members::default();
+        for &node in observed.nodes.keys() {
+            members.set(node, observed.is_active(node));
+        }
+        self.step_with_members(observed, &members)
+    }
+
+    /// Like [`Self::step`], for a cluster whose members may differ from the observed nodes.
+    pub(crate) fn step_with_members(
+        &mut self,
+        observed: &ScenarioObservation,
+        members: &Members,
+    ) -> Vec<FailureCommand> {
+        if self.recovering.is_some_and(|node| members.up.contains(&node)) {
+            self.recovering = None;
+        }
         match self.phase {
             FailureScenarioPhase::Waiting { completed_failures } => {
-                self.try_start_failure(completed_failures, observed)
+                self.try_start_failure(completed_failures, observed, members)
             }
             FailureScenarioPhase::Failing { completed_failures, node, since, duration } => {
                 let elapsed = observed.now.saturating_sub(since);
@@ -138,6 +184,7 @@ impl FailureScenario {
                     return Vec::new();
                 }
                 self.last_failed = Some(node);
+                self.recovering = Some(node);
                 self.phase = FailureScenarioPhase::Waiting { completed_failures: completed_failures + 1 };
                 match self.settings.ending {
                     FailureEndTrigger::OnCommand => vec![FailureCommand::Recover { node }],
@@ -147,14 +194,28 @@ impl FailureScenario {
         }
     }
 
-    fn try_start_failure(&mut self, completed_failures: u64, observed: &ScenarioObservation) -> Vec<FailureCommand> {
+    fn try_start_failure(
+        &mut self,
+        completed_failures: u64,
+        observed: &ScenarioObservation,
+        members: &Members,
+    ) -> Vec<FailureCommand> {
         let is_due = completed_failures < FAILURE_COUNT
             && self.percent_done(observed) >= Self::start_percent(completed_failures);
-        if !is_due || self.is_too_late(observed) || !observed.all_active() {
+        if !is_due || self.recovering.is_some() {
+            return Vec::new();
+        }
+        // A complete cluster of one or two nodes cannot spare a node either, but there the user asked for that outage.
+        if !members.down.is_empty() && !members.can_spare_one() {
+            self.blocked_by.clone_from(&members.down);
+            return Vec::new();
+        }
+        if self.is_too_late(observed) {
             return Vec::new();
         }
         let victim = if completed_failures == 0 { observed.coordinator } else { self.second_victim(observed) };
-        let Some(node) = victim else { return Vec::new() };
+        let Some(node) = victim.filter(|node| observed.is_active(*node)) else { return Vec::new() };
+        self.blocked_by.clear();
         let duration = match self.settings.ending {
             // This is only an upper limit, because the recover command ends the failure.
             FailureEndTrigger::OnCommand => MAX_FAILURE_DURATION,
@@ -173,9 +234,10 @@ impl FailureScenario {
         self.run_duration.is_some() && self.percent_done(observed) >= LAST_TIMED_START_PERCENT
     }
 
-    /// Picks a node that has not failed yet, preferring one that is not the coordinator.
+    /// Picks an Active node that has not failed yet, preferring one that is not the coordinator.
     fn second_victim(&self, observed: &ScenarioObservation) -> Option<NodeId> {
-        let mut candidates = observed.nodes.keys().copied().filter(|node| Some(*node) != self.last_failed);
+        let active_nodes = observed.nodes.keys().copied().filter(|node| observed.is_active(*node));
+        let mut candidates = active_nodes.filter(|node| Some(*node) != self.last_failed);
         let follower = candidates.clone().find(|node| Some(*node) != observed.coordinator);
         follower.or_else(|| candidates.next())
     }
@@ -430,5 +492,48 @@ mod tests {
         };
         assert!(count([ACTIVE; 3]) > 0);
         assert_eq!(count([ACTIVE, None, ACTIVE]), 0);
+    }
+
+    /// Runs the scenario while the lowest `stopped` of `size` nodes are down from `stop_percent` of the run onward.
+    fn run_with_stopped_members(size: u16, stopped: u16, stop_percent: u64) -> (FailureScenario, usize) {
+        let settings = FailureScenarioSettings { total: 100, ending: FailureEndTrigger::Estimated };
+        let mut scenario = FailureScenario::new(settings).with_timing(None, Some(Duration::from_secs(1)));
+        let mut failure_count = 0;
+        for done in 0..=100 {
+            let mut members = Members::default();
+            let mut nodes = BTreeMap::new();
+            for id in 1..=size {
+                let is_up = id > stopped || done < stop_percent;
+                members.set(NodeId(id), is_up);
+                // A node that was down from the start has never responded.
+                if is_up || stop_percent > 0 {
+                    nodes.insert(NodeId(id), is_up.then_some(NodeState::Active));
+                }
+            }
+            let observed =
+                ScenarioObservation { now: Duration::from_secs(done), done, nodes, coordinator: Some(NodeId(size)) };
+            for command in scenario.step_with_members(&observed, &members) {
+                assert!(matches!(command, FailureCommand::Fail { node, .. } if members.up.contains(&node)));
+                failure_count += 1;
+            }
+        }
+        (scenario, failure_count)
+    }
+
+    #[test]
+    fn stopped_members_prevent_exactly_the_failures_that_would_cost_the_quorum() {
+        for size in 2..=7 {
+            for stopped in 1..size {
+                for (stop_percent, earlier_failures) in [(0, 0), (10, 0), (50, 1), (80, 2)] {
+                    let (scenario, failure_count) = run_with_stopped_members(size, stopped, stop_percent);
+                    let case = format!("{stopped} of {size} stop at {stop_percent}%");
+                    let keeps_quorum = 2 * (size - stopped - 1) > size;
+                    assert_eq!(failure_count, if keeps_quorum { 2 } else { earlier_failures }, "{case}");
+                    let named = if failure_count < 2 { (1..=stopped).map(NodeId).collect() } else { BTreeSet::new() };
+                    assert_eq!(*scenario.blocked_by(), named, "{case}");
+                    assert!(scenario.have_victims_recovered(), "{case}");
+                }
+            }
+        }
     }
 }

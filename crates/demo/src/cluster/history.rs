@@ -13,14 +13,17 @@ use std::time::Duration;
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
+use image_cloud_base::protocol::reported_settings::ReportedSettings;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
 use image_cloud_client::api::node_poll::ClockedStatus;
 use image_cloud_client::api::{NodeStatusResult, confirmed_coordinator};
 use serde::{Deserialize, Serialize};
 
 use super::clock_offset::{Exchange, NodeClock, OffsetBounds};
+use super::members::Members;
 use super::node_load::{NodeLoadHistory, NodeLoadRecorder};
 use super::node_stats::{NodeConditions, NodeMeter, NodeReportRow};
+use super::recent_events::RecentEvents;
 use super::usage::ClusterUsage;
 
 /// Maximum number of events, and of silences, that are retained.
@@ -44,6 +47,7 @@ const NO_HEARTBEAT: u64 = 0;
 pub(crate) struct ClusterHistory {
     nodes: BTreeMap<NodeId, NodeHistory>,
     events: Vec<NodeEvent>,
+    pub recent_events: RecentEvents,
     /// The terms whose coordinator is named in `events`.
     known_terms: BTreeSet<Term>,
     silences: Vec<Silence>,
@@ -82,7 +86,7 @@ impl ClusterHistory {
 
     /// Records a node's status, including what it says about its peers' heartbeats.
     pub fn record_status(&mut self, address: &str, response: ClockedStatus, exchange: Exchange) {
-        let ClockedStatus { status, clock, counters } = response;
+        let ClockedStatus { status, clock, counters, settings } = response;
         let Exchange { sent_ms, received_ms } = exchange;
         let node = status.node;
 
@@ -107,6 +111,11 @@ impl ClusterHistory {
         }
         if let Some(clock) = clock {
             history.clock_offset = Some(OffsetBounds::narrow(history.clock_offset, exchange, &clock));
+        }
+
+        // A node in standby reports no settings, so keep those with which it ran.
+        if let Some(settings) = settings {
+            history.settings = settings;
         }
 
         self.usage.record(received_ms, &status, counters, has_restarted);
@@ -226,6 +235,7 @@ impl ClusterHistory {
         if let Some(coordinator) = confirmed_by(&event) {
             self.known_terms.insert(coordinator.term);
         }
+        self.recent_events.push(event.clone());
         if self.events.len() < MAX_RECORDS {
             self.events.push(event);
         } else {
@@ -298,6 +308,24 @@ impl ClusterHistory {
         known.map(|(node, history)| (*node, history.reachable_state())).collect()
     }
 
+    /// Returns the members that the reachable nodes list.
+    pub fn members(&self) -> Members {
+        let reachable = self.nodes.values().filter_map(NodeHistory::reachable_status);
+        let mut members = Members::default();
+        for status in reachable.filter(|status| !status.is_outsider) {
+            members.set(status.node, self.nodes[&status.node].is_up());
+            for peer in &status.peers {
+                let is_up = match self.nodes.get(&peer.node) {
+                    Some(history) if history.last_received.is_some() => history.is_up(),
+                    // A member that has never responded may only be unreachable from here, so its peers decide.
+                    _ => members.up.contains(&peer.node) || is_peer_up(peer),
+                };
+                members.set(peer.node, is_up);
+            }
+        }
+        members
+    }
+
     /// Returns whether every reachable node's events up to `at_ms` have been read.
     pub fn has_events_until(&self, at_ms: u64) -> bool {
         let mut reachable = self.nodes.values().filter(|history| history.reachable_status().is_some());
@@ -335,8 +363,17 @@ impl ClusterHistory {
 
     pub fn node_conditions(&self) -> Vec<NodeConditions> {
         self.statuses()
-            .map(|status| NodeConditions { node: status.node, workers: status.workers, delay_ms: None })
+            .map(|status| NodeConditions {
+                node: status.node,
+                workers: status.workers,
+                delay_ms: self.nodes[&status.node].settings.simulated_delay_ms,
+            })
             .collect()
+    }
+
+    /// Returns the settings of each node that has ever responded.
+    pub fn reported_settings(&self) -> BTreeMap<NodeId, ReportedSettings> {
+        self.statuses().map(|status| (status.node, self.nodes[&status.node].settings)).collect()
     }
 
     /// Summarizes the history up to `now_ms`, including the silences that have not ended.
@@ -473,6 +510,7 @@ struct NodeHistory {
     /// All of the node's events before this time have been read.
     events_read_until_ms: u64,
     meter: NodeMeter,
+    settings: ReportedSettings,
 }
 
 #[derive(Debug)]
@@ -492,6 +530,11 @@ impl NodeHistory {
 
     fn reachable_state(&self) -> Option<NodeState> {
         self.reachable_status().map(|status| status.state)
+    }
+
+    /// Returns whether the node is Active. After a command to fail, its last status is outdated even before a miss.
+    fn is_up(&self) -> bool {
+        self.current_silence.is_none() && self.reachable_state() == Some(NodeState::Active)
     }
 
     /// Returns whether `status`, which was requested at `sent_ms`, comes from a new process.
@@ -599,6 +642,11 @@ impl NodeHistory {
             silence.heartbeat_gap = Some(HeartbeatGap { from_ms: self.last_heartbeat_ms, length_ms, has_ended: false });
         }
     }
+}
+
+fn is_peer_up(peer: &PeerStatus) -> bool {
+    let has_recent_heartbeat = peer.last_seen_ms.is_some_and(|age_ms| age_ms <= MAX_HEARTBEAT_GAP_MS);
+    has_recent_heartbeat && peer.state == NodeState::Active && peer.problem.is_none()
 }
 
 /// Returns whether a node forms a majority with the peers from which it has recent heartbeats.

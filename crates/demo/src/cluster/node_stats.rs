@@ -48,7 +48,7 @@ pub struct NodeConditions {
     pub node: NodeId,
     /// Number of image workers.
     pub workers: u32,
-    /// Minimum duration of every job. `None` for an attached node, which does not report it.
+    /// Minimum duration of every job. `None` for an older attached node, which does not report it.
     pub delay_ms: Option<u64>,
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
@@ -20,6 +21,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use super::event_log::{EventLog, format_line};
 use super::history::{ClusterHistory, ClusterObservations};
 use super::local_cluster::LocalClusterError;
+use super::members::Members;
 use super::node_poller::NodePoller;
 use super::node_stats::NodeConditions;
 
@@ -83,9 +85,8 @@ impl DemoClusterObserver {
         let seen_event_count = 0;
         let polls = stream::unfold((self, seen_event_count), |(observer, seen_event_count)| async move {
             observer.poll_if_stale().await;
-            let result = observer.latest_poll_result(seen_event_count);
-            let next_state = (observer, seen_event_count + result.events.len());
-            Some((result, next_state))
+            let (result, event_count) = observer.latest_poll_result(seen_event_count);
+            Some((result, (observer, event_count)))
         });
         polls.boxed()
     }
@@ -100,12 +101,13 @@ impl DemoClusterObserver {
         }
     }
 
-    /// Returns the latest statuses, with the events that follow the first `seen_event_count`.
-    fn latest_poll_result(&self, seen_event_count: usize) -> ClusterPollResult {
-        let reports = self.history().status_results();
-        let events = self.history().events()[seen_event_count..].to_vec();
+    /// Returns the latest statuses with the events that follow the first `seen_event_count`, and the new count.
+    fn latest_poll_result(&self, seen_event_count: usize) -> (ClusterPollResult, usize) {
+        let history = self.history();
+        let reports = history.status_results();
+        let events = history.recent_events.after(seen_event_count);
         let overview = ClusterOverview::from_reports(&reports);
-        ClusterPollResult { reports, overview, events }
+        (ClusterPollResult { reports, overview, events }, history.recent_events.total_count())
     }
 
     /// Polls all nodes once and returns the lines to print, in chronological order. Times are relative to
@@ -239,6 +241,15 @@ impl DemoClusterObserver {
         self.history().observations(self.now_ms())
     }
 
+    pub(crate) fn members(&self) -> Members {
+        self.history().members()
+    }
+
+    /// Returns the settings of each node that has ever responded.
+    pub(crate) fn reported_settings(&self) -> BTreeMap<NodeId, ReportedSettings> {
+        self.history().reported_settings()
+    }
+
     /// Returns the capacity that each node reports in its status.
     pub fn node_conditions(&self) -> Vec<NodeConditions> {
         self.history().node_conditions()
@@ -298,6 +309,7 @@ mod tests {
     use image_cloud_base::id::Term;
 
     use super::*;
+    use crate::cluster::clock_offset::Exchange;
 
     #[test]
     fn settled_requires_active_nodes_and_coordinator() {
@@ -316,5 +328,22 @@ mod tests {
         snapshot.nodes.remove(&NodeId(3));
         snapshot.coordinator = None;
         assert!(!snapshot.is_settled(2));
+    }
+
+    #[test]
+    fn live_page_gets_the_latest_events_once_even_when_the_record_is_full() {
+        let mut history = ClusterHistory::default();
+        let mut next_seq = 1;
+        for count in [3, 0, 50_000, 1, 7] {
+            let seen_count = history.recent_events.total_count();
+            let event = |seq| crate::test_fixtures::state_change(1, seq, 0, NodeState::Active, NodeState::Failed);
+            let mut added: Vec<NodeEvent> = (next_seq..next_seq + count).map(event).collect();
+            next_seq += count;
+            history.record_events(NodeId(1), &mut added, Exchange { sent_ms: 0, received_ms: 0 });
+
+            let shown = history.recent_events.after(seen_count);
+            assert!(added.ends_with(&shown));
+            assert_eq!(shown.len(), added.len().min(5000));
+        }
     }
 }

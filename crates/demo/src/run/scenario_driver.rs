@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::Ticker;
+use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::StdinHandles;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{Cluster, SimulatedFailureTarget};
@@ -100,7 +101,7 @@ impl FailureScenarioDriver {
     pub async fn step(&mut self, done: u64, snapshot: &PolledClusterState) {
         let Some(scenario) = &mut self.scenario else { return };
         let observed = build_observation(now().since(self.start), done, snapshot);
-        for command in scenario.step(&observed) {
+        for command in scenario.step_with_members(&observed, &self.observer.members()) {
             let at_unix_ms = self.observer.now_ms();
             match execute_command(&self.cluster, self.inputs.as_ref(), &command).await {
                 Ok(_) => {
@@ -117,6 +118,30 @@ impl FailureScenarioDriver {
     /// Returns whether an injected failure is still in progress.
     pub fn is_failing(&self) -> bool {
         self.scenario.as_ref().is_some_and(FailureScenario::is_failing)
+    }
+
+    /// Returns whether the cluster has recovered from the run's failures. The scenario does not wait for members of an
+    /// attached cluster that it did not fail, because their owner may have stopped them.
+    pub(crate) fn has_recovered(&self, snapshot: &PolledClusterState) -> bool {
+        let is_attached = self.inputs.is_none();
+        if is_attached && let Some(scenario) = &self.scenario {
+            let is_election_pending = snapshot.coordinator.is_none() && self.observer.members().has_quorum();
+            return scenario.have_victims_recovered() && !is_election_pending;
+        }
+        !self.is_failing() && snapshot.is_settled(snapshot.nodes.len())
+    }
+
+    /// Explains why failures were skipped, with a hint, if the reason is that other members were down.
+    pub(crate) fn quorum_skip_reason(&self) -> Option<String> {
+        let down = self.scenario.as_ref()?.blocked_by();
+        let subject = match down.len() {
+            0 => return None,
+            1 => format!("node {} was", format_list(down)),
+            _ => format!("nodes {} were", format_list(down)),
+        };
+        Some(format!(
+            "{subject} down, so another failure would have left no quorum; hint: repeat the run with all nodes running"
+        ))
     }
 }
 

@@ -11,6 +11,7 @@ use actix::{Actor, Addr};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
@@ -222,7 +223,9 @@ fn start_node(
     let NodeNetworkStack { configured_nodes, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
-    let shared = Arc::new(SharedNodeState::new(member, address, place.clone()));
+    let mut shared = SharedNodeState::new(member, address, place.clone());
+    shared.settings = ReportedSettings::from_config(config);
+    let shared = Arc::new(shared);
     let workers = worker_count(config);
     let job_queue = build_job_queue(config, workers, &worker_context);
     let actor = start_actor(process, network, &shared, &worker_context, &job_queue, workers);

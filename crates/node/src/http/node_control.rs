@@ -14,6 +14,7 @@ use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::node_counters::NODE_COUNTERS;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::reported_settings::NODE_SETTINGS;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
 use image_cloud_base::protocol::upload_progress::UPLOAD_REPORT;
@@ -38,6 +39,7 @@ const RETRY_AFTER_MS: u64 = 1000;
     responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus, headers(
         ("x-unix-ms" = u64, description = "The node's wall-clock time, in Unix milliseconds"),
         ("x-node-counters" = Option<String>, description = "JSON with `worker_busy_ms` and `election_messages`, as in the metrics"),
+        ("x-node-settings" = Option<String>, description = "JSON with the optional keys `simulated_delay_ms`, `waiting_per_worker` and `strategy`, as in the configuration"),
     )), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut status = node.status().await?;
@@ -47,7 +49,11 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
         }
     }
     let counters = serde_json::to_string(&node.counters()).unwrap_or_default();
-    Ok(status_response().insert_header((NODE_COUNTERS, counters)).json(status))
+    let settings = serde_json::to_string(&node.shared.settings).unwrap_or_default();
+    let mut response = status_response();
+    response.insert_header((NODE_COUNTERS, counters));
+    response.insert_header((NODE_SETTINGS, settings));
+    Ok(response.json(status))
 }
 
 /// Starts a status response. A header carries the node's wall-clock time, so that a client can convert the node's event

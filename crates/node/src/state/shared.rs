@@ -16,6 +16,7 @@ use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::CandidateLoadParts;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
@@ -45,6 +46,7 @@ pub struct SharedNodeState {
     /// The addresses that this node advertises. For an initial member, they are recorded in the membership.
     pub place: MemberAddresses,
     pub events: EventLog,
+    pub(crate) settings: ReportedSettings,
     leadership: watch::Sender<NodeLeadershipView>,
     simulated_failures: AtomicU64,
     /// Number of images viewed through share links on this node.
@@ -89,6 +91,7 @@ impl SharedNodeState {
             address,
             place: advertised,
             events,
+            settings: ReportedSettings::default(),
             leadership: watch::Sender::new(view),
             simulated_failures: AtomicU64::new(0),
             share_link_views: AtomicU64::new(0),
