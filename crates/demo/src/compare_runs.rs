@@ -1,7 +1,7 @@
 //! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant.
 //!
-//! A difference is significant if it exceeds the noise, which is the change that random variation can explain. Every
-//! pair in this module holds the baseline's value first, then that of the other run.
+//! The verdicts come from the same judge as those of a sweep. Every pair in this module holds the baseline's value
+//! first, then that of the other run.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,16 +10,21 @@ use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::output::print_result;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::analyze::comparison::{
-    BucketMetric, EQUAL_MARGIN, Verdict, differing_settings, relative_noise, success_rate_noise,
+use crate::analyze::comparison::{BucketMetric, standard_error, success_rate_noise};
+use crate::analyze::disturbances::Disturbances;
+use crate::analyze::judge::{
+    Bias, EQUAL_MARGIN, Evidence, MeasuredLoad, Metric, NEGLIGIBLE_FAILURE_RATE, Verdict, judge, judge_success_rates,
 };
+use crate::analyze::noise::Estimate;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::{format_latency, format_ms, format_percent, format_value, printable, wrap_text};
 use crate::reader;
+use crate::record::condition_list::Difference;
 use crate::record::metrics::LatencyPercentilesMs;
 use crate::record::run_record::RecordedRunError;
 
 const LINE_WIDTH: usize = 80;
+const RUN_NAMES: [&str; 2] = ["RUN_A", "RUN_B"];
 
 /// Compare two runs
 #[derive(Clone, Debug, clap::Args)]
@@ -80,43 +85,114 @@ pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
     Ok(ComparedRunReport(report))
 }
 
-/// Formats one row per metric, followed by the settings that differ.
+/// Formats one row per metric, followed by what limits the verdicts, and the conditions that differ.
 pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
     let ComparedRunReport(before) = before;
     let ComparedRunReport(after) = after;
-    let runs = [&before.base, &after.base];
+    let rows = rows([before, after]);
 
-    let throughputs = runs.map(|run| run.metrics.requests_per_sec);
-    let throughput_noise = relative_noise(runs, |bucket| Some(bucket.completed as f64));
+    let mut text = format_row("", &RUN_NAMES.map(str::to_owned), "change", "");
+    for row in &rows {
+        text += &row.text;
+    }
+    let mut notes = explain_inconclusive(&rows);
+    notes.extend(caveats([before, after]));
+    notes.extend(describe_differences([before, after]));
+    if !notes.is_empty() {
+        text += "\n";
+    }
+    for note in notes {
+        text += &wrap_text("", &printable(&note), LINE_WIDTH);
+        text += "\n";
+    }
+    text
+}
+
+struct Row {
+    text: String,
+    verdict: Verdict,
+}
+
+fn rows(runs: [&LoadTestReport; 2]) -> Vec<Row> {
     let latencies = runs.map(|run| run.metrics.latency_ms.as_ref());
-    let header = format_row("", ["RUN_A", "RUN_B"].map(str::to_owned), "change".to_owned(), String::new());
-    let mut rows = vec![
-        header,
-        relative_row("throughput (req/s)", throughputs, throughput_noise, format_value),
-        latency_row("p95 latency", runs, latencies, LatencyStatistic::P95),
-        success_rate_row(runs),
-        latency_row("mean latency", runs, latencies, LatencyStatistic::Mean),
-        latency_row("p50 latency", runs, latencies, LatencyStatistic::P50),
-        latency_row("p99 latency", runs, latencies, LatencyStatistic::P99),
-    ];
+    let mut rows = vec![throughput_row(runs)];
+    rows.extend(latency_row("p95 latency", runs, latencies, LatencyStatistic::P95));
+    rows.push(success_rate_row(runs));
+    rows.extend(latency_row("mean latency", runs, latencies, LatencyStatistic::Mean));
+    rows.extend(latency_row("p50 latency", runs, latencies, LatencyStatistic::P50));
+    rows.extend(latency_row("p99 latency", runs, latencies, LatencyStatistic::P99));
+    let [before, _] = runs;
     if before.by_operation.len() > 1 {
         for operation in before.by_operation.keys() {
             let name = format!("  {} p50", printable(operation));
             let operation_latencies = runs.map(|run| run.by_operation.get(operation)?.latency_ms.as_ref());
-            rows.push(latency_row(&name, runs, operation_latencies, LatencyStatistic::P50));
+            rows.extend(latency_row(&name, runs, operation_latencies, LatencyStatistic::P50));
         }
     }
-    rows.push(failover_row(runs));
+    rows.extend(failover_row(runs));
+    rows
+}
 
-    if rows.iter().any(|row| row.contains("inconclusive")) {
-        rows.push("\nTo settle an inconclusive row, use longer runs or a sweep with --repeat.\n".to_owned());
+/// Returns the next step for each kind of inconclusive row.
+fn explain_inconclusive(rows: &[Row]) -> Vec<String> {
+    let mut notes = Vec::new();
+    for row in rows {
+        let note = match row.verdict {
+            Verdict::Higher | Verdict::Lower | Verdict::Equal => continue,
+            Verdict::TooNoisy | Verdict::TooFewSamples => {
+                "To settle an inconclusive row, use longer runs or a sweep with --repeat.".to_owned()
+            }
+            Verdict::Withheld(bias) => {
+                let subject = if bias == Bias::OmitsFailures { "latency" } else { "throughput" };
+                format!("The {subject} is inconclusive: {}.", bias.explanation())
+            }
+        };
+        if !notes.contains(&note) {
+            notes.push(note);
+        }
     }
-    let differences = printable(&differing_settings([before, after]).join(", "));
-    if !differences.is_empty() {
-        let note = wrap_text("", &format!("Settings differ: {differences}"), LINE_WIDTH);
-        rows.push(format!("\n{note}\n"));
+    notes
+}
+
+/// Says why the results of each run may mislead.
+fn caveats(runs: [&RunReport; 2]) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (name, run) in RUN_NAMES.into_iter().zip(runs) {
+        let mut phrases = Disturbances::of(run).describe();
+        if MeasuredLoad::of(run).follows_rate {
+            phrases.push("the throughput shows --rate and not the capacity".to_owned());
+        }
+        if run.run.partial {
+            phrases.push("interrupted".to_owned());
+        }
+        phrases.extend(run.additions.warnings.iter().map(|warning| warning.replace("; hint: ", "; ")));
+        notes.extend(phrases.iter().map(|phrase| format!("{name}: {phrase}.")));
     }
-    rows.concat()
+    notes
+}
+
+/// Names the conditions that differ, and those that a run did not record.
+fn describe_differences(runs: [&RunReport; 2]) -> Vec<String> {
+    let [before, after] = runs.map(|run| &run.additions.effective_conditions);
+    let (known, unknown): (Vec<_>, Vec<_>) = before.differences(after).into_iter().partition(Difference::is_known);
+    let mut notes = Vec::new();
+    for (title, differences) in [("Settings differ", known), ("Not compared", unknown)] {
+        let phrases: Vec<String> = differences.iter().map(Difference::to_string).collect();
+        if !phrases.is_empty() {
+            notes.push(format!("{title}: {}", phrases.join("; ")));
+        }
+    }
+    notes
+}
+
+fn throughput_row(runs: [&LoadTestReport; 2]) -> Row {
+    let evidence = runs.map(|run| evidence(run, run.metrics.requests_per_sec, |bucket| Some(bucket.completed as f64)));
+    relative_row("throughput (req/s)", Metric::Throughput, evidence, format_value)
+}
+
+/// Returns a run's `value`, with the noise that `per_second` shows.
+fn evidence(run: &LoadTestReport, value: f64, per_second: BucketMetric) -> Evidence {
+    Evidence { estimate: Estimate { value, error: standard_error(run, per_second) }, load: MeasuredLoad::of(run) }
 }
 
 #[derive(Clone, Copy)]
@@ -148,54 +224,65 @@ impl LatencyStatistic {
     }
 }
 
-/// Formats the row of a latency statistic. The row is empty unless both runs have a positive value.
+/// Formats the row of a latency statistic. Returns `None` unless both runs have a positive value.
 fn latency_row(
     name: &str,
     runs: [&LoadTestReport; 2],
     latencies: [Option<&LatencyPercentilesMs>; 2],
     statistic: LatencyStatistic,
-) -> String {
-    let [Some(before), Some(after)] = latencies else { return String::new() };
-    let before_ms = statistic.value_ms(before);
-    let after_ms = statistic.value_ms(after);
-    if before_ms > 0.0 && after_ms > 0.0 {
-        let noise = relative_noise(runs, statistic.noise_metric());
-        relative_row(name, [before_ms, after_ms], noise, format_latency)
-    } else {
-        String::new()
+) -> Option<Row> {
+    let before_ms = statistic.value_ms(latencies[0]?);
+    let after_ms = statistic.value_ms(latencies[1]?);
+    if before_ms <= 0.0 || after_ms <= 0.0 {
+        return None;
     }
+    let before = evidence(runs[0], before_ms, statistic.noise_metric());
+    let after = evidence(runs[1], after_ms, statistic.noise_metric());
+    Some(relative_row(name, Metric::Latency, [before, after], format_latency))
 }
 
-/// Formats a row whose change is a percentage of the baseline.
-fn relative_row(name: &str, values: [f64; 2], noise: Option<f64>, format: fn(f64) -> String) -> String {
-    let [before, after] = values;
-    // The check for equality avoids dividing zero by zero.
-    let change = if before == after { 0.0 } else { after / before - 1.0 };
-    format_row(name, values.map(format), format_change(change), judge_change(change, noise))
+/// Formats a row whose change and noise are percentages of the baseline.
+fn relative_row(name: &str, metric: Metric, evidence: [Evidence; 2], format: fn(f64) -> String) -> Row {
+    // Each row stands alone, so it is not corrected for the others.
+    let comparisons = 1;
+    let verdict = judge(metric, evidence, comparisons);
+    let [before, after] = evidence.map(|side| side.estimate);
+    let noise = match before.difference_noise(after, comparisons) {
+        Some(noise) if before.value > 0.0 => format!("{:.0}%", 100.0 * noise / before.value),
+        noise => noise.map(format).unwrap_or_default(),
+    };
+    let margin = format!("{:.0}%", 100.0 * EQUAL_MARGIN);
+    let values = [before.value, after.value];
+    let text = format_row(name, &values.map(format), &format_change(values), &format_verdict(verdict, &noise, &margin));
+    Row { text, verdict }
 }
 
 /// Formats the row of the success rate, whose change is in percentage points.
-fn success_rate_row(runs: [&LoadTestReport; 2]) -> String {
+fn success_rate_row(runs: [&LoadTestReport; 2]) -> Row {
     let rates = runs.map(|run| run.metrics.success_rate);
+    let noise = success_rate_noise(runs);
+    let verdict = judge_success_rates(rates, noise);
     let [before, after] = rates;
-    let change = 100.0 * (after - before);
-    let noise = 100.0 * success_rate_noise(runs);
-    format_row("success rate", rates.map(format_percent), format!("{change:+.2} pt"), judge_points(change, noise))
+    let change = format!("{:+.2} pt", 100.0 * (after - before));
+    let noise = format!("{:.2} pt", 100.0 * noise);
+    let margin = format!("{:.0} pt", 100.0 * NEGLIGIBLE_FAILURE_RATE);
+    let text =
+        format_row("success rate", &rates.map(format_percent), &change, &format_verdict(verdict, &noise, &margin));
+    Row { text, verdict }
 }
 
-/// Formats the row of the mean failover time. The row is empty if neither run had a failover.
-fn failover_row(runs: [&LoadTestReport; 2]) -> String {
+/// Formats the row of the mean failover time. Returns `None` if neither run had a failover.
+fn failover_row(runs: [&LoadTestReport; 2]) -> Option<Row> {
     let means_ms = runs.map(mean_failover_ms);
     let change = match means_ms {
-        [None, None] => return String::new(),
-        [Some(before), Some(after)] => after / before - 1.0,
-        // With only one value, the change is undefined.
-        _ => f64::NAN,
+        [None, None] => return None,
+        [Some(before), Some(after)] => format_change([before, after]),
+        _ => "–".to_owned(),
     };
     let cells = means_ms.map(|mean_ms| mean_ms.map_or("–".to_owned(), format_ms));
     // A run has too few failovers to estimate their noise.
-    let noise = None;
-    format_row("failover time", cells, format_change(change), judge_change(change, noise))
+    let verdict = Verdict::TooFewSamples;
+    Some(Row { text: format_row("failover time", &cells, &change, &format_verdict(verdict, "", "")), verdict })
 }
 
 fn mean_failover_ms(run: &LoadTestReport) -> Option<f64> {
@@ -207,33 +294,25 @@ fn mean_failover_ms(run: &LoadTestReport) -> Option<f64> {
     Some(times_ms.iter().sum::<f64>() / times_ms.len() as f64)
 }
 
-fn format_change(change: f64) -> String {
+fn format_change([before, after]: [f64; 2]) -> String {
+    // The check for equality avoids dividing zero by zero.
+    let change = if before == after { 0.0 } else { after / before - 1.0 };
     if change.is_finite() { format!("{:+.1}%", change * 100.0) } else { "–".to_owned() }
 }
 
-/// Judges a relative change. `noise` is `None` if there are too few samples to estimate it.
-fn judge_change(change: f64, noise: Option<f64>) -> String {
-    let Some(noise) = noise else { return "inconclusive (few samples)".to_owned() };
-    let noise_percent = noise * 100.0;
-    match Verdict::of(change, noise) {
-        Verdict::Different => format!("beyond noise (±{noise_percent:.0}%)"),
-        Verdict::Equal => format!("equal within {:.0}%", EQUAL_MARGIN * 100.0),
-        Verdict::Inconclusive => format!("inconclusive (±{noise_percent:.0}%)"),
+fn format_verdict(verdict: Verdict, noise: &str, equal_margin: &str) -> String {
+    match verdict {
+        Verdict::Higher | Verdict::Lower => format!("beyond noise (±{noise})"),
+        Verdict::Equal => format!("equal within {equal_margin}"),
+        Verdict::TooNoisy => format!("inconclusive (±{noise})"),
+        Verdict::TooFewSamples => "inconclusive (few samples)".to_owned(),
+        Verdict::Withheld(Bias::OmitsFailures) => "omits failed requests".to_owned(),
+        Verdict::Withheld(Bias::FollowsRate) => "follows --rate".to_owned(),
+        Verdict::Withheld(Bias::NothingSucceeded) => "no request succeeded".to_owned(),
     }
 }
 
-/// Judges a change of the success rate, in percentage points.
-fn judge_points(change: f64, noise: f64) -> String {
-    if change.abs() > noise {
-        format!("beyond noise (±{noise:.2} pt)")
-    } else if change.abs() + noise <= 1.0 {
-        "equal within 1 pt".to_owned()
-    } else {
-        format!("inconclusive (±{noise:.2} pt)")
-    }
-}
-
-fn format_row(name: &str, [before, after]: [String; 2], change: String, verdict: String) -> String {
+fn format_row(name: &str, [before, after]: &[String; 2], change: &str, verdict: &str) -> String {
     let row = format!("{name:<20} {before:>9} {after:>9} {change:>10}   {verdict}");
     row.trim_end().to_owned() + "\n"
 }
@@ -262,8 +341,9 @@ mod tests {
 
         new["conditions"] = json!({"duration_s": 10.0, "placement": "single", "nodes": nodes([50, 500])});
         let text = compare(&new).replace('\n', " ");
-        let expected = "delay_ms none vs. [50,500], duration_s none vs. 10.0, placement load vs. single";
+        let expected = "duration none vs. 10 s; placement load vs. single; delay none vs. 50, 500 ms";
         assert!(text.contains(expected), "{text}");
+        assert!(text.contains("Not compared: images unknown in both"), "{text}");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::comparison::student_t;
+use super::noise::student_t;
 use super::report::Backlog;
 use crate::load::request_record::LoadRequestRecord;
 

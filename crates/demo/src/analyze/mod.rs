@@ -3,14 +3,18 @@
 mod backlog;
 pub(crate) mod balance;
 pub(crate) mod bottleneck;
+pub(crate) mod columns;
 pub(crate) mod comparison;
+pub(crate) mod disturbances;
 mod election_messages;
 pub mod failure;
 pub mod failure_impact;
 pub mod in_memory;
 mod job_time;
+pub(crate) mod judge;
 pub mod leadership;
 pub mod narrative;
+pub(crate) mod noise;
 mod outages;
 pub mod report;
 pub(crate) mod run_analysis;

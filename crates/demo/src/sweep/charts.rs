@@ -294,12 +294,15 @@ impl XAxis {
         };
 
         // Use a logarithmic scale only if the labels collide on a linear one, and it spreads them further apart.
-        let logarithms: Vec<f64> = numbers.iter().map(|number| number.ln()).collect();
         let linear = proportional_ticks(&numbers, values);
-        let logarithmic = proportional_ticks(&logarithms, values);
         let labels_collide = min_gap(&linear) < MIN_LABEL_GAP;
-        if labels_collide && min_gap(&logarithmic) > min_gap(&linear) {
-            return XAxis { option: Some(*option), title: format!("{title}, log scale"), ticks: logarithmic };
+        let has_logarithms = numbers.iter().all(|number| *number > 0.0);
+        if labels_collide && has_logarithms {
+            let logarithms: Vec<f64> = numbers.iter().map(|number| number.ln()).collect();
+            let logarithmic = proportional_ticks(&logarithms, values);
+            if min_gap(&logarithmic) > min_gap(&linear) {
+                return XAxis { option: Some(*option), title: format!("{title}, log scale"), ticks: logarithmic };
+            }
         }
         XAxis { option: Some(*option), title, ticks: linear }
     }
@@ -340,7 +343,7 @@ fn proportional_ticks(numbers: &[f64], labels: &[String]) -> Vec<Tick> {
     let usable_width = 1.0 - 2.0 * X_PADDING;
     let mut ticks = Vec::new();
     for (number, label) in sorted {
-        let fraction = (number - min) / (max - min);
+        let fraction = if max > min { (number - min) / (max - min) } else { X_CENTER };
         ticks.push(Tick { x: X_PADDING + fraction * usable_width, label: label.clone() });
     }
     ticks
@@ -366,5 +369,16 @@ mod tests {
         assert_eq!(choose(&[(Axis::NODES, "1,3,5"), (Axis::RATE, "10,20")]), "Nodes: 1 3 5");
         assert_eq!(choose(&[(Axis::CLIENTS, "1,10,100,1000")]), "Clients, log scale: 1 10 100 1000");
         assert_eq!(choose(&[(Axis::PLACEMENT, "single,load")]), "Placement: single load");
+    }
+
+    #[test]
+    fn every_list_of_numbers_has_its_ticks_on_the_axis() {
+        let numbers = ["0", "0.001", "1", "2", "10", "1000000"];
+        for subset in 1..1 << numbers.len() {
+            let chosen = (0..numbers.len()).filter(|index| subset & (1 << index) != 0);
+            let values: Vec<String> = chosen.map(|index| numbers[index].to_owned()).collect();
+            let x_axis = XAxis::choose(&[(Axis::DOWN, values.clone())]);
+            assert!(x_axis.ticks.iter().all(|tick| (0.0..=1.0).contains(&tick.x)), "{values:?}");
+        }
     }
 }

@@ -6,10 +6,12 @@
 use serde_json::{Map, Value, json};
 
 use super::axis::Axis;
+use super::conditions;
 use super::findings::findings;
 use super::measurements::{LINEAR, RunMeasurements};
 use super::plan::Combination;
 use super::results::{CombinationSummary, RunOutcome, SweepResults};
+use super::run_notes::run_notes;
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
 
@@ -30,6 +32,8 @@ pub fn render_json(results: &SweepResults, host: &HostMachineSpecs) -> String {
         "planned_runs": results.plan.runs.len(),
         "finished_runs": results.finished_runs(),
         "notes": results.notes,
+        "run_notes": run_notes(results),
+        "effective_conditions": conditions::common(results),
         "conclusions": findings(results),
         "combinations": combinations.collect::<Vec<_>>(),
         "runs": results.outcomes.iter().map(|outcome| run_row(&summaries, outcome)).collect::<Vec<_>>(),
@@ -93,6 +97,9 @@ fn run_row(summaries: &[CombinationSummary], outcome: &RunOutcome) -> Map<String
             "least_loaded_wins": least_loaded_wins,
         })));
     }
+    // This column comes last, because scripts may read the others by position.
+    let failed_nodes = finished.map(|run| run.disturbances.failed_nodes.len());
+    row.insert("unplanned_failed_nodes".to_owned(), json!(failed_nodes));
     row
 }
 
@@ -159,6 +166,6 @@ mod tests {
         let lines: Vec<&str> = csv.lines().collect();
         assert!(lines[0].starts_with("run,repeat,nodes,clients,rate,placement,seed,status,exit_code,"), "{csv}");
         assert!(lines[4].starts_with("4,2,3,50,,single,8,failed requests,1,10.0,100,50,50,0.5,20.0,"), "{csv}");
-        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0,,,"]);
+        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0,,,,"]);
     }
 }

@@ -67,7 +67,7 @@ pub fn choose_groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureG
             &[(WINNER_LOAD, "Winner's load")],
         ));
     }
-    if runs.iter().any(|run| injects_failures(run)) {
+    if runs.iter().any(|run| run.plans_failures) {
         let parts = [(FAILOVER, "Failover"), ("detection_ms", "Detection"), ("election_ms", "Election")];
         groups.push(new_group("failover", "Failover time", "ms", &parts));
         groups.push(new_group("messages", "Messages per election", "count", &[("election_messages", "Messages")]));
@@ -89,8 +89,4 @@ fn new_group(
 ) -> FigureGroup {
     let figures = figures.iter().map(|&(key, label)| (key.to_owned(), label.to_owned())).collect();
     FigureGroup { file_stem, title, unit, figures }
-}
-
-fn injects_failures(run: &RunMeasurements) -> bool {
-    run.down > 0 || matches!(run.settings.failures.as_str(), "scenario" | "random")
 }

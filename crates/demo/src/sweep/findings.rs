@@ -6,14 +6,20 @@
 //!
 //! Trends and contests look at one *group* at a time: the combinations that differ only along the axis.
 
+use std::collections::BTreeMap;
+
+use image_cloud_base::units::format::format_list;
+
 use super::axis::Axis;
+use super::conditions;
 use super::contest::CONTESTS;
 use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
 use super::plan::SweepPlan;
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, group_along_axis};
 use crate::analyze::balance::format_share;
-use crate::analyze::comparison::EQUAL_MARGIN;
+use crate::analyze::judge::EQUAL_MARGIN;
 use crate::format::{format_count, format_value};
+use crate::record::condition_list::NONE;
 
 /// Describes a group, which is in ascending order along its axis. Returns `None` if too few runs have finished.
 type Trend = fn(&[&CombinationSummary]) -> Option<String>;
@@ -21,18 +27,28 @@ type Trend = fn(&[&CombinationSummary]) -> Option<String>;
 pub fn findings(results: &SweepResults) -> Vec<String> {
     let summaries = results.summaries();
     let runs: Vec<&RunMeasurements> = results.outcomes.iter().filter_map(RunOutcome::finished).collect();
-    let mut sentences = Vec::new();
-    let paused_runs = runs.iter().filter(|run| run.was_paused).count();
-    if paused_runs > 0 {
-        sentences.push(format!(
-            "The demo was suspended or stalled in {paused_runs} of the runs, which distorts the results; repeat \
-             the sweep"
-        ));
+    let mut sentences = describe_disturbances(&runs);
+    let changed = conditions::changed_between_repeats(results);
+    if !changed.is_empty() {
+        sentences.push(format!("The conditions changed between repeats: {}", format_list(changed)));
     }
     sentences.extend(describe_trends(&results.plan, &summaries));
     sentences.extend(judge_contests(&results.plan, &summaries));
     sentences.extend(caveats(&results.plan, &summaries, &runs));
     sentences.into_iter().map(|sentence| sentence + ".").collect()
+}
+
+fn describe_disturbances(runs: &[&RunMeasurements]) -> Vec<String> {
+    let mut run_counts: BTreeMap<String, u64> = BTreeMap::new();
+    for disturbance in runs.iter().flat_map(|run| run.disturbances.describe()) {
+        *run_counts.entry(disturbance).or_default() += 1;
+    }
+    let mut sentences = Vec::new();
+    for (disturbance, count) in run_counts {
+        let runs = format_count(count, "disturbed run");
+        sentences.push(format!("The results include {runs} ({disturbance}); repeat the sweep"));
+    }
+    sentences
 }
 
 fn describe_trends(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<String> {
@@ -96,7 +112,7 @@ fn with_group_name(sentence: String, name: &str) -> String {
 
 fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasurements]) -> Vec<String> {
     let mut sentences = Vec::new();
-    let rate_limited_runs = runs.iter().filter(|run| run.follows_rate()).count();
+    let rate_limited_runs = runs.iter().filter(|run| run.load.follows_rate).count();
     let compares_capacities = summaries.len() > 1 && !plan.varies(Axis::RATE);
     if rate_limited_runs > 0 && compares_capacities {
         sentences.push(format!(
@@ -121,8 +137,8 @@ fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasu
         // `--delay` relieves the processors, because jobs then spend time waiting. It applies only to nodes that the
         // demo starts itself, so an attached cluster needs another remedy. These settings are the same in all runs.
         let remedy = match runs.first() {
-            Some(first) if !first.settings.attached.is_empty() => "a separate computer",
-            Some(first) if first.has_delay => "a longer --delay",
+            Some(first) if first.conditions.text("cluster") == "attached" => "a separate computer",
+            Some(first) if first.conditions.text("delay") != NONE => "a longer --delay",
             _ => "--delay",
         };
         let advice = format!("use {remedy} or less load to measure the cluster instead");
@@ -241,7 +257,7 @@ fn describe_nodes_down(summary: &CombinationSummary) -> Option<String> {
 /// Formats `share` as a percentage. `throughput` and `baseline` are the two measurements behind it. If both have
 /// repeats, their noise gives a margin of error, which is shown in percentage points.
 fn format_share_with_margin(share: f64, throughput: Spread, baseline: Spread) -> String {
-    let Some(relative_error) = throughput.ratio_error(baseline) else { return format_share(share) };
+    let Some(relative_error) = throughput.mean.ratio_noise(baseline.mean) else { return format_share(share) };
     let margin = relative_error * share;
     let margin_points = (margin * 100.0).ceil();
     // Results that differ by at most `EQUAL_MARGIN` count as equal, so a wider margin could hide a real difference.
@@ -354,7 +370,7 @@ mod tests {
         assert!(conclude(&[(Axis::PLACEMENT, "a,b")], 3, |_| 0.0).contains("no request succeeded"));
         let mut results = sample_results();
         for run in results.outcomes.iter_mut().flat_map(|outcome| &mut outcome.measurements) {
-            (run.settings.rate, run.sustained) = (Some(4.0), Some(true));
+            run.load.follows_rate = true;
             run.figures.insert(THROUGHPUT.to_owned(), 4.0);
         }
         assert!(findings(&results).join(" ").contains("it follows --rate"));

@@ -9,8 +9,9 @@ use super::findings::findings;
 use super::measurements::{P95, RunMeasurements, THROUGHPUT};
 use super::plan::{Combination, MAX_RUNS};
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
+use super::run_notes::run_notes;
 use super::text::{self, MISSING};
-use super::{SUMMARY_FILE, charts, child};
+use super::{SUMMARY_FILE, charts, child, conditions};
 use crate::format::{format_count, format_percent, format_thousands, format_value};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
@@ -20,7 +21,6 @@ use crate::render::table::{Cell, Table};
 
 /// The first two groups of figures are the throughput and P95.
 const MAIN_GROUPS: usize = 2;
-const GIB: u64 = 1 << 30;
 
 pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
     // The first chart of each main group goes on the first printed page, with the results.
@@ -45,9 +45,10 @@ pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let details = text::details_table(results).map(|table| table.to_html()).unwrap_or_default();
     let html = [
         page::group("sweep", &overview),
+        optional_section("Warnings and notes", &list(run_notes(results))),
         columns(&other_charts),
         optional_section("Details", &(details + &ranges_table(results))),
-        section("Conditions", &conditions(results, host)),
+        section("Conditions", &render_conditions(results)),
         section("Runs", &runs_table(results)),
     ];
     let cores = format_count(host.cores as u64, "core");
@@ -151,15 +152,16 @@ fn or_missing(text: Option<String>) -> Cell {
     text.as_deref().unwrap_or(MISSING).into()
 }
 
-fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
-    let tool = ToolVersion::current();
-    let machine = format!("{}, {} GiB, {}", format_count(host.cores as u64, "core"), host.memory_bytes / GIB, host.os);
+fn render_conditions(results: &SweepResults) -> String {
+    let common = conditions::common(results);
+    let mut labeled_values = vec![("sweep", results.id.clone())];
+    labeled_values.extend(common.notable().map(|condition| (condition.name.as_str(), condition.text().to_owned())));
     let mut file_names = vec!["runs.csv".to_owned(), SUMMARY_FILE.to_owned(), "sweep.svg".to_owned()];
     file_names.extend(results.figure_groups().iter().map(|group| format!("{}.svg", group.file_stem)));
     let files = file_names.iter().map(|name| link(name, name)).collect::<Vec<_>>().join(", ");
-    let build = format!("{}, {}", tool.version, tool.profile);
     [
-        facts(&[("Sweep", results.id.clone()), ("Version", build), ("Machine", machine)]),
+        facts(&labeled_values),
+        conditions::varying_table(results).map(|table| table.to_html()).unwrap_or_default(),
         results.notes.iter().map(|text| note(text)).collect(),
         format!("<p class=\"note\">Files: {files}</p>\n"),
     ]
@@ -189,9 +191,7 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Vec<Cell> {
     row.push(planned.repeat.to_string().into());
 
     let run = outcome.finished();
-    let limit = if run.is_some_and(|run| run.is_processor_limited) { ", limited by the processors" } else { "" };
-    let status = format!("{}{limit}", outcome.status());
-    row.push(if outcome.status() == "ok" { status.into() } else { Cell::bad(&status) });
+    row.push(status_cell(outcome));
     let values = [
         run.map(|run| format_value(run.metrics.requests_per_sec)),
         run.and_then(|run| run.metrics.latency_ms.as_ref()).map(|ms| format_value(ms.p95)),
@@ -199,6 +199,16 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Vec<Cell> {
     ];
     row.extend(values.map(or_missing));
     row
+}
+
+fn status_cell(outcome: &RunOutcome) -> Cell {
+    let Some(run) = outcome.finished() else { return Cell::bad(outcome.status()) };
+    let mut problems = run.disturbances.describe();
+    if outcome.exit_code != 0 {
+        problems.insert(0, outcome.status().to_owned());
+    }
+    let limit = if run.is_processor_limited { ", limited by the processors" } else { "" };
+    if problems.is_empty() { format!("ok{limit}").into() } else { Cell::bad(&(problems.join(", ") + limit)) }
 }
 
 #[cfg(test)]

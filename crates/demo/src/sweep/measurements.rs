@@ -7,8 +7,12 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
 
 use crate::analyze::bottleneck::is_limited_by_processors;
+use crate::analyze::disturbances::{Disturbances, plans_failures};
+use crate::analyze::judge::MeasuredLoad;
+use crate::analyze::narrative;
 use crate::analyze::report::{Bottleneck, LoadTestReport, LoadTestTotals, RunReport};
 use crate::analyze::target_rate::is_rate_sustained;
+use crate::record::condition_list::ConditionList;
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::settings::LoadTestSettings;
 
@@ -28,6 +32,8 @@ pub fn busy_key(node: NodeId) -> String {
 /// The part of a run's report that a sweep keeps.
 #[derive(Clone, Debug, Default)]
 pub struct RunMeasurements {
+    pub conditions: ConditionList,
+    /// This field, `placement` and `down` fill the typed columns of `runs.csv`.
     pub settings: LoadTestSettings,
     pub placement: String,
     /// The number of nodes that were kept failed for the whole run.
@@ -40,21 +46,14 @@ pub struct RunMeasurements {
     /// Whether the cluster kept up with `--rate`. `None` without that option, or if the run was inconclusive.
     pub sustained: Option<bool>,
     pub is_processor_limited: bool,
-    /// Whether `--delay` slowed down any node.
-    pub has_delay: bool,
-    /// Whether the load generator was suspended or stalled.
-    pub was_paused: bool,
+    pub plans_failures: bool,
+    pub load: MeasuredLoad,
+    pub disturbances: Disturbances,
+    /// The run's warnings and notes.
+    pub notes: Vec<String>,
     pub nodes: Vec<NodeId>,
     pub figures: BTreeMap<String, f64>,
     pub winners: Vec<Winner>,
-}
-
-impl RunMeasurements {
-    /// Whether `--rate` may have set the throughput, which then does not show the cluster's capacity.
-    pub fn follows_rate(&self) -> bool {
-        let was_overloaded = self.sustained == Some(false);
-        self.settings.rate.is_some() && !was_overloaded
-    }
 }
 
 impl From<RunReport> for RunMeasurements {
@@ -63,13 +62,19 @@ impl From<RunReport> for RunMeasurements {
         let is_processor_limited = is_limited_by_processors(&report);
         let (figures, winners) = measure(&report);
         let nodes = report.nodes.iter().map(|row| row.node).collect();
-        let was_paused = report.was_paused();
+        let plans_failures = plans_failures(&report);
+        let load = MeasuredLoad::of(&report);
+        let disturbances = Disturbances::of(&report);
+        let notes = narrative::warnings(&report).chain(report.notes.iter().cloned()).collect();
         let LoadTestReport { run, conditions, metrics, totals, load_balancing, concurrency, .. } = report.base;
         let limited_by = concurrency.map(|concurrency| concurrency.limited_by).unwrap_or_default();
         RunMeasurements {
             settings: run,
-            was_paused,
-            has_delay: conditions.nodes.iter().any(|node| node.delay_ms.is_some_and(|ms| ms > 0)),
+            conditions: report.additions.effective_conditions,
+            plans_failures,
+            load,
+            disturbances,
+            notes,
             placement: conditions.placement,
             down: conditions.down,
             metrics,

@@ -8,6 +8,7 @@
 pub mod axis;
 mod charts;
 pub mod child;
+mod conditions;
 mod contest;
 mod data;
 mod figures;
@@ -16,8 +17,12 @@ mod html;
 mod measurements;
 pub mod plan;
 mod results;
+mod run_notes;
 mod setup;
 mod text;
+
+#[cfg(test)]
+mod agreement_tests;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -233,7 +238,7 @@ fn print_outcome(sweep: &Sweep, outcome: &RunOutcome, run_path: &Path, progress:
 }
 
 fn print_summary(results: &SweepResults, directory: &Path) {
-    let summary = text::render_summary(results);
+    let summary = text::render_conditions(results) + &text::render_summary(results);
     let report = directory.join("report.html");
     let csv = directory.join("runs.csv");
     print_result(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));

@@ -14,13 +14,12 @@ use super::axis::Axis;
 use super::figures::{self, FigureGroup};
 use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
 use super::plan::{Combination, PlannedRun, SweepPlan};
-use crate::analyze::comparison::noise_from_errors;
+use crate::analyze::judge::MeasuredLoad;
+use crate::analyze::noise::Estimate;
 use crate::analyze::report::Bottleneck;
 
 /// The exit code of a run that missed a `--threshold`.
 const EXIT_THRESHOLD_MISSED: u8 = 99;
-/// Replaces a mean of zero as a divisor.
-const MIN_DIVISOR: f64 = 1e-9;
 
 /// A sweep and its runs so far.
 #[derive(Clone, Debug)]
@@ -93,7 +92,8 @@ impl RunOutcome {
             return if self.was_stopped || has_partial_report { "interrupted" } else { "error" };
         };
         match self.exit_code {
-            0 => "ok",
+            0 if run.disturbances.failed_nodes.is_empty() => "ok",
+            0 => "unplanned failure",
             EXIT_THRESHOLD_MISSED => "threshold missed",
             _ if run.totals.failed > 0 => "failed requests",
             _ => "check failed",
@@ -108,13 +108,7 @@ pub struct Spread {
     pub min: f64,
     pub max: f64,
     #[serde(skip)]
-    mean: f64,
-    /// The standard error of the mean.
-    #[serde(skip)]
-    standard_error: f64,
-    /// The number of values, minus 1.
-    #[serde(skip)]
-    degrees_of_freedom: f64,
+    pub mean: Estimate,
 }
 
 impl Spread {
@@ -125,46 +119,11 @@ impl Spread {
         let max = *sorted.last()?;
         // With an odd number of values, both indices are the middle one.
         let median = f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
-
-        let count = sorted.len() as f64;
-        let mean = sorted.iter().sum::<f64>() / count;
-        let degrees_of_freedom = count - 1.0;
-        let squared_deviations: f64 = sorted.iter().map(|value| (value - mean).powi(2)).sum();
-        // A single value has no degrees of freedom. Dividing by 1 instead gives it a variance of zero.
-        let variance = squared_deviations / degrees_of_freedom.max(1.0);
-        let standard_error = (variance / count).sqrt();
-        Some(Spread { median, min, max, mean, standard_error, degrees_of_freedom })
+        Some(Spread { median, min, max, mean: Estimate::mean_of(&sorted) })
     }
 
     pub fn has_repeats(self) -> bool {
-        self.degrees_of_freedom > 0.0
-    }
-
-    /// Returns the relative change of the mean from `other`, and the largest change that noise can explain.
-    ///
-    /// `comparisons` is the number of pairs that are compared in total. With more pairs, one is likelier to differ by
-    /// chance, so noise can explain a larger change.
-    pub fn change_from(self, other: Spread, comparisons: usize) -> (f64, f64) {
-        let change = (self.mean - other.mean) / other.mean.max(MIN_DIVISOR);
-        // The change is a fraction of `other.mean`, so both errors must be fractions of that mean too.
-        let errors = [self.error_relative_to(other.mean), other.error_relative_to(other.mean)];
-        (change, noise_from_errors(errors, comparisons))
-    }
-
-    /// Returns the relative error of the ratio `self / other`, if both have repeats.
-    pub fn ratio_error(self, other: Spread) -> Option<f64> {
-        if !self.has_repeats() || !other.has_repeats() {
-            return None;
-        }
-        // The relative error of a ratio combines the errors of both values, each relative to its own mean.
-        let errors = [self.error_relative_to(self.mean), other.error_relative_to(other.mean)];
-        let comparisons = 1;
-        Some(noise_from_errors(errors, comparisons))
-    }
-
-    /// Returns the standard error as a fraction of `mean`, and its degrees of freedom, for [`noise_from_errors`].
-    fn error_relative_to(self, mean: f64) -> (f64, f64) {
-        (self.standard_error / mean.max(MIN_DIVISOR), self.degrees_of_freedom)
+        self.mean.error.is_some()
     }
 }
 
@@ -181,9 +140,8 @@ pub struct CombinationSummary {
     /// Whether a run had too little load to saturate anything.
     #[serde(skip)]
     pub has_spare_capacity: bool,
-    /// Whether `--rate` may have set the throughput of a run.
     #[serde(skip)]
-    pub follows_rate: bool,
+    pub load: MeasuredLoad,
     /// The nodes that won an election in any of the runs.
     pub winners: BTreeSet<NodeId>,
     pub elections: usize,
@@ -243,7 +201,7 @@ fn summarize(combination: &Combination, runs: &[&RunMeasurements], keys: &[Strin
     let successful: u64 = runs.iter().map(|run| run.totals.successful).sum();
     let spread = |key| Spread::of(runs.iter().filter_map(|run| run.figures.get(key).copied()));
     let winners: Vec<_> = runs.iter().flat_map(|run| &run.winners).collect();
-    let follows_rate = runs.iter().any(|run| run.follows_rate());
+    let load = runs.iter().map(|run| run.load).fold(MeasuredLoad::default(), MeasuredLoad::combine);
     let has_too_little_load =
         runs.iter().any(|run| matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate));
     CombinationSummary {
@@ -251,8 +209,8 @@ fn summarize(combination: &Combination, runs: &[&RunMeasurements], keys: &[Strin
         runs: runs.len(),
         figures: keys.iter().map(|key| (key.clone(), spread(key))).collect(),
         processor_limited_runs: runs.iter().filter(|run| run.is_processor_limited).count(),
-        has_spare_capacity: has_too_little_load || follows_rate,
-        follows_rate,
+        has_spare_capacity: has_too_little_load || load.follows_rate,
+        load,
         winners: winners.iter().map(|winner| winner.node).collect(),
         elections: winners.len(),
         least_loaded_wins: winners.iter().filter(|winner| winner.was_least_loaded).count(),

@@ -3,11 +3,13 @@
 //! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*.
 
 use super::axis::Axis;
+use super::conditions;
 use super::findings::findings;
 use super::measurements::{P95, THROUGHPUT};
 use super::plan::Combination;
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
-use crate::format::{format_count, format_percent, format_value, wrap_text};
+use super::run_notes::run_notes;
+use crate::format::{format_count, format_percent, format_value, printable, wrap_text};
 use crate::render::table::Table;
 
 /// Placeholder for a value that was not measured.
@@ -28,10 +30,28 @@ pub fn render_summary(results: &SweepResults) -> String {
     let mut sentences = vec![describe_runs(results)];
     sentences.extend(findings(results));
     sentences.extend(problems(results));
-    for sentence in sentences {
-        text += &format!("\n{}", wrap_text("", &sentence, LINE_WIDTH));
+    text += &paragraph(&sentences);
+    text + &paragraph(&run_notes(results))
+}
+
+/// Renders the conditions that the runs share, and names those that vary besides the swept options.
+pub fn render_conditions(results: &SweepResults) -> String {
+    let common: Vec<String> = conditions::common(results).notable().map(ToString::to_string).collect();
+    let mut sentences = vec![format!("Conditions of all runs: {}.", common.join("; "))];
+    let varying = conditions::varying(results);
+    if !varying.is_empty() {
+        sentences.push(format!("Also varying between the runs: {}.", varying.join(", ")));
     }
-    text + "\n"
+    paragraph(&sentences)
+}
+
+/// Starts each sentence on a new line, after an empty one.
+fn paragraph(sentences: &[String]) -> String {
+    if sentences.is_empty() {
+        return String::new();
+    }
+    let lines: Vec<String> = sentences.iter().map(|text| wrap_text("", &printable(text), LINE_WIDTH)).collect();
+    format!("\n{}\n", lines.join("\n"))
 }
 
 /// Describes a run's result in a few words.
@@ -47,9 +67,7 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
     if run.is_processor_limited {
         parts.push("limited by the processors".to_owned());
     }
-    if run.was_paused {
-        parts.push("suspended".to_owned());
-    }
+    parts.extend(run.disturbances.describe());
     // Failed requests, which are listed above, already explain exit code 1.
     let is_explained = outcome.exit_code == 1 && run.totals.failed > 0;
     if outcome.exit_code != 0 && !is_explained {
@@ -213,7 +231,7 @@ fn describe_runs(results: &SweepResults) -> String {
     }
 }
 
-/// Describes the first few runs that had failed requests or did not end well.
+/// Describes the first few runs that had failed requests, were disturbed or did not end well.
 pub fn problems(results: &SweepResults) -> Vec<String> {
     const MAX_LISTED: usize = 5;
     let mut lines = Vec::new();
@@ -231,7 +249,7 @@ pub fn problems(results: &SweepResults) -> Vec<String> {
 
 fn has_problem(outcome: &RunOutcome) -> bool {
     let Some(run) = outcome.finished() else { return true };
-    run.totals.failed > 0 || run.was_paused || outcome.exit_code != 0
+    run.totals.failed > 0 || !run.disturbances.describe().is_empty() || outcome.exit_code != 0
 }
 
 #[cfg(test)]
