@@ -160,7 +160,8 @@ fn every_setting_takes_effect_or_gets_a_warning() {
             // The default number of workers depends on this computer, and may equal the configured one.
             let has_effect = changed.runs != plain.runs || setting.starts_with("jobs.workers");
             let is_reported = has_effect && changed.not_reproduced != plain.not_reproduced;
-            assert!(is_reported || !changed.warnings.is_empty(), "`demo {mode}` with {setting}");
+            let repeats_option = mode == overrides && setting == "failures.random = true";
+            assert!(is_reported || repeats_option || !changed.warnings.is_empty(), "`demo {mode}` with {setting}");
         }
     }
     assert!(configured("--attach http://h:1 --op label", &settings.join("\n")).unwrap().warnings.is_empty());
