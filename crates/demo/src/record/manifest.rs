@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::command::RunCommand;
-use super::condition_list::ConditionList;
 use super::metrics::LoadTestMetrics;
-use super::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+use super::settings::{ConditionList, InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 use crate::cluster::history::ClusterObservations;
 use crate::cluster::node_stats::ResourceUsage;
 use crate::load::generator_limits::GeneratorLimitHit;

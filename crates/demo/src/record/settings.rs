@@ -70,6 +70,17 @@ pub struct LoadTestSettings {
     pub partial: bool,
 }
 
+/// The recorded form of the effective conditions. `condition_list` derives, compares and merges them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConditionList(pub(super) Vec<Condition>);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Condition {
+    pub name: String,
+    /// `None` if it is unknown.
+    pub value: Option<String>,
+}
+
 /// Statistics for one input image.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

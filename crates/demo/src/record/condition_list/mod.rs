@@ -17,22 +17,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 use self::catalog::MergeRule;
+pub(crate) use super::settings::{Condition, ConditionList};
 
 /// The value of a condition that did not apply, such as the rate of a closed loop.
 pub(crate) const NONE: &str = "none";
 const UNKNOWN: &str = "unknown";
 /// Separates the values of merged runs that differed.
 const SEPARATOR: &str = " | ";
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Condition {
-    pub name: String,
-    /// `None` if it is unknown.
-    pub value: Option<String>,
-}
 
 impl Condition {
     pub fn text(&self) -> &str {
@@ -70,9 +62,6 @@ impl fmt::Display for Difference {
         }
     }
 }
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ConditionList(Vec<Condition>);
 
 impl ConditionList {
     pub fn is_empty(&self) -> bool {
