@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::config::FailureConfig;
 use image_cloud_base::protocol::event::NodeEvent;
 
 use super::backlog::BacklogMeter;
@@ -31,6 +30,7 @@ use super::threshold::MetricThreshold;
 use super::timeline::{OfferedLoad, ends_after_warm_up, requests_in_order};
 use super::utilization::Utilization;
 use super::utilization_meter::UtilizationMeter;
+use crate::cluster::node_settings::NodeSettings;
 use crate::cluster::node_stats::NodeReportRow;
 use crate::record::condition_list::ConditionList;
 use crate::record::manifest::RunManifest;
@@ -76,7 +76,7 @@ fn no_random_failure_warning(manifest: &RunManifest, report: &LoadTestReport) ->
         return None;
     }
     let setting = |key: &str| manifest.node_settings.get(key)?.as_f64();
-    let defaults = FailureConfig::default();
+    let defaults = NodeSettings::default().failures;
     let every_s = setting("failures.every_s").unwrap_or(defaults.every_s);
     let percent = 100.0 * setting("failures.probability").unwrap_or(defaults.probability);
     Some(format!(
