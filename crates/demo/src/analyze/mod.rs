@@ -3,6 +3,7 @@
 mod backlog;
 pub(crate) mod balance;
 pub(crate) mod bottleneck;
+pub(crate) mod chart_column;
 pub(crate) mod columns;
 pub(crate) mod comparison;
 pub(crate) mod disturbances;

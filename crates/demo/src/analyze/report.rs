@@ -14,7 +14,7 @@ use image_cloud_base::protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::columns::Column;
+use super::chart_column::Column;
 use super::failure::NodeFailureReport;
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;

@@ -373,7 +373,7 @@ impl ClusterHistory {
 
     /// Returns the settings of each node that has ever responded.
     pub fn reported_settings(&self) -> BTreeMap<NodeId, ReportedSettings> {
-        self.statuses().map(|status| (status.node, self.nodes[&status.node].settings)).collect()
+        self.statuses().map(|status| (status.node, self.nodes[&status.node].settings.clone())).collect()
     }
 
     /// Summarizes the history up to `now_ms`, including the silences that have not ended.

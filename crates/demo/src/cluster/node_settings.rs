@@ -39,7 +39,10 @@ impl NodeSettings {
             )));
         }
 
-        let warnings = unused_setting_warnings(&config);
+        let mut warnings = unused_setting_warnings(&config);
+        if non_empty_variable("CLOUD_SEED").is_some() {
+            warnings.push("the demo's own nodes ignore CLOUD_SEED; hint: use --seed instead".to_owned());
+        }
         let ClusterConfig { election, jobs, failures, recovery, limits, .. } = config;
         Ok((NodeSettings { election, jobs, failures, recovery, limits }, warnings))
     }

@@ -9,7 +9,8 @@
 
 use image_cloud_base::id::NodeId;
 
-use crate::analyze::columns::{Column, chart_columns};
+use crate::analyze::chart_column::Column;
+use crate::analyze::columns::chart_columns;
 use crate::analyze::failure::NodeFailureReport;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_count;

@@ -69,8 +69,7 @@ pub(super) fn describe_attached_nodes(manifest: &mut RunManifest, observer: &Dem
     let reported = observer.reported_settings();
     // A list is unknown unless every node has reported its value.
     let limits: Option<Vec<u32>> = reported.values().map(|node| node.waiting_per_worker).collect();
-    let strategies: Option<Vec<String>> =
-        reported.values().map(|node| node.strategy.as_ref().map(value_name)).collect();
+    let strategies: Option<Vec<String>> = reported.values().map(|node| node.strategy.clone()).collect();
     let details = manifest.details.get_or_insert_default();
     details.waiting_per_worker = limits.unwrap_or_default();
     details.attached_strategies = strategies.unwrap_or_default();

@@ -383,7 +383,9 @@ async fn recover(
 
     let mut recovery = Recovery { all_recovered: true, view_counts: None };
     if injects_failures || remote_overhang.is_some() {
-        recovery.all_recovered = wait_for_recovery(driver, total_requests, timeout).await;
+        let has_recovered = wait_for_recovery(driver, total_requests, timeout).await;
+        // Only the machine that injected the failures knows which nodes must return.
+        recovery.all_recovered = has_recovered || !injects_failures;
     }
     if let Some(workload) = &prepared.share {
         // `prove` compares the views that the recipients got with the cluster's audit reports.

@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use super::measurements::RunMeasurements;
 use super::plan::MAX_RUNS;
 use super::results::{RunOutcome, SweepResults};
-use super::text::MISSING;
-use crate::record::condition_list::ConditionList;
+use crate::record::condition_list::{ConditionList, UNKNOWN};
 use crate::render::table::Table;
 
 pub fn common(results: &SweepResults) -> ConditionList {
@@ -40,7 +39,7 @@ pub fn varying_table(results: &SweepResults) -> Option<Table> {
         let lists = lists_of(results.runs_of(index));
         for name in &names {
             let values: BTreeSet<&str> = lists.iter().filter_map(|list| Some(list.get(name)?.text())).collect();
-            let text = if values.is_empty() { MISSING.to_owned() } else { Vec::from_iter(values).join(" or ") };
+            let text = if values.is_empty() { UNKNOWN.to_owned() } else { Vec::from_iter(values).join(" or ") };
             table.add_row([summary.name(), format!("{name}: {text}")]);
         }
     }

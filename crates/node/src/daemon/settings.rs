@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ElectionConfig, ElectionStrategyName, LimitsConfig};
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_core::election::{self, ElectionStrategy};
 use image_cloud_core::{failure_detector, failure_injection, node_lifecycle};
 use image_cloud_image::ImageSizeLimits;
@@ -120,6 +121,15 @@ pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataD
         },
         ..RaftConfig::new(member, directory.raft())
     }
+}
+
+pub(super) fn reported_settings(config: &ClusterConfig) -> ReportedSettings {
+    let strategy = serde_json::json!(config.election.strategy);
+    let mut settings = ReportedSettings::default();
+    settings.simulated_delay_ms = Some(config.jobs.simulated_delay_ms);
+    settings.waiting_per_worker = Some(config.jobs.waiting_per_worker);
+    settings.strategy = strategy.as_str().map(str::to_owned);
+    settings
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use actix::{Actor, Addr};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
@@ -30,7 +29,7 @@ use super::own_address::{AddressChooser, network_host};
 use super::peer_messages::PeerServer;
 use super::settings::{
     MIB, election_settings, failure_detector_settings, failure_injector_settings, http_threads, recovery_settings,
-    worker_count,
+    reported_settings, worker_count,
 };
 use super::shutdown::{self, AfterShutdown, ParentProcess, wait_for_exit_request};
 use super::standby::NodeRunOutcome;
@@ -224,7 +223,7 @@ fn start_node(
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
     let mut shared = SharedNodeState::new(member, address, place.clone());
-    shared.settings = ReportedSettings::from_config(config);
+    shared.settings = reported_settings(config);
     let shared = Arc::new(shared);
     let workers = worker_count(config);
     let job_queue = build_job_queue(config, workers, &worker_context);

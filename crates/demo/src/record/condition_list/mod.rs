@@ -22,7 +22,7 @@ pub(crate) use super::settings::{Condition, ConditionList};
 
 /// The value of a condition that did not apply, such as the rate of a closed loop.
 pub(crate) const NONE: &str = "none";
-const UNKNOWN: &str = "unknown";
+pub(crate) const UNKNOWN: &str = "unknown";
 /// Separates the values of merged runs that differed.
 const SEPARATOR: &str = " | ";
 
