@@ -3,6 +3,7 @@
 //! The verdicts come from the same judge as those of a sweep. Every pair in this module holds the baseline's value
 //! first, then that of the other run.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -85,7 +86,7 @@ pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
     Ok(ComparedRunReport(report))
 }
 
-/// Formats one row per metric, followed by what limits the verdicts, and the conditions that differ.
+/// Formats one row per metric, followed by the conditions that differ, and what limits the verdicts.
 pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
     let ComparedRunReport(before) = before;
     let ComparedRunReport(after) = after;
@@ -95,9 +96,9 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
     for row in &rows {
         text += &row.text;
     }
-    let mut notes = explain_inconclusive(&rows);
-    notes.extend(caveats([before, after]));
-    notes.extend(describe_differences([before, after]));
+    let mut notes = describe_differences([before, after]);
+    notes.extend(explain_inconclusive(&rows));
+    notes.extend(describe_caveats([before, after]));
     if !notes.is_empty() {
         text += "\n";
     }
@@ -154,21 +155,25 @@ fn explain_inconclusive(rows: &[Row]) -> Vec<String> {
     notes
 }
 
-/// Says why the results of each run may mislead.
-fn caveats(runs: [&RunReport; 2]) -> Vec<String> {
-    let mut notes = Vec::new();
-    for (name, run) in RUN_NAMES.into_iter().zip(runs) {
-        let mut phrases = Disturbances::of(run).describe();
-        if MeasuredLoad::of(run).follows_rate {
-            phrases.push("the throughput shows --rate and not the capacity".to_owned());
-        }
-        if run.run.partial {
-            phrases.push("interrupted".to_owned());
-        }
-        phrases.extend(run.additions.warnings.iter().map(|warning| warning.replace("; hint: ", "; ")));
-        notes.extend(phrases.iter().map(|phrase| format!("{name}: {phrase}.")));
-    }
+fn describe_caveats(runs: [&RunReport; 2]) -> Vec<String> {
+    let [before, after] = runs.map(caveats);
+    let mut notes: Vec<String> = before.intersection(&after).map(|phrase| format!("Both runs: {phrase}.")).collect();
+    notes.extend(before.difference(&after).map(|phrase| format!("{}: {phrase}.", RUN_NAMES[0])));
+    notes.extend(after.difference(&before).map(|phrase| format!("{}: {phrase}.", RUN_NAMES[1])));
     notes
+}
+
+/// Says why the results of a run may mislead.
+fn caveats(run: &RunReport) -> BTreeSet<String> {
+    let mut phrases = BTreeSet::from_iter(Disturbances::of(run).describe());
+    if MeasuredLoad::of(run).follows_rate {
+        phrases.insert("the throughput shows --rate and not the capacity".to_owned());
+    }
+    if run.run.partial {
+        phrases.insert("interrupted".to_owned());
+    }
+    phrases.extend(run.additions.warnings.iter().map(|warning| warning.replace("; hint: ", "; ")));
+    phrases
 }
 
 /// Names the conditions that differ, and those that a run did not record.

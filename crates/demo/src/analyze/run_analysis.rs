@@ -71,7 +71,8 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
 }
 
 fn no_random_failure_warning(manifest: &RunManifest, report: &LoadTestReport) -> Option<String> {
-    let expects_failures = report.run.failures == "random" && report.has_node_logs();
+    let has_own_nodes = report.run.attached.is_empty() && manifest.merged_from.is_empty();
+    let expects_failures = report.run.failures == "random" && has_own_nodes && report.has_node_logs();
     if !expects_failures || !report.failures.is_empty() || report.has_gaps_in_events {
         return None;
     }

@@ -102,14 +102,8 @@ impl<'a> MergedRun<'a> {
         }
 
         manifest.notes = warnings.clone();
-        for part in &parts {
-            for note in &part.record.manifest.notes {
-                manifest.notes.push(part.prefix_with_directory(note));
-            }
-            for warning in &part.record.manifest.warnings {
-                manifest.warnings.push(part.prefix_with_directory(warning));
-            }
-        }
+        manifest.notes.extend(merge_remarks(&parts, |manifest| &manifest.notes));
+        manifest.warnings = merge_remarks(&parts, |manifest| &manifest.warnings);
         MergedRun { parts, image_indices: images.indices_by_run, warnings, manifest, events }
     }
 
@@ -379,13 +373,34 @@ fn collect_warnings(parts: &[Part<'_>], merged_from: &[MergedRunSummary], start_
     warnings
 }
 
+/// Lists a remark once if all parts have it, and otherwise with the directory of each part that has it.
+fn merge_remarks(parts: &[Part<'_>], remarks_of: fn(&RunManifest) -> &[String]) -> Vec<String> {
+    let sets: Vec<BTreeSet<&String>> = manifests(parts).map(|manifest| remarks_of(manifest).iter().collect()).collect();
+    let mut merged = Vec::new();
+    for (index, part) in parts.iter().enumerate() {
+        for remark in remarks_of(&part.record.manifest) {
+            let is_common = sets.iter().all(|set| set.contains(remark));
+            if !is_common {
+                merged.push(part.prefix_with_directory(remark));
+            } else if index == 0 {
+                merged.push(remark.clone());
+            }
+        }
+    }
+    merged
+}
+
 /// Merges everything except the notes, the images and the observations of the cluster. The list of conditions has every
 /// part's values. A field of `run` or `conditions` holds only one, which is the first part's if they cannot be combined.
 /// A manifest measures only one machine, so the busiest one is chosen.
 fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &str, start_ms: u64) -> RunManifest {
     let first = &parts[0].record.manifest;
-    let busiest =
-        parts.iter().max_by(|left, right| left.utilization().total_cmp(&right.utilization())).unwrap_or(&parts[0]);
+    // Saturated machines are equally busy. The ID then decides, so that the order of the runs does not.
+    let busiest = parts.iter().max_by(|left, right| {
+        let by_id = left.record.manifest.run.id.cmp(&right.record.manifest.run.id);
+        left.utilization().total_cmp(&right.utilization()).then(by_id)
+    });
+    let busiest = busiest.unwrap_or(&parts[0]);
     let lists: Vec<ConditionList> = manifests(parts).map(ConditionList::of).collect();
     RunManifest {
         tool: ToolVersion { profile: first.tool.profile, ..ToolVersion::current() },

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::record::condition_list::{ConditionList, NONE};
 use crate::record::manifest::RunManifest;
 use crate::record::settings::InputImageStats;
 
@@ -22,10 +23,13 @@ pub(super) fn merge_images(manifests: &[&RunManifest]) -> MergedImages {
     let mut index_by_identity = BTreeMap::new();
     let mut used_names = BTreeSet::new();
     for manifest in manifests {
+        // Generated images have no checksum. They count as equal, because the seed changes only their pixels.
+        let are_generated = ConditionList::of(manifest).text("image checksum") == NONE;
         let mut indices = Vec::new();
         for image in &manifest.images {
             let checksum = if has_checksums { manifest.image_checksums.get(&image.name) } else { None };
-            let identity = (&image.name, image.bytes, image.width, image.height, checksum);
+            let contents = if are_generated { None } else { Some((image.bytes, checksum)) };
+            let identity = (&image.name, image.width, image.height, contents);
             let next_index = merged.images.len();
             let index = *index_by_identity.entry(identity).or_insert(next_index);
             indices.push(index);

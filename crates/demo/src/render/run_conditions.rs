@@ -70,5 +70,5 @@ pub(super) fn describe_not_reproduced(report: &RunReport) -> Option<String> {
     conditions.extend(list.notable().find(|condition| condition.name == "CPU quota" && condition.value.is_some()));
     let texts: Vec<String> =
         conditions.iter().map(|condition| format!("{} ({})", condition.name, condition.text())).collect();
-    (!texts.is_empty()).then(|| format!("The command does not reproduce: {}.", texts.join(", ")))
+    (!texts.is_empty()).then(|| format!("The command alone does not reproduce: {}.", texts.join(", ")))
 }

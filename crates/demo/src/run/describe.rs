@@ -67,7 +67,7 @@ pub(crate) fn describe_run(
 pub(super) fn describe_attached_nodes(manifest: &mut RunManifest, observer: &DemoClusterObserver) {
     manifest.conditions.nodes = observer.node_conditions();
     let reported = observer.reported_settings();
-    // A list is unknown unless every node has reported its value.
+    // A list is unknown if any node responded without its value.
     let limits: Option<Vec<u32>> = reported.values().map(|node| node.waiting_per_worker).collect();
     let strategies: Option<Vec<String>> = reported.values().map(|node| node.strategy.clone()).collect();
     let details = manifest.details.get_or_insert_default();

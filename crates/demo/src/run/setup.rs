@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::{fit_terminal, print_warning};
+use image_cloud_base::diagnostic;
 use image_cloud_base::output::print_result;
 use image_cloud_base::platform::process::{cpu_quota, raise_open_file_limit};
 use image_cloud_base::protocol::event::NodeEvent;
@@ -134,8 +135,9 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
 
     let (images, mut notes) = load_or_generate_images(&resolved).await?;
     notes.extend(resolved.own_nodes.as_ref().and_then(|own| own.election_note.clone()));
+    // Printing through `progress` would draw the bar, which the header would then leave on the screen.
     for note in &notes {
-        progress.println(note);
+        diagnostic!("{}", fit_terminal(note));
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
@@ -147,7 +149,7 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
     let mut manifest = describe_run(&resolved, run_id, host.clone(), node_urls, &images);
     manifest.processors.quota_cores = cpu_quota().map(|quota| quota.cores);
     for warning in &manifest.warnings {
-        progress.println(&format_warning(warning));
+        print_warning(warning);
         notes.push(warning.clone());
     }
     if local_cluster.is_some() {

@@ -28,6 +28,12 @@ pub fn varying(results: &SweepResults) -> Vec<String> {
     names
 }
 
+/// Describes each of the [`varying`] conditions, e.g. `queue limit: 32 per worker or 40 per worker`.
+pub fn describe_varying(results: &SweepResults) -> Vec<String> {
+    let lists = lists_of(results.outcomes.iter().filter_map(RunOutcome::finished));
+    varying(results).iter().map(|name| describe_values(name, &lists)).collect()
+}
+
 /// Returns each combination's values of the [`varying`] conditions, or `None` if there are none.
 pub fn varying_table(results: &SweepResults) -> Option<Table> {
     let names = varying(results);
@@ -38,12 +44,16 @@ pub fn varying_table(results: &SweepResults) -> Option<Table> {
     for (index, summary) in results.summaries().iter().enumerate() {
         let lists = lists_of(results.runs_of(index));
         for name in &names {
-            let values: BTreeSet<&str> = lists.iter().filter_map(|list| Some(list.get(name)?.text())).collect();
-            let text = if values.is_empty() { UNKNOWN.to_owned() } else { Vec::from_iter(values).join(" or ") };
-            table.add_row([summary.name(), format!("{name}: {text}")]);
+            table.add_row([summary.name(), describe_values(name, &lists)]);
         }
     }
     Some(table)
+}
+
+fn describe_values(name: &str, lists: &[&ConditionList]) -> String {
+    let values: BTreeSet<&str> = lists.iter().map(|list| list.text(name)).collect();
+    let text = if values.is_empty() { UNKNOWN.to_owned() } else { Vec::from_iter(values).join(" or ") };
+    format!("{name}: {text}")
 }
 
 fn lists_of<'a>(runs: impl IntoIterator<Item = &'a RunMeasurements>) -> Vec<&'a ConditionList> {

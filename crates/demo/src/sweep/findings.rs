@@ -46,7 +46,7 @@ fn describe_disturbances(runs: &[&RunMeasurements]) -> Vec<String> {
     let mut sentences = Vec::new();
     for (disturbance, count) in run_counts {
         let runs = format_count(count, "disturbed run");
-        sentences.push(format!("The results include {runs} ({disturbance}); repeat the sweep"));
+        sentences.push(format!("The results include {runs} ({disturbance}); remove the cause, and repeat the sweep"));
     }
     sentences
 }

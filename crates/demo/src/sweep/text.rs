@@ -38,9 +38,9 @@ pub fn render_summary(results: &SweepResults) -> String {
 pub fn render_conditions(results: &SweepResults) -> String {
     let common: Vec<String> = conditions::common(results).notable().map(ToString::to_string).collect();
     let mut sentences = vec![format!("Conditions of all runs: {}.", common.join("; "))];
-    let varying = conditions::varying(results);
+    let varying = conditions::describe_varying(results);
     if !varying.is_empty() {
-        sentences.push(format!("Also varying between the runs: {}.", varying.join(", ")));
+        sentences.push(format!("Also varying between the runs: {}.", varying.join("; ")));
     }
     paragraph(&sentences)
 }

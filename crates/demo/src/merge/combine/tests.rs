@@ -136,3 +136,24 @@ fn merge_states_the_conditions_and_images_of_every_run_in_either_order() {
     assert_eq!(forward.notes[0], "the runs differ in timeout: 2 s | 30 s");
     assert_eq!(Vec::from_iter(forward.pictures.iter().map(|image| image.answers)), [3, 4, 3]);
 }
+
+#[test]
+fn generated_images_and_common_warnings_appear_once() {
+    let mut runs = ["a", "b"].map(|id| run(id, 0, 0, &records(5, 10)));
+    for run in &mut runs {
+        run.manifest.details.get_or_insert_default().has_generated_images = true;
+        run.manifest.warnings.push("not decrypted".to_owned());
+    }
+    runs[1].manifest.images[0].bytes += 1;
+    let merged = merge(&runs).unwrap().manifest;
+    assert_eq!(merged.images.len(), runs[0].manifest.images.len());
+    assert_eq!(merged.warnings, ["not decrypted"]);
+}
+
+#[test]
+fn merge_by_an_older_release_has_an_unknown_timeout() {
+    let runs = ["a", "b"].map(|id| run(id, 0, 0, &records(5, 10)));
+    let mut merged = merge(&runs).unwrap().manifest;
+    merged.inherited_conditions = ConditionList::default();
+    assert_eq!(ConditionList::of(&merged).text("timeout"), "unknown");
+}

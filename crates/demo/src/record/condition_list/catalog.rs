@@ -83,6 +83,9 @@ const CATALOG: &[Definition] = &[
     define("addresses", Host, PerMachine, addresses),
 ];
 
+/// For these conditions, the `demo merge` of older releases recorded only the first run's value.
+const LOST_BY_OLDER_MERGES: [&str; 7] = ["arrivals", "ramp", "timeout", "placement", "latency", "bandwidth", "verify"];
+
 impl ConditionList {
     /// Returns the conditions of a recorded run. Whatever an older release did not record is unknown.
     pub fn of(manifest: &RunManifest) -> ConditionList {
@@ -90,12 +93,17 @@ impl ConditionList {
             return manifest.inherited_conditions.clone();
         }
         let mut list = Vec::new();
+        let is_older_merge = !manifest.merged_from.is_empty() && manifest.command.is_none();
         for definition in CATALOG {
-            list.push(Condition { name: definition.name.to_owned(), value: (definition.read)(manifest) });
+            let is_lost = is_older_merge && LOST_BY_OLDER_MERGES.contains(&definition.name);
+            let value = if is_lost { None } else { (definition.read)(manifest) };
+            list.push(Condition { name: definition.name.to_owned(), value });
         }
         for (key, value) in &manifest.node_settings {
-            if name_of_setting(key) == key {
-                list.push(Condition { name: key.clone(), value: setting(value) });
+            let value = setting(value);
+            let is_zero_load = key == "jobs.simulated_load" && value.as_deref() == Some("0.0");
+            if name_of_setting(key) == key && !is_zero_load {
+                list.push(Condition { name: key.clone(), value });
             }
         }
         ConditionList(list)

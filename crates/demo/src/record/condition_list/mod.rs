@@ -77,7 +77,12 @@ impl ConditionList {
     }
 
     pub fn text(&self, name: &str) -> &str {
-        self.get(name).map_or(UNKNOWN, Condition::text)
+        match self.get(name) {
+            Some(condition) => condition.text(),
+            // The demo's own nodes have the default of every setting that is not listed.
+            None if name.contains('.') && self.text("cluster") == "local" => "default",
+            None => UNKNOWN,
+        }
     }
 
     /// Replaces the value of a listed condition.

@@ -35,11 +35,13 @@ impl OwnNodes {
         }
 
         let mut changed_settings = settings.changed();
-        let typed_failures = spec.arguments.failures.unwrap_or(FailureInjectionMode::None);
-        let from_options = apply_options(NodeSettings::default(), spec, nodes, typed_failures).changed();
+        let mut from_options = apply_options(NodeSettings::default(), spec, nodes, failures).changed();
+        if spec.arguments.failures.is_none() {
+            from_options.remove("failures.random");
+        }
         let configured = changed_settings.iter().filter(|(key, value)| from_options.get(*key) != Some(value));
         let configured_conditions = configured.map(|(key, _)| name_of_setting(key).to_owned()).collect();
-        if spec.simulated_load.iter().any(|load| *load > 0.0) {
+        if !spec.simulated_load.is_empty() {
             changed_settings.insert("jobs.simulated_load".to_owned(), spec.simulated_load.clone().into());
         }
         let election_note = spec.election.and_then(|rule| rule.note(&settings.election));
@@ -60,7 +62,7 @@ impl OwnNodes {
             } else if key == "election.prefer" && spec.election.is_none() {
                 format!("{key} = {value} names a node that this run does not start; hint: raise --nodes")
             } else {
-                format!("the setting {key} = {value} has no effect, because an option overrides it")
+                format!("an option overrides {key} = {value} from the configuration or a variable")
             };
             warnings.push(warning);
         }
