@@ -50,6 +50,30 @@ async fn job_fails_over_from_a_silent_node_with_the_same_id() {
     assert_eq!(attempt_outcomes(&cluster.run(job(6)).await.unwrap()), ["ok"], "the silent node must be remembered");
 }
 
+/// The members respond later than the foreign nodes, whose rejections must not end the job.
+#[tokio::test]
+async fn job_fails_at_foreign_nodes_only_if_no_member_is_left() {
+    let nodes: [FakeNode; 3] = start_nodes();
+    let problem = ProblemDetails::new(ProblemCode::WrongCluster, "the node belongs to a different cluster than yours");
+    for node in &nodes {
+        node.configure(|script| {
+            script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(20))
+        });
+    }
+    for (node, expected_error) in nodes.iter().zip([None, None, Some("wrong_cluster")]) {
+        node.configure(|script| {
+            script.announce_behavior = FakeAnnounceBehavior::Reject(Box::new(problem.clone()));
+            script.uploads = vec![FakeUploadBehavior::Reject(Box::new(problem.clone())); 100].into();
+        });
+        for policy in [PlacementPolicy::Load, PlacementPolicy::RoundRobin, PlacementPolicy::Single] {
+            let settings = ClientSettings { announce_timeout: Duration::ZERO, ..relaxed_settings(&nodes) };
+            let result = Cluster::new(settings).unwrap().with_placement(policy).run(job(1)).await;
+            let error = result.err().map(|error| error.last.code());
+            assert_eq!(error.as_deref(), expected_error, "{policy:?}, foreign up to node {}", node.id);
+        }
+    }
+}
+
 /// A node would otherwise report the progress of one client's upload to another.
 #[tokio::test]
 async fn clients_with_equal_settings_use_different_upload_ids() {

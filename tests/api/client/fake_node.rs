@@ -33,6 +33,8 @@ pub enum FakeAnnounceBehavior {
     /// The node also ignores status queries and liveness probes.
     Hang,
     InvalidJson,
+    /// The node also rejects liveness probes.
+    Reject(Box<ProblemDetails>),
 }
 
 /// How the node responds to one upload.
@@ -197,6 +199,7 @@ async fn handle_announcements(
         FakeAnnounceBehavior::Respond => {}
         FakeAnnounceBehavior::RespondAfter(delay) => tokio::time::sleep(delay).await,
         FakeAnnounceBehavior::Hang => std::future::pending().await,
+        FakeAnnounceBehavior::Reject(problem) => return problem_response(&problem),
         FakeAnnounceBehavior::InvalidJson => return HttpResponse::Ok().body("{\"hello\": 1}"),
     }
     let to_response = |request_id| EncryptionResponse {
@@ -273,6 +276,9 @@ async fn handle_probe(node: web::Data<FakeNodeHandlerState>, request: HttpReques
     hang_if_scripted(&node).await;
     let ids = upload_ids(&request);
     let mut script = node.script.lock().unwrap();
+    if let FakeAnnounceBehavior::Reject(problem) = &script.announce_behavior {
+        return problem_response(problem);
+    }
     script.received.probed_uploads.extend(&ids);
     let mut response = HttpResponse::Ok();
     if script.report.is_some() && !ids.is_empty() {

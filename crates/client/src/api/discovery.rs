@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::cluster_client::{Cluster, ClusterClientState};
 use super::node_poll::fetch_status;
 use super::placement_policy::PlacementPolicy;
-use super::{ClientCredentials, NodeAddress, NodeRequestError, http};
+use super::{NodeAddress, NodeRequestError, http};
 
 /// A join or a move itself takes seconds. Most commands end sooner than this, and thus send no query at all.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,8 +123,7 @@ async fn add_if_needed(cluster: &Cluster, cluster_id: ClusterId, url: &str) {
 /// does not count as a use of the client.
 async fn fetch_identity(cluster: &Cluster, node_url: &str) -> Option<ClusterIdentityResponse> {
     let url = format!("{node_url}{}", route::IDENTITY);
-    let credentials = ClientCredentials { token: None, ..cluster.shared.settings.credentials.clone() };
-    let request = credentials.apply(&url, cluster.shared.driver.pool.client().get(&url));
+    let request = cluster.shared.driver.pool.client().get(url);
     let result = timeout(QUERY_TIMEOUT, http::send_for_json(request)).await.ok()?;
     result.ok()
 }

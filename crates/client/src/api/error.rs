@@ -31,6 +31,10 @@ pub(super) const SLOW_LOOKUP_ADVICE: &str =
 /// Stands for [`io::ErrorKind::ConnectionRefused`] in a [`NodeRequestError::Connection`].
 const CONNECTION_REFUSED: &str = "Connection refused";
 
+/// How current and early nodes say that a request is for another cluster. Only these words tell that rejection from the
+/// one for an image of another cluster, which has the same code.
+const FOREIGN_NODE_PHRASES: [&str; 2] = ["belongs to a different cluster than", "another cluster than that of your"];
+
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
 pub enum NodeRequestError {
@@ -110,9 +114,26 @@ impl NodeRequestError {
         if let NodeRequestError::Refused(problem) = self { Some(problem.code) } else { None }
     }
 
-    /// Returns whether the error identifies a specific cause, as opposed to a lack of response.
+    /// Returns whether a node of another cluster has the address.
+    pub(crate) fn is_foreign_node(&self) -> bool {
+        let NodeRequestError::Refused(problem) = self else { return false };
+        problem.code == ProblemCode::WrongCluster
+            && FOREIGN_NODE_PHRASES.iter().any(|phrase| problem.detail.contains(phrase))
+    }
+
+    /// Returns whether the request found no node of this cluster at the address.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        matches!(self, NodeRequestError::Connection(_)) || self.is_foreign_node()
+    }
+
+    /// Returns whether a node of this cluster rejected the request.
+    pub(crate) fn is_rejection_by_member(&self) -> bool {
+        matches!(self, NodeRequestError::Refused(_)) && !self.is_foreign_node()
+    }
+
+    /// Returns whether the error identifies a specific cause, as opposed to a lack of response from this cluster.
     pub(crate) fn is_diagnostic(&self) -> bool {
-        matches!(self, NodeRequestError::Refused(_) | NodeRequestError::Certificate(_))
+        self.is_rejection_by_member() || matches!(self, NodeRequestError::Certificate(_))
     }
 
     /// Returns the message without a claim that the request was not applied. That claim covers only one
@@ -272,7 +293,7 @@ impl ClientError {
             ClientError::Exchange { address, source } if source.problem_code() == Some(ProblemCode::OutcomeUnknown) => {
                 (address, replace_last_step(&source.to_string(), advice))
             }
-            ClientError::Exchange { address, source } if source.is_retryable() => {
+            ClientError::Exchange { address, source } if source.is_retryable() || source.is_foreign_node() => {
                 let message = source.without_outcome() + address_hint(&address, &source).as_str();
                 (address, describe_unknown_outcome(&message, advice))
             }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
+use reqwest::header::{HeaderMap, HeaderValue};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -33,7 +35,14 @@ const DEFAULT_POOL_SIZE: usize = 128;
 pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, ClientError> {
     let setup_error = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
     let tls = tls_config(&settings.credentials.authorities).map_err(|error| setup_error(&error))?;
+    // Every request names the expected cluster, so that a node of another one neither serves it nor looks alive.
+    let mut headers = HeaderMap::new();
+    if let Some(cluster) = &settings.credentials.cluster {
+        let name = HeaderValue::from_str(cluster).map_err(|error| setup_error(&error))?;
+        headers.insert(route::CLUSTER, name);
+    }
     Client::builder()
+        .default_headers(headers)
         .tls_backend_preconfigured(tls)
         .http1_only()
         .user_agent(concat!("image-cloud/", env!("CARGO_PKG_VERSION")))

@@ -326,7 +326,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Calls a node at its last known address. If the connection fails, looks up its current address from its peers and
+    /// Calls a node at its last known address. If it is unreachable, looks up its current address from its peers and
     /// retries there.
     pub(super) async fn call_node<T, F>(&self, node: NodeId, call: impl Fn(String) -> F) -> Result<T, ClientError>
     where
@@ -334,7 +334,7 @@ impl Cluster {
     {
         let mut address = self.node_url(node).await?;
         let mut result = call(address.clone()).await;
-        if matches!(result, Err(NodeRequestError::Connection(_))) {
+        if result.as_ref().is_err_and(NodeRequestError::is_unreachable) {
             // A status query records the addresses that the peers report.
             self.status().await;
             let new_address = self.node_url(node).await?;

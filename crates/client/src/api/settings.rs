@@ -10,7 +10,6 @@ use image_cloud_base::config::secrets::{
 };
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::route::CLUSTER;
 use image_cloud_image::ImageSizeLimits;
 use reqwest::{RequestBuilder, Url};
 use rustls::pki_types::CertificateDer;
@@ -175,12 +174,8 @@ impl ClientCredentials {
         Ok(credentials)
     }
 
-    /// Adds the expected cluster name and, if the connection is secure, the admin token to an unsigned request.
+    /// Adds the admin token to an unsigned request, if the connection is secure.
     pub(crate) fn apply(&self, url: &str, request: RequestBuilder) -> RequestBuilder {
-        let request = match &self.cluster {
-            Some(cluster) => request.header(CLUSTER, cluster),
-            None => request,
-        };
         match self.token_for(url) {
             Some(token) => request.bearer_auth(token.secret()),
             None => request,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::NodeEvent;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::api::NodeRequestError;
@@ -249,6 +250,8 @@ impl PollState {
         if let Some(node) = target.node {
             let was_refused = match miss {
                 Miss::Overdue => false,
+                // Another cluster can only have the port if this cluster's node is not running.
+                Miss::Failed(NodeRequestError::Refused(problem)) => problem.code == ProblemCode::WrongCluster,
                 Miss::Failed(error) => error.is_connection_refused(),
             };
             self.history.record_miss(node, address, sent_ms, was_refused);

@@ -128,9 +128,10 @@ pub(super) fn check_host_and_origin(
     let header = |name: HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
     let requested_cluster = header(HeaderName::from_static(route::CLUSTER));
     if requested_cluster.is_some_and(|cluster| cluster != access.cluster) {
+        // Clients recognize this rejection by the words "belongs to a different cluster than".
         let detail = format!(
             "the node at {local_addr} belongs to a different cluster than the current directory; hint: change to that \
-             cluster's directory, or move one of the clusters to other ports"
+             cluster's directory, or run `cloud-node ports` to move yours to free ports"
         );
         return Err(ApiError::new(ProblemCode::WrongCluster, detail));
     }

@@ -329,7 +329,7 @@ impl ClientCore {
                 }
             }
             // A transient error means that the node cannot take jobs now. A final error concerns only the request.
-            Err(error) if error.is_retryable() => node.report.is_active = false,
+            Err(error) if error.is_retryable() || error.is_unreachable() => node.report.is_active = false,
             Err(_) => {}
         }
 
@@ -353,6 +353,7 @@ impl Round {
                     self.responses.push(response.clone());
                 }
             }
+            Err(error) if error.is_foreign_node() => self.foreign_node_error = Some(error.clone()),
             Err(error) => {
                 // A final error is saved for the caller. So is `NoClusterId`, although it is retryable, because its
                 // message names the nodes that a new cluster is waiting for.

@@ -73,6 +73,8 @@ pub(super) struct Round {
     pub responses: Vec<EncryptionResponse>,
     /// A final error, e.g. for a missing permission. It applies only if no other node accepts the job.
     pub rejection: Option<NodeRequestError>,
+    /// The response of a node of another cluster.
+    pub foreign_node_error: Option<NodeRequestError>,
 }
 
 /// The coordinator whose placement a job waits for, and the end of that wait.
@@ -311,16 +313,18 @@ impl Call {
         }
 
         // After `NotFound` from one node, keep waiting, because an open attempt's node may have the resource.
-        let is_missing_elsewhere = self.exclusions.values().any(|exclusion| is_not_found(&exclusion.error));
+        let is_missing_elsewhere = self.find_exclusion(is_not_found).is_some();
         if is_missing_elsewhere && !self.open.is_empty() {
             return None;
         }
 
         // Prefer an error that names a cause to one that only shows a lack of response.
-        for (node, exclusion) in &self.exclusions {
-            if exclusion.error.is_diagnostic() {
-                return Some((Some(*node), exclusion.error.clone()));
-            }
+        if let Some(failure) = self.find_exclusion(NodeRequestError::is_rejection_by_member) {
+            return Some(failure);
+        }
+        // An untrusted or foreign node says nothing about the attempts that are still open.
+        if let Some(failure) = self.find_exclusion(|error| error.is_diagnostic() || error.is_foreign_node()) {
+            return are_attempts_lost.then_some(failure);
         }
         // No node has named a cause, so the error is attributed to no single node.
         let no_node = None;
@@ -328,6 +332,12 @@ impl Call {
             return if are_attempts_lost { Some((no_node, exclusion.error.clone())) } else { None };
         }
         if self.open.is_empty() { Some((no_node, NodeRequestError::NoNode)) } else { None }
+    }
+
+    /// Returns the first excluded node whose error satisfies `predicate`, with that error.
+    pub fn find_exclusion(&self, predicate: fn(&NodeRequestError) -> bool) -> Option<Failure> {
+        let (node, exclusion) = self.exclusions.iter().find(|(_, exclusion)| predicate(&exclusion.error))?;
+        Some((Some(*node), exclusion.error.clone()))
     }
 
     /// Gives all nodes another chance after none could be chosen, and returns how the call continues. Fails instead if
@@ -355,8 +365,7 @@ impl Call {
         if let Some(target) = target
             && let Some(exclusion) = self.exclusions.get(&target)
         {
-            let has_target_rejected_call = exclusion.error.problem_code().is_some();
-            if has_target_rejected_call {
+            if exclusion.error.is_rejection_by_member() {
                 // The redirect is stale. Exclude its source as well.
                 self.exclude(source, exclusion.clone());
                 return;
@@ -399,6 +408,7 @@ impl ClientCore {
         }
 
         let recovery = match node {
+            Some(_) if error.is_foreign_node() => Recovery::NextNode,
             Some(_) => (call.rules.recovery)(&error),
             None => call.reset_after_failed_placement(&error)?,
         };

@@ -198,8 +198,14 @@ impl ClientCore {
         match self.place(now, call, next) {
             Placement::Ask { awaited_coordinator, is_urgent } => {
                 let pending = self.announce(now, call, Purpose::Placement { is_urgent });
-                call.round =
-                    Some(Round { started_at, awaited_coordinator, pending, responses: Vec::new(), rejection: None });
+                call.round = Some(Round {
+                    started_at,
+                    awaited_coordinator,
+                    pending,
+                    responses: Vec::new(),
+                    rejection: None,
+                    foreign_node_error: None,
+                });
                 // Evaluate the new round immediately, because it may have no response worth waiting for. This recurses
                 // only once, because a call with a round never gets `Placement::Ask`.
                 self.place_and_send(now, call, id, next)?;

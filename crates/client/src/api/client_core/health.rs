@@ -130,11 +130,15 @@ impl NodeTable {
         self.congested_at.is_some_and(|time| now.since(time) < EVIDENCE_TTL)
     }
 
+    pub fn are_all_silent(&self) -> bool {
+        self.listed().all(|(_, node)| node.contact.is_silent())
+    }
+
     pub fn needs_ticks(&self) -> bool {
         self.all.iter().any(Node::needs_probes)
     }
 
-    /// Records what the result of a request proves. Any response is a sign of life, including an error.
+    /// Records what the result of a request proves. Any response from this cluster is a sign of life, even an error.
     /// Returns the new verdict, or `None` if the result proves nothing.
     pub fn record_result<T>(
         &mut self,
@@ -145,7 +149,7 @@ impl NodeTable {
         let verdict = match result {
             // These errors may be due to the client's own link.
             Err(NodeRequestError::Timeout(_) | NodeRequestError::Broken(_) | NodeRequestError::NoNode) => return None,
-            Err(NodeRequestError::Connection(_)) => Health::Silent,
+            Err(error) if error.is_unreachable() => Health::Silent,
             _ => Health::Live,
         };
         // A `Silence` is timed only to reach a verdict. A refused connection gives the verdict `Silent` immediately, so

@@ -31,6 +31,7 @@ use super::health::JITTER;
 use super::link::STALL_TIMEOUT;
 use super::nodes::NodeIndex;
 use super::transfers::Phase;
+use crate::api::error::NodeRequestError;
 
 /// A second attempt doubles the cost of a call, so it must be this many times as fast.
 const MIN_SPEEDUP: f64 = 2.0;
@@ -281,6 +282,14 @@ impl ClientCore {
             }
             let next = NextAttempt { candidates: untried, targets_faster_node: false, spends_budget: false };
             return Action::Start(next);
+        }
+
+        // If no node of this cluster responds and another cluster has one of the addresses, waiting will not help.
+        if call.open.is_empty()
+            && self.nodes.are_all_silent()
+            && let Some(failure) = call.find_exclusion(NodeRequestError::is_foreign_node)
+        {
+            return Action::GiveUp(failure);
         }
 
         // The only option is to retry the excluded nodes, which have already failed this call.

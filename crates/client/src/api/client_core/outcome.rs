@@ -49,7 +49,8 @@ impl ClientCore {
         error: NodeRequestError,
     ) {
         let error = self.explain_time_limit(now, attempt.id, error);
-        let is_down = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Broken(_))
+        let is_down = error.is_unreachable()
+            || matches!(error, NodeRequestError::Broken(_))
             || error.problem_code() == Some(ProblemCode::NotActive);
         if is_down && call.is_job() {
             // Keep jobs away from the node until its next report shows that it is active.

@@ -163,6 +163,13 @@ impl ClientCore {
         if let Some(node) = assigned {
             return Placement::Node(node, JobPlacementSource::Coordinator);
         }
+        // A node of another cluster ends the job only once no node of this cluster can respond.
+        if let Some(error) = &round.foreign_node_error
+            && round.pending.is_empty()
+            && self.nodes.are_all_silent()
+        {
+            return Placement::Failed(error.clone());
+        }
         fail_or_keep_waiting(round, candidates)
     }
 

@@ -373,3 +373,29 @@ fn change_of_address_repeats_idempotent_calls_and_excludes_no_node() {
         assert_eq!(call.sent, sent);
     }
 }
+
+fn foreign_node() -> NodeRequestError {
+    rejection(ProblemDetails::new(ProblemCode::WrongCluster, "the node belongs to a different cluster than yours"))
+}
+
+#[test]
+fn foreign_node_is_reported_only_if_no_member_responds() {
+    for (member_error, expected) in [(no_quorum(), "no_quorum"), (refused(), "wrong_cluster")] {
+        for foreign in ["a", "b", "c"] {
+            let mut call = Call::start(rules(), &[]);
+            for url in ["a", "b", "c"] {
+                assert_eq!(call.failure(), None);
+                call.fail(url, if url == foreign { foreign_node() } else { member_error.clone() });
+            }
+            let (_, code, _) = call.failure().unwrap();
+            assert_eq!(code, expected);
+        }
+    }
+}
+
+#[test]
+fn image_of_another_cluster_is_not_sent_to_other_nodes() {
+    let mut call = Call::start(rules(), &[]);
+    call.fail("a", rejection(ProblemDetails::new(ProblemCode::WrongCluster, "the image belongs to cluster 7")));
+    assert_eq!(call.failure(), Some((Some("a"), "wrong_cluster".into(), false)));
+}
