@@ -21,6 +21,7 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::observe::{ClusterOverview, describe_blob_progress};
+use image_cloud_client::selection::{ClusterOptions, OtherUser};
 use image_cloud_client::{ClientError, Cluster, NodeRequestError};
 use tokio::time::{sleep, timeout};
 
@@ -133,6 +134,10 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
         NodeSelector::Node(node) => vec![config.node(node)?.id],
         NodeSelector::All => config.nodes.iter().map(|node| node.id).collect(),
     };
+    let options = ClusterOptions { config: arguments.paths.config.clone(), ..ClusterOptions::default() };
+    if let Some(other_user) = OtherUser::find(&options, config) {
+        print_warning(other_user.warning());
+    }
     let (cluster, runtime) = cluster_with_runtime(&selected)?;
     runtime.block_on(async {
         let states = wait_until_ready(&cluster, &nodes, arguments).await;

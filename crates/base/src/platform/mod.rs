@@ -5,5 +5,6 @@ pub mod allocator;
 pub mod clock;
 pub mod console;
 pub mod fs;
+pub mod listeners;
 pub mod net;
 pub mod process;

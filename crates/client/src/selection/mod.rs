@@ -13,6 +13,7 @@
 //! cluster whenever the intended one is down. The exception is an address that is in no record: its certificate
 //! identifies the cluster. A command trusts exactly one cluster.
 
+mod other_user;
 mod recency;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::verbose;
 use rustls::pki_types::CertificateDer;
 
+pub use self::other_user::OtherUser;
 use crate::api::{credentials_directory, find_scheme, is_reachable};
 use crate::keystore::{KeyStore, query_identity, require_single_cluster};
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
@@ -120,6 +122,8 @@ pub struct Selection {
     pub secrets: Option<PathBuf>,
     /// Says which cluster this is, if there was a choice.
     pub note: Option<String>,
+    /// Set if the command should warn that the nodes are another user's.
+    pub other_user: Option<OtherUser>,
     /// The other clusters that the user may have meant.
     others: Vec<KnownCluster>,
 }
@@ -218,7 +222,8 @@ impl ClusterOptions {
         } else {
             Some(format!("using {description}, at {} (ID {})", cluster.address(), cluster.short_id()))
         };
-        Ok(Selection { nodes: cluster.nodes, credentials, secrets: cluster.secrets, note, others })
+        let other_user = if cluster.is_local() { OtherUser::find(self, config) } else { None };
+        Ok(Selection { nodes: cluster.nodes, credentials, secrets: cluster.secrets, note, other_user, others })
     }
 
     /// Parses the addresses of `--nodes`, ignoring blank ones.

@@ -10,7 +10,7 @@ use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::diagnostic;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::follow_members;
-use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
+use image_cloud_client::selection::{ClusterOptions, OtherUser, Selection, SelectionError};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
 
@@ -64,6 +64,9 @@ pub struct ClusterConnectionArguments {
     /// The hints that name the other clusters, once the command has chosen among several.
     #[arg(skip)]
     pub alternatives: Arc<OnceLock<String>>,
+    /// The user who runs the selected nodes, once the command has warned about them.
+    #[arg(skip)]
+    pub other_user: Arc<OnceLock<OtherUser>>,
 }
 
 impl ClusterConnectionArguments {
@@ -112,6 +115,12 @@ impl ClusterConnectionArguments {
                 diagnostic!("note: {note}");
             }
         }
+        if let Some(other_user) = selection.other_user {
+            let is_first_call = self.other_user.set(other_user).is_ok();
+            if is_first_call {
+                warn(other_user.warning());
+            }
+        }
         let Selection { nodes, credentials, .. } = selection;
         let answer_limit = self.limits().max_file_bytes();
         let seed = rand::random();
@@ -151,8 +160,13 @@ impl ClusterConnectionArguments {
         })
     }
 
-    /// If the selected cluster is unavailable, adds hints to `error` that name the other known clusters.
+    /// Makes the hints of `error` point to another cluster, if the selected one is unavailable or is another user's.
     pub fn with_alternatives(&self, mut error: CommandError) -> CommandError {
+        if let Some(other_user) = self.other_user.get() {
+            for message in error.message.iter_mut().chain(&mut error.causes) {
+                *message = other_user.without_token_hint(message);
+            }
+        }
         if let Some(hints) = self.alternatives.get()
             && error.exit == CliExitCode::Unavailable
         {
