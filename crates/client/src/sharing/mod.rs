@@ -48,6 +48,7 @@ pub mod audit;
 pub mod batch;
 pub mod closed_links;
 mod error;
+mod file_set;
 mod heif_converter;
 mod inbox;
 mod lease;

@@ -447,8 +447,27 @@ fn claim_name_by_rename(file: &Path, name: &Path) -> io::Result<()> {
 
 /// Returns the default file name for the sealed (encrypted) version of `original`.
 pub fn default_sealed_name(original: &Path) -> String {
+    prefixed_png_name("locked_", original)
+}
+
+/// Names a PNG file after `original`. The name is also valid on Windows and on a USB stick.
+pub fn prefixed_png_name(prefix: &str, original: &Path) -> String {
     let stem = original.file_stem().unwrap_or_default().to_string_lossy();
-    truncate_file_name(&format!("locked_{stem}.png"))
+    let stem = replace_unportable_characters(&stem);
+    truncate_file_name(&format!("{prefix}{stem}.png"))
+}
+
+/// Returns `path` with its file name spelled as [`default_sealed_name`] would. Earlier releases kept every character
+/// of the original's name, and their files must still be recognized.
+pub(super) fn with_portable_name(path: &Path) -> PathBuf {
+    let Some(name) = path.file_name() else { return path.to_owned() };
+    path.with_file_name(replace_unportable_characters(&name.to_string_lossy()))
+}
+
+/// Replaces the characters that Windows, FAT and exFAT forbid in a file name.
+fn replace_unportable_characters(name: &str) -> String {
+    let is_forbidden = |character: char| character.is_ascii_control() || r#"<>:"\|?*"#.contains(character);
+    name.replace(is_forbidden, "_")
 }
 
 /// Adds a numeric suffix: `a.png`, `a-2.png`, `a-3.png`.

@@ -6,10 +6,10 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::identity::ViewKey;
-use image_cloud_base::platform::fs::file_id;
 use image_cloud_image::{ImageFileFormat, safe_file_name};
 
 use super::batch::BatchOutputs;
+use super::file_set::may_be_same_file;
 use super::output_file::{
     OutputDestination, OutputWriteError, OverwritePolicy, PendingOutputWriter, ensure_output_directory,
 };
@@ -121,11 +121,7 @@ impl ViewOutputTarget {
             // so it must not be replaced.
             return false;
         }
-        has_contents(path, sealed) && !self.is_sealed_input(path)
-    }
-
-    fn is_sealed_input(&self, path: &Path) -> bool {
-        file_id(&self.sealed_path).ok() == file_id(path).ok()
+        has_contents(path, sealed) && !may_be_same_file(&self.sealed_path, path)
     }
 
     /// Opens the output, which proves that it is writable. A file gets its final name later, in [`write`](Self::write).

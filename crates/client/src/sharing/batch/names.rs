@@ -1,46 +1,40 @@
 //! Chooses the names of a batch's results. This is pure: the caller says what occupies a path.
 //!
 //! A result gets the first of `a.png`, `a-2.png`, `a-3.png`, … that is free, or that `--force` may replace. The batch's
-//! own inputs and results are never replaced. They are recognized by file identity, which also covers links, and file
-//! systems that ignore case.
+//! own inputs and results are never replaced.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::sharing::output_file::{OverwritePolicy, numbered_path};
 
-/// What is at a path. `F` identifies a file.
+/// What is at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occupant<F> {
+pub enum Occupant {
     Nothing,
-    File(F),
-    /// A directory, a device or a broken link.
-    Other,
+    /// A file that `--force` may replace.
+    UnrelatedFile,
+    /// An input or a result of the batch, a directory, a device or a broken link.
+    Protected,
 }
 
-pub struct NameAllocator<F> {
+pub struct NameAllocator {
     overwrite: OverwritePolicy,
-    protected_files: BTreeSet<F>,
     /// The last number given to each name, so that the next search for that name need not start at 1 again.
     last_numbers: BTreeMap<PathBuf, u32>,
 }
 
-impl<F: Ord> NameAllocator<F> {
-    pub fn new(overwrite: OverwritePolicy) -> NameAllocator<F> {
-        NameAllocator { overwrite, protected_files: BTreeSet::new(), last_numbers: BTreeMap::new() }
-    }
-
-    /// Adds an input or a result. Call this for each result before allocating the next name.
-    pub fn protect(&mut self, file: F) {
-        self.protected_files.insert(file);
+impl NameAllocator {
+    pub fn new(overwrite: OverwritePolicy) -> NameAllocator {
+        NameAllocator { overwrite, last_numbers: BTreeMap::new() }
     }
 
     /// Returns `wanted` or its next numbered variant that may be written. `occupant` reports what is at a path.
-    pub fn allocate(&mut self, wanted: &Path, occupant: impl Fn(&Path) -> Occupant<F>) -> PathBuf {
+    pub fn allocate(&mut self, wanted: &Path, occupant: impl Fn(&Path) -> Occupant) -> PathBuf {
         let mut number = self.last_numbers.get(wanted).copied().unwrap_or(0) + 1;
         loop {
             let path = numbered_path(wanted, number);
-            if self.may_write(&occupant(&path)) {
+            if self.may_write(occupant(&path)) {
                 self.last_numbers.insert(wanted.to_owned(), number);
                 return path;
             }
@@ -48,11 +42,11 @@ impl<F: Ord> NameAllocator<F> {
         }
     }
 
-    fn may_write(&self, occupant: &Occupant<F>) -> bool {
+    fn may_write(&self, occupant: Occupant) -> bool {
         match occupant {
             Occupant::Nothing => true,
-            Occupant::File(file) => self.overwrite == OverwritePolicy::Replace && !self.protected_files.contains(file),
-            Occupant::Other => false,
+            Occupant::UnrelatedFile => self.overwrite == OverwritePolicy::Replace,
+            Occupant::Protected => false,
         }
     }
 }

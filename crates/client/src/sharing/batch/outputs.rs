@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::platform::fs::{FileId, file_id};
 use parking_lot::Mutex;
 
 use super::files::canonical;
 use super::names::{NameAllocator, Occupant};
+use crate::sharing::file_set::FileSet;
 use crate::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
 
 pub struct BatchOutputs {
@@ -16,7 +16,8 @@ pub struct BatchOutputs {
     /// The file or pipe that the user named for the only result.
     explicit_destination: Option<OutputDestination>,
     overwrite: OverwritePolicy,
-    allocator: Mutex<NameAllocator<FileId>>,
+    allocator: Mutex<NameAllocator>,
+    protected_files: Mutex<FileSet>,
 }
 
 impl BatchOutputs {
@@ -27,8 +28,13 @@ impl BatchOutputs {
         inputs: impl IntoIterator<Item = &'a Path>,
     ) -> BatchOutputs {
         let allocator = Mutex::new(NameAllocator::new(overwrite));
-        let outputs =
-            BatchOutputs { directory: directory.to_owned(), explicit_destination: None, overwrite, allocator };
+        let outputs = BatchOutputs {
+            directory: directory.to_owned(),
+            explicit_destination: None,
+            overwrite,
+            allocator,
+            protected_files: Mutex::default(),
+        };
         for input in inputs {
             outputs.protect(input);
         }
@@ -85,19 +91,27 @@ impl BatchOutputs {
         }
         // Hold the lock until the file is written and protected, so that no other result can get the same name.
         let mut allocator = self.allocator.lock();
-        let path = allocator.allocate(&self.directory.join(name), occupant);
+        let path = allocator.allocate(&self.directory.join(name), |path| self.occupant(path));
         let written = write(&OutputDestination::for_default_name(path, self.overwrite))?;
-        if let Some(written_path) = written.file()
-            && let Occupant::File(file) = occupant(written_path)
-        {
-            allocator.protect(file);
+        if let Some(written_path) = written.file() {
+            self.protect(written_path);
         }
         Ok(written)
     }
 
     pub(crate) fn protect(&self, path: &Path) {
-        if let Occupant::File(file) = occupant(path) {
-            self.allocator.lock().protect(file);
+        if path.is_file() {
+            self.protected_files.lock().insert(path);
+        }
+    }
+
+    fn occupant(&self, path: &Path) -> Occupant {
+        if path.symlink_metadata().is_err() {
+            Occupant::Nothing
+        } else if !path.is_file() || self.protected_files.lock().may_contain(path) {
+            Occupant::Protected
+        } else {
+            Occupant::UnrelatedFile
         }
     }
 
@@ -106,14 +120,4 @@ impl BatchOutputs {
     pub(super) fn fingerprint(&self) -> String {
         format!("{:?}, {:?}", canonical(&self.directory), self.overwrite)
     }
-}
-
-fn occupant(path: &Path) -> Occupant<FileId> {
-    if path.symlink_metadata().is_err() {
-        return Occupant::Nothing;
-    }
-    if !path.is_file() {
-        return Occupant::Other;
-    }
-    file_id(path).map_or(Occupant::Other, Occupant::File)
 }

@@ -23,7 +23,7 @@ use image_cloud_image::ImageError;
 
 use super::error::BatchError;
 use crate::keystore::OriginalImageHash;
-use crate::sharing::output_file::default_sealed_name;
+use crate::sharing::output_file::{default_sealed_name, with_portable_name};
 
 /// The length of the ID prefix that stands for an image without a file, as in the tables of `client images`.
 const ID_PREFIX_DIGITS: usize = 12;
@@ -250,8 +250,9 @@ fn find_pairs(entries: &[Entry], wanted: Wanted) -> BTreeSet<usize> {
     let mut paired = BTreeSet::new();
     for (index, entry) in entries.iter().enumerate() {
         let EntryKind::Sealed { original: catalog_hash, .. } = &entry.kind else { continue };
-        let by_exact_name = originals_by_sealed_path.get(&entry.path);
-        let by_numbered_name = without_number(&entry.path).and_then(|path| originals_by_sealed_path.get(&path));
+        let sealed_path = with_portable_name(&entry.path);
+        let by_exact_name = originals_by_sealed_path.get(&sealed_path);
+        let by_numbered_name = without_number(&sealed_path).and_then(|path| originals_by_sealed_path.get(&path));
         let candidates = by_exact_name.into_iter().chain(by_numbered_name).flatten();
         for &(original_index, original_hash) in candidates {
             if hashes_allow_pair(catalog_hash.as_ref(), original_hash.as_ref(), wanted) {

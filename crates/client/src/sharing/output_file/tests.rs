@@ -155,3 +155,15 @@ fn only_abandoned_temp_files_are_removed() {
     overwriting_sink(&directory.path().join("a.png")).write(b"one").unwrap();
     assert_eq!([abandoned, in_use, unrelated].map(|path| path.exists()), [false, true, true]);
 }
+
+#[test]
+fn sealed_name_changes_only_unportable_characters() {
+    for character in ('\u{1}'..='~').chain(['é', '字']).filter(|character| !is_separator(*character)) {
+        let is_portable = character.is_alphanumeric() || " !#$%&'()+,-.;=@[]^_`{}~".contains(character);
+        let expected = if is_portable { character } else { '_' };
+        let name = default_sealed_name(Path::new(&format!("10{character}30.jpg")));
+        assert_eq!(name, format!("locked_10{expected}30.png"));
+        let earlier_name = format!("locked_10{character}30.png");
+        assert_eq!(with_portable_name(Path::new(&earlier_name)), Path::new(&name));
+    }
+}

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
-use crate::sharing::output_file::OutputDestination;
+use crate::sharing::output_file::{OutputDestination, with_portable_name};
 use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError};
 
 /// The sealed files in the catalog, by the hash of their original. Share links' images are left out, because they have
@@ -348,16 +348,20 @@ impl Sharer<'_> {
     }
 }
 
-/// Returns the paths at which to look for an earlier sealed file: `default_path`, followed by its numbered variants
+/// Returns the paths at which to look for an earlier sealed file: `default_path`, followed by its variants
 /// (e.g. `locked_cat-2.png`) that `candidates` record for an original named `original_name`.
 fn reusable_paths(default_path: &Path, original_name: &str, candidates: &[CatalogEntry]) -> Vec<PathBuf> {
     let numbered_prefix = format!("{}-", default_path.file_stem().unwrap_or_default().display());
+    let is_variant = |name: &str| {
+        let name = with_portable_name(Path::new(name));
+        default_path.ends_with(&name) || name.to_string_lossy().starts_with(&numbered_prefix)
+    };
     // The folder may have been moved, so use only the file name of each recorded path.
     let mut names: Vec<&str> = candidates
         .iter()
         .filter(|entry| entry.name == original_name)
         .filter_map(|entry| entry.file.as_ref()?.file_name()?.to_str())
-        .filter(|name| name.starts_with(&numbered_prefix))
+        .filter(|name| is_variant(name))
         .collect();
     // Shorter names come first, so that `-2` precedes `-10`.
     names.sort_by_key(|name| (name.len(), *name));

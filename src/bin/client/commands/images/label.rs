@@ -11,7 +11,7 @@ use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, read_original};
-use image_cloud_client::sharing::output_file::truncate_file_name;
+use image_cloud_client::sharing::output_file::prefixed_png_name;
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use tokio::sync::OnceCell;
 
@@ -138,5 +138,5 @@ fn is_unauthorized(error: &CommandError) -> bool {
 }
 
 fn labeled_name(input: &Path) -> PathBuf {
-    truncate_file_name(&format!("labelled_{}.png", input.file_stem().unwrap_or_default().display())).into()
+    prefixed_png_name("labelled_", input).into()
 }
