@@ -136,7 +136,7 @@ impl DataDir {
         if !is_private {
             log::warn!(
                 "node {node}: {} contains the key-value store and is accessible to other users of this machine; \
-                 hint: {} as its owner, or use a file system that supports permissions",
+                 hint: as its owner, {}",
                 path.display(),
                 restrict_hint(path, PRIVATE_DIRECTORY_MODE)
             );
@@ -279,7 +279,10 @@ impl DataDir {
     /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
     pub fn delete(self) -> Result<(), DataDirError> {
         self.unlock_for_rename();
-        delete_directory(&self.path)
+        let trash = move_to_trash(&self.path)?;
+        // No node can find the directory now. Close the lock file, because NFS and FUSE cannot delete an open file.
+        drop(self);
+        remove_dir_if_exists(&trash)
     }
 
     /// Writes a marker that flags this directory's data as stale. The marker persists until the directory is deleted.
@@ -371,6 +374,12 @@ pub(crate) const TRASH_EXTENSION: &str = "deleted";
 /// Deletes a directory, if it exists, and the remains of an interrupted attempt. Renames the directory first, so that
 /// `path` never holds a partially deleted one. Symbolic links are not followed.
 pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
+    let trash = move_to_trash(path)?;
+    remove_dir_if_exists(&trash)
+}
+
+/// Renames a directory, if it exists, in order to delete it. Returns the new path.
+fn move_to_trash(path: &Path) -> Result<PathBuf, DataDirError> {
     let trash = path.with_added_extension(TRASH_EXTENSION);
     remove_dir_if_exists(&trash)?;
     match rename(path, &trash).and_then(|()| sync_parent_directory(path)) {
@@ -378,7 +387,7 @@ pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed_to("delete", path, error)),
     }
-    remove_dir_if_exists(&trash)
+    Ok(trash)
 }
 
 fn swap_by_renaming(first: &Path, second: &Path) -> io::Result<()> {

@@ -17,13 +17,15 @@ mod system;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
 
 pub use system::{
     DIRECTORY_LOCK_FILE, copy_permissions, create_new_private_directory, create_private_directories,
     create_private_file, describe_mode, evict_from_cache, exchange, file_id, file_mode, file_version, is_stream,
     link_directory, open_directory_lock, open_file_id, open_private_file, os_string_from_bytes, ownership_hint,
-    path_mode, preallocate, read_exact_at, remove_dir_all, remove_file, rename, restrict_directory, restrict_hint,
-    restrict_tree_hint, set_mode, sync_data, sync_file, touch, try_sync_directory, user_data_directory, write_all_at,
+    path_mode, preallocate, read_exact_at, remove_file, rename, restrict_directory, restrict_hint, restrict_tree_hint,
+    set_mode, sync_data, sync_file, touch, try_sync_directory, user_data_directory, write_all_at,
 };
 
 /// The mode of a directory that only its owner can access.
@@ -34,7 +36,11 @@ pub const PRIVATE_FILE_MODE: u32 = 0o600;
 /// Whether every file in a directory must be closed before the directory can be renamed.
 pub const OPEN_FILES_PREVENT_DIRECTORY_RENAME: bool = cfg!(windows);
 
-/// Identifies a file or directory, whatever its name.
+/// The delays between attempts on a file that is in use, about one second in total.
+const RETRY_DELAYS_MS: [u64; 8] = [1, 5, 15, 30, 60, 125, 250, 500];
+
+/// Identifies a file or directory, whatever its name. FUSE drivers are an exception: they may give each spelling of a
+/// name its own ID, and change the ID of a file that is not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId {
     /// Identifies the file system.
@@ -99,6 +105,22 @@ pub const fn is_private_mode(mode: u32) -> bool {
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let _is_supported = try_sync_directory(path)?;
     Ok(())
+}
+
+/// Like [`std::fs::remove_dir_all`], but waits briefly for open files to be closed. Close your own files first: Windows,
+/// NFS and FUSE keep a deleted file in its directory while it is open, and FUSE learns of a close with a delay.
+pub fn remove_dir_all(path: &Path) -> io::Result<()> {
+    retry_while_in_use(|| std::fs::remove_dir_all(path))
+}
+
+fn retry_while_in_use<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    for delay in RETRY_DELAYS_MS {
+        match operation() {
+            Err(error) if system::is_in_use(&error) => thread::sleep(Duration::from_millis(delay)),
+            result => return result,
+        }
+    }
+    operation()
 }
 
 /// Whether `file`, which was opened at `path`, has since been deleted, moved or replaced. A transient error, such

@@ -86,16 +86,13 @@ pub fn restrict_tree_hint(directory: &Path) -> String {
     chmod_hint("-R go-rwx", &directory.join(""))
 }
 
+/// A file system without permissions ignores `chmod`. The mode does not reveal that, because it can be mounted with any.
 fn chmod_hint(arguments: &str, path: &Path) -> String {
-    let chmod = format!("run `chmod {arguments} {}`", quote_path(path));
-    // A file system without permissions typically reports mode 0777 for everything, and ignores `chmod`.
-    if path_mode(path).is_ok_and(|mode| mode == 0o777) {
-        return format!(
-            "move to a directory on another file system, such as your home directory, if this one has no permissions, \
-             like a Windows drive under WSL; otherwise {chmod}"
-        );
-    }
-    chmod
+    format!(
+        "run `chmod {arguments} {}` (on a file system without permissions, such as a USB stick or a Windows drive \
+         under WSL, move the files to another disk first)",
+        quote_path(path)
+    )
 }
 
 fn quote_path(path: &Path) -> String {
@@ -209,9 +206,10 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Like [`fs::remove_dir_all`], and waits like [`rename`].
-pub fn remove_dir_all(path: &Path) -> io::Result<()> {
-    fs::remove_dir_all(path)
+/// Whether the error may only mean that a file is still open. NFS and FUSE give such a file a hidden name instead of
+/// deleting it, so its directory is "not empty". On NFS, the hidden file is "busy".
+pub(super) fn is_in_use(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::ResourceBusy)
 }
 
 /// Swaps two names atomically. Returns `false`, and changes nothing, if the file system cannot do that.

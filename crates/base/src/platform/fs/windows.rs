@@ -9,8 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::windows::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{self, Component, Path, PathBuf, Prefix};
-use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use windows_permissions::constants::SeObjectType::{self, SE_FILE_OBJECT, SE_KERNEL_OBJECT};
 use windows_permissions::constants::SecurityInformation;
@@ -19,7 +18,7 @@ use windows_permissions::{LocalBox, SecurityDescriptor, wrappers};
 
 use super::{
     FileId, FileKey, FileVersion, PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, is_private_mode, path_from_environment,
-    sddl, xdg_data_home,
+    retry_while_in_use, sddl, xdg_data_home,
 };
 
 // Access rights. `READ_CONTROL` allows reading the security descriptor, and `WRITE_DAC` changing the access list.
@@ -40,9 +39,6 @@ const ERROR_SHARING_VIOLATION: i32 = 32;
 const ERROR_NOT_SUPPORTED: i32 = 50;
 const ERROR_INVALID_PARAMETER: i32 = 87;
 const ERROR_DIR_NOT_EMPTY: i32 = 145;
-
-/// The delays between attempts on a file that is in use, about one second in total.
-const RETRY_DELAYS_MS: [u64; 8] = [1, 5, 15, 30, 60, 125, 250, 500];
 
 /// Creating a directory and restricting it are two steps. An existing directory that is still empty is restricted too,
 /// because the process that created it may not have reached the second step.
@@ -311,10 +307,6 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     retry_while_in_use(|| fs::remove_file(path))
 }
 
-pub fn remove_dir_all(path: &Path) -> io::Result<()> {
-    retry_while_in_use(|| fs::remove_dir_all(path))
-}
-
 /// Returns `false`, because Windows cannot swap two names atomically.
 pub fn exchange(_first: &Path, _second: &Path) -> io::Result<bool> {
     Ok(false)
@@ -354,21 +346,11 @@ fn open_with_access(path: &Path, access: u32) -> io::Result<File> {
     OpenOptions::new().access_mode(access | FILE_READ_ATTRIBUTES).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 
-fn retry_while_in_use<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for delay in RETRY_DELAYS_MS {
-        match operation() {
-            Err(error) if is_in_use(&error) => thread::sleep(Duration::from_millis(delay)),
-            result => return result,
-        }
-    }
-    operation()
-}
-
 /// Whether the error may only mean that a file is still open. Besides a sharing violation, Windows reports:
 ///
 /// - "access denied" while a file is being deleted, or while a file in a directory to be renamed is open;
 /// - "directory not empty" until the last handle of a deleted file in the directory is closed.
-fn is_in_use(error: &io::Error) -> bool {
+pub(super) fn is_in_use(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(ERROR_ACCESS_DENIED | ERROR_SHARING_VIOLATION | ERROR_DIR_NOT_EMPTY))
 }
 
