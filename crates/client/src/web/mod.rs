@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use actix_web::body::MessageBody;
 use actix_web::dev::{ServerHandle, ServiceRequest, ServiceResponse};
-use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use actix_web::http::header::{self, HeaderMap};
 use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, Error, HttpResponse, HttpServer, Route, web};
 use image_cloud_base::config::secrets::{SecretsError, random_bytes};
@@ -24,7 +24,11 @@ use parking_lot::Mutex;
 const ACCESS_CODE_HEADER: &str = "x-code";
 const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 
-/// The number of subsequent ports to try if the requested one is in use.
+/// Host names that no other site can have.
+const LOOPBACK_NAMES: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
+
+/// The number of subsequent ports to try if the requested one is in use. They are easier to remember than the
+/// system's choice, which comes last.
 const MAX_PORT_FALLBACKS: u16 = 20;
 
 /// The Content Security Policy: resources must come from this server, except that images may also use `blob:` and
@@ -55,7 +59,7 @@ pub struct WebPageServer {
 }
 
 impl WebPageServer {
-    /// Serves a page on loopback at `port`, falling back to the following ports if it is in use. Port 0 selects any
+    /// Serves a page on loopback at `port`, or at another free port if that one is in use. Port 0 selects any
     /// free port. The routes that `api` adds are mounted under `/api/` and require the access code.
     ///
     /// # Errors
@@ -78,7 +82,7 @@ impl WebPageServer {
         let local_address = listener.local_addr()?;
         let bytes: [u8; 16] = random_bytes().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
         let code = data_encoding::HEXLOWER.encode(&bytes);
-        let access = web::Data::new(PageAccessGuard { port: local_address.port(), code: code.clone() });
+        let access = web::Data::new(PageAccessGuard { code: code.clone() });
 
         // The server requires an app factory that is `Clone` and `Send`, but the boxed routes cannot be cloned. They
         // are therefore shared through an `Arc`, which is `Send` only with the mutex.
@@ -129,42 +133,51 @@ fn security_headers() -> DefaultHeaders {
         .add((header::CACHE_CONTROL, "no-store"))
 }
 
-/// Binds the first free loopback port, starting at `port`. Port 0 lets the system choose.
+/// Binds `port` on loopback, or else one of the next ports, or else any free port. Port 0 lets the system choose.
 fn listen(port: u16) -> io::Result<TcpListener> {
-    let ports = if port == 0 { 0..=0 } else { port..=port.saturating_add(MAX_PORT_FALLBACKS) };
-    let mut last_error = io::Error::other("no port was tried");
-    for port in ports {
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last_error = error,
+    if port != 0 {
+        for candidate in port..=port.saturating_add(MAX_PORT_FALLBACKS) {
+            if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, candidate)) {
+                return Ok(listener);
+            }
         }
     }
-    Err(last_error)
+    TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+}
+
+/// Rejects requests that may originate from another site.
+fn check_origin(headers: &HeaderMap) -> Result<(), &'static str> {
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    // Prevents DNS rebinding: another site can point its own host name at this machine.
+    if !is_loopback_host(host) {
+        return Err(
+            "unknown host name; hint: open the URL printed in the terminal, or use localhost with a forwarded port",
+        );
+    }
+    // Here the port counts, because a page on another port of the browser's computer belongs to another program.
+    let own_origin = format!("http://{host}");
+    if let Some(origin) = headers.get(header::ORIGIN)
+        && origin.as_bytes() != own_origin.as_bytes()
+    {
+        return Err("cross-origin requests are not allowed");
+    }
+    Ok(())
+}
+
+/// Accepts any port. Behind `ssh -L 8080:localhost:7010`, the browser names port 8080, which the server cannot know.
+fn is_loopback_host(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.parse::<u16>().is_ok() => name,
+        _ => host,
+    };
+    LOOPBACK_NAMES.contains(&name)
 }
 
 struct PageAccessGuard {
-    port: u16,
     code: String,
 }
 
 impl PageAccessGuard {
-    /// Rejects requests that may originate from another site.
-    fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
-        let header_value = |name: HeaderName| headers.get(name).map(HeaderValue::as_bytes);
-        let allowed_hosts = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
-        // Prevents DNS rebinding: another site can point its own host name at this machine.
-        if !allowed_hosts.iter().any(|host| header_value(header::HOST) == Some(host.as_bytes())) {
-            return Err("unknown host name; hint: open the URL printed in the terminal");
-        }
-        let is_allowed = |origin: &[u8]| allowed_hosts.iter().any(|host| origin == format!("http://{host}").as_bytes());
-        if let Some(origin) = header_value(header::ORIGIN)
-            && !is_allowed(origin)
-        {
-            return Err("cross-origin requests are not allowed");
-        }
-        Ok(())
-    }
-
     fn check_code(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         // Compare hashes rather than the codes, because BLAKE3 hashes are compared in constant time.
         let received = headers.get(ACCESS_CODE_HEADER).map(|code| blake3::hash(code.as_bytes()));
@@ -177,11 +190,10 @@ impl PageAccessGuard {
 }
 
 async fn require_same_origin(
-    access: web::Data<PageAccessGuard>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    call_if_allowed(access.check_origin(request.headers()), request, next).await
+    call_if_allowed(check_origin(request.headers()), request, next).await
 }
 
 async fn require_code(
@@ -205,6 +217,8 @@ async fn call_if_allowed(
 
 #[cfg(test)]
 mod tests {
+    use actix_web::http::header::{HeaderName, HeaderValue};
+
     use super::*;
 
     fn headers(fields: &[(&'static str, &str)]) -> HeaderMap {
@@ -216,21 +230,34 @@ mod tests {
     }
 
     #[test]
-    fn foreign_origin_and_wrong_code_are_rejected() {
-        let access = PageAccessGuard { port: 7001, code: "abc".to_owned() };
-        let host = ("host", "127.0.0.1:7001");
-        for fields in [vec![host], vec![("host", "localhost:7001"), ("origin", "http://localhost:7001")]] {
-            assert_eq!(access.check_origin(&headers(&fields)), Ok(()));
+    fn request_needs_a_loopback_name_on_any_port_and_its_own_origin() {
+        let with_ports = |name: &str| ["", ":7010", ":8080"].map(|port| format!("{name}{port}"));
+        let local = ["127.0.0.1", "localhost", "[::1]"].map(with_ports).concat();
+        let foreign_names = ["", "evil.example", "localhost.example", "127.0.0.1.example", "localhost:1@a.example"];
+        let hosts = [local.clone(), foreign_names.map(with_ports).concat()].concat();
+        for host in &hosts {
+            let is_local = local.contains(host);
+            assert_eq!(check_origin(&headers(&[("host", host)])).is_ok(), is_local, "{host}");
+            assert!(check_origin(&headers(&[("host", host), ("origin", "null")])).is_err(), "{host}");
+            for sender in &hosts {
+                let request = headers(&[("host", host), ("origin", &format!("http://{sender}"))]);
+                assert_eq!(check_origin(&request).is_ok(), is_local && sender == host, "{sender} to {host}");
+            }
         }
-        for fields in [
-            vec![],
-            vec![("host", "127.0.0.1:7002")],
-            vec![("host", "evil.example:7001")],
-            vec![host, ("origin", "http://evil.example")],
-            vec![host, ("origin", "null")],
-        ] {
-            assert!(access.check_origin(&headers(&fields)).is_err(), "{fields:?}");
-        }
+        assert!(check_origin(&headers(&[])).is_err());
+    }
+
+    #[test]
+    fn every_page_gets_a_port_although_all_ask_for_the_same() {
+        let first = listen(0).unwrap();
+        let port = first.local_addr().unwrap().port();
+        let others: io::Result<Vec<_>> = (0..=MAX_PORT_FALLBACKS).map(|_| listen(port)).collect();
+        assert!(others.unwrap().iter().all(|listener| listener.local_addr().unwrap().ip().is_loopback()));
+    }
+
+    #[test]
+    fn wrong_code_is_rejected() {
+        let access = PageAccessGuard { code: "abc".to_owned() };
         assert_eq!(access.check_code(&headers(&[(ACCESS_CODE_HEADER, "abc")])), Ok(()));
         assert!(
             access.check_code(&headers(&[(ACCESS_CODE_HEADER, "abd")])).is_err()

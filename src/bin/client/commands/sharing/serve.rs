@@ -31,7 +31,7 @@ pub struct ServeImagesArguments {
     /// Port for serving images to recipients [default: any free port]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     pub port: u16,
-    /// Gallery port; if it is in use, the next few ports are tried
+    /// Gallery port; if it is in use, another free port is chosen
     #[arg(long, value_name = "PORT", default_value_t = 7300)]
     pub page_port: u16,
     /// Directory where the gallery reads and saves encrypted images
