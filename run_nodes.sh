@@ -7,11 +7,12 @@ usage() {
     cat <<'TEXT'
 Build the binaries and manage a local cluster in the background.
 
-Usage: ./run_nodes.sh [start [N] | stop [NODE] | status | reset [NODE]]
+Usage: ./run_nodes.sh [start [N] | stop [NODE] | status | ports | reset [NODE]]
 
 Examples:
   ./run_nodes.sh            start any nodes that are not running and wait until they are ready
-  ./run_nodes.sh start 5    start a new five-node cluster on 127.0.0.1:8001 to :8005
+  ./run_nodes.sh start 5    start a new five-node cluster
+  ./run_nodes.sh ports      move the stopped nodes to free ports, e.g. on a shared server
   ./run_nodes.sh status     show each node's readiness and process
   ./run_nodes.sh stop       stop all nodes and keep their data; `stop 2` stops only node 2
   ./run_nodes.sh reset      stop all nodes and delete their data; `reset 2` resets only node 2
@@ -48,6 +49,7 @@ case "${1:-start}" in
     [1-9]*) node up --detach -n "$1" ;;
     stop) node down "${2:-all}" ;;
     status) node ready || true ;;
+    ports) node ports ;;
     reset) reset "${2:-all}" ;;
     -h | --help | help) usage ;;
     *) usage >&2; exit 2 ;;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::NodeProcesses;
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening};
-use testkit::program::{CommandOutcome, quote};
+use testkit::program::{CommandOutcome, Program, quote};
 use testkit::{TestCluster, wait_for};
 
 /// If `down` runs during a rolling restart, no node is started again.
@@ -41,6 +41,18 @@ fn next_commands_name_the_cluster_that_was_started() {
     let (code, output) = cloud_node(&cluster, &format!("up --detach --data {}", quote(&data)));
     assert!(code == 0 && output.contains(&format!("set CLOUD_DATA to {}", data.display())), "{output}");
     assert!(!cloud_node(&cluster, "up --detach").1.contains("CLOUD_DATA"));
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "needs cp")]
+fn up_fails_in_a_copy_of_a_running_cluster() {
+    let cluster = TestCluster::configure(1, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
+    // The exit code is ignored, because `cp` may skip the socket, or a file that the node has just renamed.
+    Program::at("cp", cluster.directory()).words("-a data copy").output();
+    let (code, output) = cloud_node(&cluster, &format!("up --data {}", quote(cluster.directory().join("copy"))));
+    assert!(code == 1 && output.contains("is a copy"), "{output}");
 }
 
 #[tokio::test]
@@ -111,6 +123,33 @@ async fn port_in_use_is_reported() {
         cloud_node(&cluster, "down").1.contains("No nodes started by `cloud-node up` are running").then_some(())
     })
     .await;
+}
+
+/// A single taken port fails the whole first start, and leaves nothing that would outlast `cloud-node ports`.
+#[test]
+fn failed_first_start_leaves_no_nodes_and_no_generated_file() {
+    let cluster = TestCluster::configure(3, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    let _listener = TcpListener::bind(cluster.peer_address(2)).unwrap();
+    let (code, output) = cloud_node(&cluster, "up -n 2 --detach");
+    assert!(code == 4 && output.contains("`cloud-node ports`") && !output.contains("next:"), "{output}");
+    for leftover in ["data/run/cluster.toml", "data/node-1"] {
+        assert!(!cluster.directory().join(leftover).exists(), "{leftover}");
+    }
+}
+
+#[test]
+fn moved_cluster_keeps_its_data() {
+    let cluster = TestCluster::configure(2, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    assert_eq!(cloud_node(&cluster, "up --detach").0, 0);
+    assert!(cluster.client_command("set color red").output().status.success());
+    assert_eq!(cloud_node(&cluster, "ports").0, 1, "running nodes must keep their addresses");
+    for command in ["down", "ports", "up --detach"] {
+        assert_eq!(cloud_node(&cluster, command).0, 0);
+    }
+    assert!(!is_listening(&cluster, 1));
+    assert_eq!(cluster.client_command("get color").run().stdout.trim(), "red");
 }
 
 /// Two clusters on one machine share the default ports, so the client must not write to the wrong one.

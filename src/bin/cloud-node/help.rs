@@ -8,6 +8,7 @@ Common commands:
   1, 2, 3  Run that node in this terminal
   up       Start all local nodes, and restart any that crash
   down     Stop the local nodes
+  ports    Move the local nodes to free ports
   create   Start a cluster for several computers, and print a join code
   join     Add this computer to a cluster with a join code
   code     Print a new join code
@@ -41,6 +42,7 @@ Examples:
   cloud-node up                    start all configured nodes; see also down
   cloud-node up --home             also serve the home network
   cloud-node 1                     run node 1 in this terminal; likewise 2, 3
+  cloud-node ports                 move the nodes to free ports
   cloud-node create                start a cluster for several computers
   cloud-node join                  add this computer to it
   cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two

@@ -12,6 +12,7 @@ mod local_cluster;
 mod log_dump;
 mod migrate_images;
 mod node_args;
+mod ports;
 mod ready;
 mod restore;
 mod run_node;
@@ -81,6 +82,8 @@ enum NodeSubcommand {
     /// Check whether nodes accept requests and store all images; exit with code 4 if any does not
     #[command(alias = "status")]
     Ready(ready::ReadinessCheckArguments),
+    /// Move the local nodes to free ports, e.g. on a server that you share with others
+    Ports(ports::MovePortsArguments),
     /// Start a cluster for several computers: run node 1 here, and print a join code
     Create(join::NewNodeArguments),
     /// Add this computer to a cluster with a join code, and run its node
@@ -246,6 +249,7 @@ fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode
         NodeSubcommand::Down(arguments) => report_runner_result(down::down(arguments)),
         NodeSubcommand::Restart(arguments) => report_runner_result(down::restart(arguments)),
         NodeSubcommand::Ready(arguments) => report_runner_result(ready::ready(arguments)),
+        NodeSubcommand::Ports(arguments) => ports::ports(arguments),
         NodeSubcommand::Create(arguments) => match join::create(arguments) {
             Ok(id) => run_prepared(PreparedNode { id, via: Vec::new(), is_create_command: true }, &arguments.paths),
             Err(error) => report_join_error(&error),

@@ -1,6 +1,6 @@
 //! Decodes user-edited text files, tolerating the encodings and line endings of common editors.
 
-use encoding_rs::UTF_8;
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use thiserror::Error;
 
 /// The file is neither UTF-8 nor UTF-16 with a byte-order mark.
@@ -25,6 +25,25 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
     // Classic Mac OS uses a bare carriage return as the line ending.
     let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Applies `change` to the text of a file, and keeps its encoding, byte-order mark and line endings. Positions in that
+/// text are the same as in the result of [`decode`].
+pub(super) fn edit(bytes: &[u8], change: impl FnOnce(&mut String)) -> Vec<u8> {
+    let (text, encoding, _) = UTF_8.decode(bytes);
+    let mut text = text.into_owned();
+    change(&mut text);
+    if Encoding::for_bom(bytes).is_some() {
+        text.insert(0, '\u{feff}');
+    }
+    // `encoding_rs` cannot encode UTF-16.
+    if encoding == UTF_16LE {
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+    } else if encoding == UTF_16BE {
+        text.encode_utf16().flat_map(u16::to_be_bytes).collect()
+    } else {
+        text.into_bytes()
+    }
 }
 
 #[cfg(test)]

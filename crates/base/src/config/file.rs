@@ -177,26 +177,6 @@ impl ClusterConfig {
         Ok(config)
     }
 
-    /// Returns the configuration as TOML, with its nodes replaced by `count` local nodes starting at port 8001.
-    ///
-    /// # Errors
-    /// See [`load`](Self::load).
-    pub fn text_with_nodes(explicit_path: Option<&Path>, count: u16) -> Result<String, ConfigError> {
-        // Loading reports any error in the file, so the parsing below need not.
-        ClusterConfig::load(explicit_path)?;
-        let mut table = match resolve_config_path(explicit_path) {
-            None => toml::Table::new(),
-            Some(path) => {
-                let text = decode_text_file::decode(&read_config_file(path)?).unwrap_or_default();
-                toml::from_str(&text).unwrap_or_default()
-            }
-        };
-        let nodes: Vec<ConfiguredNode> = (1..=count).map(ConfiguredNode::localhost).collect();
-        let invalid = |error: toml::ser::Error| ConfigError::Contradiction(error.to_string());
-        table.insert("nodes".to_owned(), toml::Value::try_from(nodes).map_err(invalid)?);
-        toml::to_string(&table).map_err(invalid)
-    }
-
     /// Like [`load`](Self::load), for a node with a secrets bundle. If no path is given and [`DEFAULT_CONFIG`] does not
     /// exist, reads `cluster.toml` next to the bundle.
     ///
@@ -301,7 +281,7 @@ impl ClusterConfig {
 }
 
 /// Returns the explicit path if given, otherwise the first of the two default paths that exists.
-fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
+pub(super) fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
     let default_paths = [Path::new(DEFAULT_CONFIG), Path::new(BUNDLE_CONFIG)];
     explicit_path.or_else(|| default_paths.into_iter().find(|path| path.exists()))
 }
@@ -329,7 +309,7 @@ fn parse_config_file(path: &Path) -> Result<ClusterConfig, ConfigError> {
     Ok(config)
 }
 
-fn read_config_file(path: &Path) -> Result<Vec<u8>, ConfigError> {
+pub(super) fn read_config_file(path: &Path) -> Result<Vec<u8>, ConfigError> {
     read_bounded(path, MAX_TEXT_FILE_BYTES).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
 }
 

@@ -14,6 +14,7 @@ mod file;
 mod http;
 mod joined_node;
 mod legacy_defaults;
+pub mod node_ports;
 pub mod secrets;
 mod sections;
 mod setting_origins;

@@ -6,17 +6,20 @@
 //! | `restart_policy` | Pure restart policy |
 //! | [`SelectedCluster`] | Selects the cluster for a command |
 //! | [`NodeRunner`] | Supervises the nodes of `cloud-node up` |
+//! | [`move_ports()`] | Moves the configured nodes to free ports |
 //! | [`LinkAddress`], [`update_caddyfile`] | The public address of share links, and the proxy configuration for it |
 //! | [`control_socket`] | The control socket used by `cloud-node down` and other commands |
 //!
 //! Each node's stdin is a pipe from the runner. If the runner is killed, the pipe closes and the nodes shut down
 //! cleanly.
 
+mod address_holder;
 mod caddyfile;
 mod combined_log;
 pub mod control_socket;
 mod free_ports;
 mod link_address;
+mod move_ports;
 mod processes;
 mod restart_policy;
 mod select_cluster;
@@ -26,12 +29,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
+pub use address_holder::is_listening;
 pub use caddyfile::{CaddyfileUpdate, caddyfile_path, update_caddyfile};
 pub use free_ports::{find_free_addresses, find_free_addresses_with_offset};
 pub use link_address::LinkAddress;
+pub use move_ports::{MovePortsError, MovedCluster, move_ports};
 pub use processes::{NodeProcesses, StdinHandles};
-pub use select_cluster::SelectedCluster;
-pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender, is_listening};
+pub use select_cluster::{SelectedCluster, discard_unused_config};
+pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender};
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;

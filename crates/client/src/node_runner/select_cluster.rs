@@ -24,11 +24,11 @@ pub struct SelectedCluster {
 
 impl SelectedCluster {
     /// Loads the configuration at `config_path`. If it is `None`, prefers a cluster created by
-    /// [`with_nodes`](Self::with_nodes) that has data, and falls back to the default configuration.
+    /// [`with_nodes`](Self::with_nodes) that has run, and falls back to the default configuration.
     pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
         let selected = Self::load_file(config_path, data)?;
-        let generated_file = selected.directory().join(GENERATED_CONFIG_FILE);
-        if config_path.is_none() && generated_file.exists() && selected.count_nodes_with_data()? > 0 {
+        let generated_file = selected.generated_file();
+        if config_path.is_none() && generated_file.exists() && selected.has_run()? {
             Self::load_file(Some(&generated_file), data)
         } else {
             Ok(selected)
@@ -36,7 +36,7 @@ impl SelectedCluster {
     }
 
     /// Loads `file`, or the default configuration. `data` overrides the configured data directory.
-    fn load_file(file: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
+    pub(super) fn load_file(file: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
         let mut config = ClusterConfig::load(file)?;
         if let Some(data) = data {
             config.data = data.to_owned();
@@ -59,9 +59,8 @@ impl SelectedCluster {
         let mut selected = SelectedCluster::load(config_path, data)?;
         let configured_count = selected.config.nodes.len();
         let requested_count = usize::from(count);
-        let has_data = selected.count_nodes_with_data()? > 0;
 
-        if has_data {
+        if selected.has_run()? {
             // An existing cluster can start some of its nodes, but cannot grow this way.
             if requested_count > configured_count {
                 return Err(NodeRunnerError::FewerNodes { data: selected.config.data, known: configured_count });
@@ -104,11 +103,29 @@ impl SelectedCluster {
         self.config.data.join(RUN_DIRECTORY)
     }
 
-    /// Counts the nodes that have a data directory.
-    fn count_nodes_with_data(&self) -> Result<usize, NodeRunnerError> {
-        let io_error = |source| NodeRunnerError::File { path: self.config.data.clone(), source };
-        Ok(self.config.node_directories().map_err(io_error)?.len())
+    pub(super) fn generated_file(&self) -> PathBuf {
+        self.directory().join(GENERATED_CONFIG_FILE)
     }
+
+    /// Whether any node may have a Raft log. A node's directory alone can be the remains of a failed start.
+    fn has_run(&self) -> Result<bool, NodeRunnerError> {
+        let io_error = |source| NodeRunnerError::File { path: self.config.data.clone(), source };
+        let directories = self.config.node_directories().map_err(io_error)?;
+        Ok(directories.values().any(|directory| directory.join("raft").try_exists().unwrap_or(true)))
+    }
+}
+
+/// Deletes the generated configuration if no node has run. It would otherwise override the configuration of the next
+/// cluster in this data directory.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn discard_unused_config(selected: &SelectedCluster) -> Result<(), NodeRunnerError> {
+    let path = selected.generated_file();
+    if !path.exists() || selected.has_run()? {
+        return Ok(());
+    }
+    fs::remove_file(&path).map_err(|source| NodeRunnerError::File { path, source })
 }
 
 #[cfg(test)]
@@ -126,7 +143,7 @@ mod tests {
         let with_nodes = |count| SelectedCluster::with_nodes(None, Some(&data), count);
         assert_eq!(node_count(load()), 3, "the default configuration has three nodes");
         assert_eq!((node_count(with_nodes(5)), node_count(load())), (5, 3), "the new cluster has no data yet");
-        fs::create_dir(data.join("node-1")).unwrap();
+        fs::create_dir_all(data.join("node-1/raft")).unwrap();
         assert_eq!((node_count(load()), node_count(with_nodes(5)), node_count(with_nodes(3))), (5, 5, 3));
         let selected = load().unwrap();
         assert_eq!(selected.config.node(NodeId(5)).unwrap().http.to_string(), "127.0.0.1:8005");
@@ -139,7 +156,7 @@ mod tests {
         let (data, config_path) = (root.path().join("data"), root.path().join("second.toml"));
         fs::write(&config_path, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
         SelectedCluster::with_nodes(None, Some(&data), 5).unwrap();
-        fs::create_dir(data.join("node-1")).unwrap();
+        fs::create_dir_all(data.join("node-1/raft")).unwrap();
         assert_eq!(SelectedCluster::load(Some(&config_path), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
     }
 }

@@ -5,20 +5,19 @@
 //! request spawns or signals a process, and then waits for its phase to change.
 
 use std::collections::BTreeMap;
-use std::net::{TcpStream, ToSocketAddrs};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::Ticker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{sleep, timeout};
 
+use super::address_holder::{AddressHolder, has_data, is_listening};
 use super::restart_policy::{REMOVED_EXIT_CODE, RestartDecision, RestartPolicy};
 use super::{CombinedNodeLog, NodeProcesses, NodeRunnerError};
 use crate::observe::ClusterOverview;
@@ -151,10 +150,17 @@ enum NodeProcessPhase {
     Down,
 }
 
-/// The result of a successful request to start a node.
-enum NodeStart {
-    Spawned,
-    AlreadyRunning { message: String },
+/// What a request to start nodes must do, after checking all of them.
+#[derive(Default)]
+struct StartPlan {
+    to_spawn: Vec<NodeId>,
+    /// The nodes that already run from this data directory.
+    running_here: Vec<NodeId>,
+    /// Messages about the nodes that need no start.
+    notes: Vec<String>,
+    errors: Vec<String>,
+    /// Whether the data directory is a copy of a running cluster's.
+    is_copy: bool,
 }
 
 /// How far a spawned node has got. The strings are messages for the user.
@@ -185,11 +191,8 @@ impl NodeRunner {
         self.state().nodes.get(&node).map_or(NodeProcessPhase::Down, |supervised| supervised.phase)
     }
 
-    /// Whether the node has its identity file or its Raft log. A node that has lost only one of the two still counts as
-    /// having data, because it reports the damage itself when it starts.
     fn has_data(&self, node: NodeId) -> bool {
-        let directory = self.options.config.node_directory(node);
-        directory.join("node.toml").exists() || directory.join("raft").exists()
+        has_data(&self.options.config, node)
     }
 
     /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
@@ -308,30 +311,68 @@ impl NodeRunner {
     }
 
     /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
-    /// and returns whether all succeeded. A node that was removed from the cluster exits right after it starts. That
-    /// counts as a failure only if all of `nodes` were removed.
+    /// and returns whether all succeeded. A node that runs elsewhere, or exits because it was removed from the cluster,
+    /// is not a failure, provided that one of `nodes` runs from this data directory afterwards.
     pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
         self.wait_for_addresses(nodes).await;
+        let StartPlan { to_spawn, mut running_here, notes, mut errors, .. } = self.plan_start(nodes).await;
         let mut pending = Vec::new();
-        let mut are_all_running = true;
-        for &node in nodes {
-            match self.start_node(node).await {
-                Ok(NodeStart::Spawned) => pending.push(node),
-                Ok(NodeStart::AlreadyRunning { message }) => {
-                    let _ = progress.send(message).await;
-                }
-                Err(message) => {
-                    are_all_running = false;
-                    let _ = progress.send(format_error(message)).await;
-                }
+        for node in to_spawn {
+            match self.start_node(node) {
+                Ok(()) => pending.push(node),
+                Err(message) => errors.push(message),
             }
         }
-        self.state().exits_with_last_node = true;
+        running_here.extend(&pending);
+        for note in notes {
+            let _ = progress.send(note).await;
+        }
+        for error in &errors {
+            let _ = progress.send(format_error(error)).await;
+        }
+        {
+            let mut state = self.state();
+            state.exits_with_last_node = true;
+            if !errors.is_empty() && state.nodes.is_empty() {
+                state.has_runner_failed = true;
+            }
+        }
         let are_all_ready = self.wait_until_ready(pending, progress).await;
 
         let state = self.state();
-        let are_all_removed = !nodes.is_empty() && nodes.iter().all(|node| state.is_removed(*node));
-        are_all_running && are_all_ready && !are_all_removed
+        let are_all_removed = !nodes.is_empty() && running_here.iter().all(|node| state.is_removed(*node));
+        errors.is_empty() && are_all_ready && !are_all_removed
+    }
+
+    async fn plan_start(&self, nodes: &[NodeId]) -> StartPlan {
+        let config = &self.options.config;
+        let mut plan = StartPlan::default();
+        for &node in nodes {
+            if let Err(message) = self.add_to_plan(node, &mut plan).await {
+                plan.errors.push(message);
+            }
+        }
+
+        let data = config.data.display();
+        let is_new_cluster = !config.nodes.iter().any(|node| self.has_data(node.id));
+        let has_no_local_node = !nodes.is_empty() && plan.to_spawn.is_empty() && plan.running_here.is_empty();
+        if plan.is_copy {
+            // A node that started here would join the original cluster.
+            plan.to_spawn.clear();
+            plan.errors.push(format!(
+                "{data} is a copy of a cluster that is running from another directory; hint: stop the nodes there, or \
+                 for a separate, empty cluster, run `cloud-node reset all` and `cloud-node ports` here"
+            ));
+        } else if is_new_cluster && !plan.errors.is_empty() {
+            // A new cluster needs all of its nodes, so the others would wait forever.
+            plan.to_spawn.clear();
+        } else if has_no_local_node && plan.errors.is_empty() {
+            plan.errors.push(format!(
+                "none of these nodes is running from {data}; hint: pass their data directory with --data, or run \
+                 `cloud-node ports` for a separate cluster"
+            ));
+        }
+        plan
     }
 
     /// Waits briefly until the addresses of nodes without data are free. If the data directory was just deleted, the
@@ -348,13 +389,11 @@ impl NodeRunner {
         }
     }
 
-    /// Starts one node, unless it is already running. An error is a message for the user.
-    async fn start_node(&self, node: NodeId) -> Result<NodeStart, String> {
+    /// Checks whether a node needs to be started, and can be. An error is a message for the user.
+    async fn add_to_plan(&self, node: NodeId, plan: &mut StartPlan) -> Result<(), String> {
         let node_config = self.options.config.node(node).map_err(|error| error.to_string())?;
-        let shutdown_message =
-            || format!("cannot start node {node}: all nodes are shutting down; hint: try again in a moment");
         if self.state().is_shutting_down {
-            return Err(shutdown_message());
+            return Err(shutdown_message(node));
         }
         if self.phase(node) == NodeProcessPhase::Stopping {
             return Err(format!("node {node} is shutting down; hint: try again in a moment"));
@@ -370,37 +409,42 @@ impl NodeRunner {
             } else {
                 String::new()
             };
-            let message = format!("node {node} is already running (pid {pid}){standby_note}");
-            return Ok(NodeStart::AlreadyRunning { message });
+            plan.notes.push(format!("node {node} is already running (pid {pid}){standby_note}"));
+            plan.running_here.push(node);
+            return Ok(());
         }
 
-        // Another process has the node's address. It is either the same node, started elsewhere, or an unrelated one.
-        if is_listening(&node_config.http) {
-            let address = &node_config.http;
-            let reports = self.client.status().await;
-            if reports.iter().any(|report| report.node == Some(node) && report.result.is_ok()) {
-                let message = format!("node {node} is already running on {address} (not started by this runner)");
-                return Ok(NodeStart::AlreadyRunning { message });
+        let note = format!("node {node} is already running on {} (not started by this runner)", node_config.http);
+        match AddressHolder::find(node_config, &self.options.config, &self.client).await {
+            AddressHolder::Nobody => plan.to_spawn.push(node),
+            AddressHolder::OwnNode => {
+                plan.notes.push(note);
+                plan.running_here.push(node);
             }
-            if let Some(error) = self.client.non_retryable_error() {
-                return Err(format!("cannot start node {node}: {error}"));
+            AddressHolder::NodeElsewhere => plan.notes.push(note),
+            AddressHolder::Original => plan.is_copy = true,
+            AddressHolder::Unknown { reason } => {
+                let failed =
+                    SupervisedNode { phase: NodeProcessPhase::Down, has_failed: true, ..SupervisedNode::default() };
+                self.state().nodes.insert(node, failed);
+                return Err(format!("cannot start node {node}: {reason}"));
             }
-            let failed =
-                SupervisedNode { phase: NodeProcessPhase::Down, has_failed: true, ..SupervisedNode::default() };
-            self.state().nodes.insert(node, failed);
-            return Err(format!(
-                "cannot start node {node}: address {address} is in use; hint: free it, then run `cloud-node up` again"
-            ));
         }
+        Ok(())
+    }
 
-        // Check again under the lock, because a shutdown may have started in the meantime.
+    /// Spawns a node of a [`StartPlan`]. An error is a message for the user.
+    fn start_node(&self, node: NodeId) -> Result<(), String> {
+        // Check again under the lock, because another request may have run since the plan was made.
         let mut state = self.state();
         if state.is_shutting_down {
-            return Err(shutdown_message());
+            return Err(shutdown_message(node));
+        }
+        if state.processes.pid(node).is_some() {
+            return Ok(());
         }
         state.nodes.insert(node, SupervisedNode::default());
-        self.spawn(&mut state, node).map_err(|error| format!("cannot start node {node}: {error}"))?;
-        Ok(NodeStart::Spawned)
+        self.spawn(&mut state, node).map_err(|error| format!("cannot start node {node}: {error}"))
     }
 
     /// Waits for each node's startup outcome and reports it to `progress`. Returns whether all succeeded.
@@ -648,8 +692,6 @@ impl NodeRunner {
     }
 }
 
-/// Whether any process is listening on `address`.
-pub fn is_listening(address: &HostAndPort) -> bool {
-    let Ok(mut resolved) = address.to_string().to_socket_addrs() else { return false };
-    resolved.any(|address| TcpStream::connect_timeout(&address, READY_POLL_INTERVAL).is_ok())
+fn shutdown_message(node: NodeId) -> String {
+    format!("cannot start node {node}: all nodes are shutting down; hint: try again in a moment")
 }

@@ -70,7 +70,7 @@ pub enum NodeError {
     )]
     NotConfirmedAll { data: PathBuf, nodes: usize, bytes: u64 },
     /// Binding failed, whether because the port is in use or for another reason.
-    #[error("cannot listen on {address}: {source}; hint: {}", listen_hint(.source, .flag))]
+    #[error("cannot listen on {address}: {source}; hint: {}", listen_hint(.address, .source, .flag))]
     PortInUse { address: HostAndPort, flag: &'static str, source: io::Error },
     #[error("cannot listen on {address}: {source}; hint: correct the host name, or choose another address with {flag}")]
     NoAddress { address: HostAndPort, flag: &'static str, source: DnsLookupError },
@@ -111,13 +111,20 @@ pub enum NodeError {
     System(String),
 }
 
-fn listen_hint(error: &io::Error, flag: &str) -> String {
+fn listen_hint(address: &HostAndPort, error: &io::Error, flag: &str) -> String {
     let remedy = match error.kind() {
         io::ErrorKind::AddrNotAvailable => "this computer does not have that address, so connect it to the network",
-        io::ErrorKind::AddrInUse => "stop the process that is using it",
+        io::ErrorKind::AddrInUse => "stop the process that is using the address",
         io::ErrorKind::PermissionDenied => FORBIDDEN_PORT_HINT,
         _ => "check this computer's network settings and resource limits",
     };
+    let is_port_unavailable = matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied);
+    if is_port_unavailable && address.is_loopback() {
+        // The flag alone would move one node without telling its peers.
+        return format!(
+            "run `cloud-node ports` to move this directory's nodes to free ports (unless you passed {flag}), or {remedy}"
+        );
+    }
     format!("{remedy}, or choose another address with {flag} or in the configuration")
 }
 
@@ -187,7 +194,8 @@ mod tests {
 
     #[test]
     fn listen_hint_blames_a_process_only_if_the_port_is_in_use() {
-        let hint = |kind: io::ErrorKind| listen_hint(&kind.into(), "--listen");
+        let address = "10.0.0.1:8001".parse().unwrap();
+        let hint = |kind: io::ErrorKind| listen_hint(&address, &kind.into(), "--listen");
         assert!(hint(io::ErrorKind::AddrInUse).starts_with("stop the process"));
         assert!(hint(io::ErrorKind::PermissionDenied).starts_with(FORBIDDEN_PORT_HINT));
         assert!(!hint(io::ErrorKind::Unsupported).contains("process"));

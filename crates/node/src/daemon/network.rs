@@ -82,7 +82,7 @@ impl NodeNetworkStack {
 
         // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
-        if let Err(error) = check_not_a_copy(&membership, member, advertised, &peers).await {
+        if let Err(error) = check_not_a_copy(&membership, member, advertised, &configured_nodes, &peers).await {
             raft.shutdown().await;
             return Err(error);
         }
@@ -134,6 +134,7 @@ async fn check_not_a_copy(
     membership: &Membership,
     member: MemberId,
     advertised: &MemberAddresses,
+    configured_nodes: &[ConfiguredNode],
     peers: &PeerPool,
 ) -> Result<(), NodeError> {
     let Some(recorded) = membership.places.get(&member) else { return Ok(()) };
@@ -147,6 +148,13 @@ async fn check_not_a_copy(
     }
     // A sole member records its own move immediately, so no warning is needed.
     if membership.places.len() == 1 && recorded.http.port() == advertised.http.port() {
+        return Ok(());
+    }
+    // After `cloud-node ports`, the members find each other through the configuration that they share.
+    let is_recorded = |node: &ConfiguredNode| membership.places.values().any(|place| place.http == node.http);
+    let have_all_moved = configured_nodes.iter().all(|node| node.http.is_loopback() && !is_recorded(node));
+    if have_all_moved && configured_nodes.len() >= membership.places.len() {
+        log::info!("node {node}: moving from {} to {}", recorded.http, advertised.http);
         return Ok(());
     }
     log::warn!(

@@ -14,7 +14,7 @@ use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config};
 use image_cloud_client::selection::record_start;
 use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
@@ -43,7 +43,7 @@ Node output is merged into one log, prefixed by node; with --detach it goes to d
 exits is restarted unless it was stopped on request, has an invalid configuration or was removed from the cluster. \
 A node that crashes five times before becoming ready is not restarted again. Ctrl-C stops all nodes.")]
 pub struct StartNodesArguments {
-    /// Number of nodes to run on this machine, starting at 127.0.0.1:8001
+    /// Number of nodes to run on this machine, with ports that continue from the configured ones
     #[arg(short = 'n', long = "count", value_name = "N", value_parser = value_parser!(u16).range(1..=31))]
     count: Option<u16>,
     /// Start only these nodes, e.g. 1,3
@@ -71,7 +71,7 @@ pub struct StartNodesArguments {
 
 /// Runs the command and returns its exit code.
 pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
-    let StartNodesArguments { count, nodes: selectors, paths, .. } = arguments;
+    let StartNodesArguments { count, paths, .. } = arguments;
     let data_directory = paths.select_cluster()?.config.data;
     let _lock = match DataLock::shared(&data_directory) {
         Ok(lock) => lock,
@@ -85,7 +85,20 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         None => paths.select_cluster()?,
     };
 
-    let nodes = node_ids(selectors).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
+    // An earlier `up -n` may have been killed before it could discard its file.
+    if selected.file.is_none() {
+        discard_unused_config(&selected)?;
+    }
+    let result = check_and_start(arguments, selected.clone());
+    if count.is_some() {
+        discard_unused_config(&selected)?;
+    }
+    result
+}
+
+fn check_and_start(arguments: &StartNodesArguments, selected: SelectedCluster) -> Result<u8, NodeRunnerError> {
+    let nodes =
+        node_ids(&arguments.nodes).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
     for node in &nodes {
         // Fail early if the node is not configured.
         selected.config.node(*node)?;
@@ -171,8 +184,11 @@ fn finish_delegated_start(
     finish_background_start(selected, &arguments.paths, reply)
 }
 
-/// Prints the follow-up commands for nodes running in the background, and returns the exit code.
+/// Prints the follow-up commands if the nodes have started in the background, and returns the exit code.
 fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArguments, reply: RunnerReply) -> u8 {
+    if reply != RunnerReply::Succeeded {
+        return EXIT_NOT_READY;
+    }
     if let Some(notice) = link_address::startup_notice(&selected.config) {
         diagnostic!("{notice}");
     }
@@ -183,9 +199,6 @@ fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArgume
         if !is_already_set {
             diagnostic!("hint: for these commands, set {variable} to {}", path.display());
         }
-    }
-    if reply != RunnerReply::Succeeded {
-        return EXIT_NOT_READY;
     }
     // Make this cluster the default of `client`.
     record_start(&selected.config);

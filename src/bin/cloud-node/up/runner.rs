@@ -76,7 +76,8 @@ async fn start_with_progress(runner: &NodeRunner, nodes: &[NodeId], log: &Combin
         drop(progress);
         is_success
     };
-    let (is_success, ()) = tokio::join!(start_nodes, print_progress);
+    // In this order, each line is logged before a runner without nodes can exit.
+    let (is_success, ()) = tokio::join!(biased; start_nodes, print_progress);
     is_success
 }
 

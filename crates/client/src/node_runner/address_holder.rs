@@ -1,0 +1,79 @@
+//! Finds out who is listening on the addresses of a node that the runner is about to start.
+//!
+//! A response does not prove that a node runs from this directory, because a copy of the directory has the same secrets.
+//! The lock that a running node holds on its data does.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::address::HostAndPort;
+
+use crate::Cluster;
+
+/// Enough for a connection on this computer or its local network.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(super) enum AddressHolder {
+    Nobody,
+    /// The node runs from this data directory, e.g. in another terminal.
+    OwnNode,
+    /// The node runs on another computer, or from another directory and has no data in this one.
+    NodeElsewhere,
+    /// The node runs on this computer from another directory, although it has data in this one.
+    Original,
+    /// The listener does not respond as this node. `reason` is a message for the user.
+    Unknown {
+        reason: String,
+    },
+}
+
+impl AddressHolder {
+    pub async fn find(node: &ConfiguredNode, config: &ClusterConfig, client: &Cluster) -> AddressHolder {
+        let addresses = [node.http.clone(), node.peer_address()];
+        let Some(address) = addresses.into_iter().find(is_listening) else { return AddressHolder::Nobody };
+        let reports = client.status().await;
+        let responds = reports.iter().any(|report| report.node == Some(node.id) && report.result.is_ok());
+        let runs_here = is_data_locked(config, node.id);
+
+        let reason = match (responds, runs_here) {
+            (true, true) => return AddressHolder::OwnNode,
+            (true, false) if address.is_loopback() && has_data(config, node.id) => return AddressHolder::Original,
+            (true, false) => return AddressHolder::NodeElsewhere,
+            (false, false) if address.is_loopback() => format!(
+                "address {address} is in use; hint: run `cloud-node ports` to move this directory's nodes to free \
+                 ports, or stop the process that is using the address"
+            ),
+            (false, _) => match client.non_retryable_error() {
+                Some(error) => error.to_string(),
+                None => format!("address {address} is in use; hint: free it, then run `cloud-node up` again"),
+            },
+        };
+        AddressHolder::Unknown { reason }
+    }
+}
+
+/// Whether the node has its identity file or its Raft log. A node that has lost only one of the two still counts as
+/// having data, because it reports the damage itself when it starts.
+pub(super) fn has_data(config: &ClusterConfig, node: NodeId) -> bool {
+    let directory = config.node_directory(node);
+    directory.join("node.toml").exists() || directory.join("raft").exists()
+}
+
+/// Whether a process has locked the node's data. A lock that cannot be tested counts as held, so that live data is never
+/// mistaken for a copy.
+fn is_data_locked(config: &ClusterConfig, node: NodeId) -> bool {
+    match File::open(config.node_directory(node).join("lock")) {
+        Ok(file) => file.try_lock_shared().is_err(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
+}
+
+/// Whether any process is listening on `address`.
+pub fn is_listening(address: &HostAndPort) -> bool {
+    let Ok(mut resolved) = address.to_string().to_socket_addrs() else { return false };
+    resolved.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+}

@@ -1,0 +1,43 @@
+//! `cloud-node ports`: moves the local nodes to free ports.
+
+use std::process::ExitCode;
+
+use image_cloud_base::cli::print_error;
+use image_cloud_base::diagnostic;
+use image_cloud_base::output::print_result;
+use image_cloud_client::node_runner::move_ports;
+
+use crate::local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE};
+
+#[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node ports    choose free ports; then start the nodes as usual
+
+Picks a random block of free ports, and writes it to the loopback addresses in the configuration file, which is created \
+if there is none. Comments, other settings and the cluster's data are kept. Stop the nodes first. Afterwards, run \
+`client` and `demo --attach` in this directory, so that they read the new addresses.")]
+pub struct MovePortsArguments {
+    #[command(flatten)]
+    paths: ClusterPathArguments,
+}
+
+pub fn ports(arguments: &MovePortsArguments) -> ExitCode {
+    let paths = &arguments.paths;
+    let moved = match move_ports(paths.config.as_deref(), paths.data.as_deref()) {
+        Ok(moved) => moved,
+        Err(error) => {
+            print_error(&error);
+            return ExitCode::from(if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED });
+        }
+    };
+    let config = &moved.selected.config;
+    for node in &config.nodes {
+        print_result(&format!("node {}  {}\n", node.id, config.url(node)));
+    }
+    for file in &moved.written_files {
+        diagnostic!("wrote {}", file.display());
+    }
+    diagnostic!("next: start the nodes in this directory, e.g. with `cloud-node up`");
+    ExitCode::SUCCESS
+}
