@@ -14,8 +14,9 @@ use clap_complete::aot::Shell;
 pub use shell_syntax::ShellSyntax;
 
 use crate::logging::invalid_filters_in_env;
-use crate::output::{deferred_error, print_parser_message, print_result, write_diagnostic};
+use crate::output::{deferred_error, flush_queues, print_parser_message, print_result, write_diagnostic};
 use crate::platform::console;
+use crate::platform::process::threads;
 use crate::terminal::{StandardStream, escape_for, terminal_width};
 use crate::units::format::wrap_text;
 
@@ -24,6 +25,7 @@ const HINT_SEPARATOR: &str = "; hint: ";
 
 /// Runs a binary's `main`. A command that succeeds but could not write its result exits with code 1.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
+    exit_at_thread_limit();
     console::detect_terminals();
     for filter in invalid_filters_in_env() {
         print_warning(format_args!("ignoring {filter:?} in RUST_LOG; hint: use LEVEL or MODULE=LEVEL, e.g. debug"));
@@ -32,6 +34,23 @@ pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     let Some(error) = deferred_error() else { return exit_code };
     print_error(error);
     if exit_code == ExitCode::SUCCESS { ExitCode::FAILURE } else { exit_code }
+}
+
+/// Turns a library's panic at the thread limit into an error. The process exits without unwinding, because destructors
+/// could wait for the missing thread. Child nodes then stop, because their stdin closes.
+fn exit_at_thread_limit() {
+    let previous_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        if threads::is_start_optional() {
+            return;
+        }
+        if let Some(message) = threads::limit_message(info) {
+            print_error(message);
+            flush_queues();
+            std::process::exit(1);
+        }
+        previous_hook(info);
+    }));
 }
 
 /// Prints help, a version or a usage error, and exits. Unlike `clap::Error::exit`, it exits with code 1 if the

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;
 
+use crate::platform::process::threads;
 use crate::protocol::address::HostAndPort;
 
 /// How long to wait for a lookup before using the previous result. A working resolver responds sooner, and even the
@@ -110,7 +111,7 @@ fn start_or_join_lookup(
     }
     let (sender, receiver) = watch::channel(None);
     let address = address.clone();
-    std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
+    threads::spawn("resolver", move || {
         let result = look_up(&address);
         LOOKUPS.lock().insert(address, Lookups { pending: None, previous: Some(result.clone()) });
         sender.send_replace(Some(result));

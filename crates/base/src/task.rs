@@ -5,8 +5,14 @@
 
 use std::any::Any;
 use std::pin::Pin;
+use std::time::Duration;
 
 use tokio::task::{JoinError, JoinHandle};
+
+use crate::platform::process::threads;
+
+/// Half the time after which tokio ends an idle blocking thread.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 type AnyValue = Box<dyn Any + Send>;
 
@@ -27,6 +33,19 @@ where
         let result: Box<T> = erased.downcast().expect("the task returns the result of `work`");
         Ok(*result)
     }
+}
+
+/// Keeps a thread in the current runtime's blocking pool. At the thread limit, blocking work then waits for that
+/// thread. With an empty pool, tokio would panic.
+pub fn reserve_blocking_thread() {
+    spawn(async {
+        loop {
+            if let Some(task) = threads::try_start(|| spawn_blocking(|| ())) {
+                let _ = task.await;
+            }
+            tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
+        }
+    });
 }
 
 fn spawn_boxed(future: Pin<Box<dyn Future<Output = ()> + Send>>) -> JoinHandle<()> {

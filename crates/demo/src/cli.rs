@@ -25,6 +25,7 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::output::{QueuedStderr, wait_for_diagnostics};
 use image_cloud_base::platform::process::raise_open_file_limit;
+use image_cloud_base::task::reserve_blocking_thread;
 use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::selection::ClusterOptions;
@@ -48,6 +49,9 @@ use crate::sweep::{self, Sweep};
 use crate::{compare_runs, lesson, run, team, tour};
 
 const EXIT_RUN_NOT_FOUND: u8 = 3;
+/// The most threads for requests, and for blocking work. With the verification workers, that makes 64 threads, which
+/// leaves three quarters of a lab server's `ulimit -u 256` to the nodes.
+const MAX_POOL_THREADS: usize = 16;
 
 /// Entry point of the `demo` binary.
 pub fn main() -> ExitCode {
@@ -108,9 +112,13 @@ fn command() -> Command {
 }
 
 fn build_runtime() -> Runtime {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.enable_all().on_thread_start(thread_scheduling::set_batch_scheduling);
-    builder.build().expect("failed to build the Tokio runtime")
+    builder.worker_threads(cores.min(MAX_POOL_THREADS)).max_blocking_threads(MAX_POOL_THREADS);
+    let runtime = builder.build().expect("failed to build the Tokio runtime");
+    runtime.block_on(async { reserve_blocking_thread() });
+    runtime
 }
 
 fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> Result<ExitCode> {

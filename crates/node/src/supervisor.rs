@@ -15,6 +15,7 @@ use std::pin::pin;
 use std::sync::Once;
 use std::task::Poll;
 
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::task::spawn_blocking;
 use tokio::sync::watch;
 
@@ -100,6 +101,7 @@ pub fn install_panic_hook() {
     INSTALL.call_once(|| {
         let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| match PanicScope::current() {
+            _ if threads::is_start_optional() => {}
             PanicScope::Unsupervised => previous_hook(info),
             PanicScope::Fatal(supervisor) => {
                 let description = log_panic(info);
@@ -115,6 +117,10 @@ pub fn install_panic_hook() {
 /// Logs a panic and returns its description. This replaces the default hook, which would block if stderr is a full
 /// pipe.
 fn log_panic(info: &PanicHookInfo<'_>) -> String {
+    if let Some(message) = threads::limit_message(info) {
+        log::error!("{message}");
+        return message.to_owned();
+    }
     let description = info.to_string().replace('\n', " ");
     let backtrace = Backtrace::capture();
     match backtrace.status() {

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
+use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{mem, thread};
 
 use crate::platform::console::detect_terminals;
+use crate::platform::process::threads;
 
 /// Capacity of a queue: about 30,000 lines.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
@@ -52,7 +53,7 @@ impl LogQueue {
         detect_terminals();
         let shared = Arc::<Shared>::default();
         let queue = LogQueue(Arc::new(CloseOnDrop(shared.clone())));
-        thread::Builder::new().name("output".to_owned()).spawn(move || shared.write_records(&mut destination))?;
+        threads::spawn("output", move || shared.write_records(&mut destination))?;
         Ok(queue)
     }
 

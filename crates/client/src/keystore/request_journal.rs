@@ -13,6 +13,7 @@ use std::io::{Read, Seek, Write};
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::platform::fs::sync_file;
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -79,7 +80,7 @@ impl RequestJournalEntry {
             let _ = sender.send((directory, name, lock_result));
         };
         // A runtime waits for its blocking tasks when it shuts down, so with `spawn_blocking`, Ctrl-C would hang.
-        std::thread::Builder::new().spawn(wait_for_lock).map_err(io_error)?;
+        threads::spawn("journal-lock", wait_for_lock).map_err(io_error)?;
         let (directory, name, lock_result) = receiver.await.map_err(|error| io_error(std::io::Error::other(error)))?;
         let file = lock_result?;
         // The entry is written here, so that a cancelled caller leaves no pending request.

@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::logging::LogQueue;
+use image_cloud_base::platform::process::threads;
 use parking_lot::Mutex;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ impl CombinedNodeLog {
         // Clear the tail of the node's previous process.
         self.tails.lock().remove(&node);
         let log = self.clone();
-        thread::Builder::new().name(format!("log-{node}")).spawn(move || {
+        threads::spawn(&format!("log-{node}"), move || {
             let mut output = BufReader::new(output);
             let mut line = Vec::new();
             loop {
@@ -155,7 +155,7 @@ mod tests {
         let contents = || std::fs::read_to_string(&path).unwrap();
         while !contents().contains("line 20\n") {
             assert!(image_cloud_base::time::now() < deadline, "{}", contents());
-            thread::yield_now();
+            std::thread::yield_now();
         }
         assert!(contents().starts_with("node 2 | line 1\nnode 2 | line 2\n"), "{}", contents());
         let tail = log.last_lines(NodeId(2));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::process::threads::explain_limit;
 use image_cloud_base::platform::process::{set_own_process_group, terminate};
 use image_cloud_base::protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
 use image_cloud_base::time::now;
@@ -64,7 +65,7 @@ impl NodeProcesses {
         }
         // Use a separate process group, so that Ctrl-C reaches only this process, which then shuts the nodes down
         // cleanly.
-        let mut child = set_own_process_group(command).stdin(Stdio::piped()).spawn()?;
+        let mut child = set_own_process_group(command).stdin(Stdio::piped()).spawn().map_err(explain_limit)?;
         if let Some(input) = child.stdin.take() {
             self.inputs.insert(node, input);
         }

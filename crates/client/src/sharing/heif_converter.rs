@@ -11,6 +11,7 @@ use std::{env, thread};
 use data_encoding::HEXLOWER;
 use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
+use image_cloud_base::platform::process::threads::explain_limit;
 use image_cloud_base::time::now;
 use image_cloud_image::HeifFile;
 use thiserror::Error;
@@ -79,7 +80,7 @@ fn run_first_installed(
         let mut command = Command::new(program);
         command.args(arguments).current_dir(&directory.path);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log_path)?);
-        match command.spawn() {
+        match command.spawn().map_err(explain_limit) {
             Ok(child) => return wait_for_output(child, program, &directory.path.join(output_name), &log_path, timeout),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error.into()),

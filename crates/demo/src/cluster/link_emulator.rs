@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::platform::net;
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::sleep_precisely_until;
 use parking_lot::Mutex;
@@ -75,7 +76,7 @@ impl EmulatedLink {
         let link = Arc::new(Mutex::new(Link { shape, free_at: Default::default() }));
         let shared_link = link.clone();
         let (ready_sender, ready_receiver) = std::sync::mpsc::channel();
-        let thread = std::thread::Builder::new().name("link".to_owned()).spawn(move || -> io::Result<()> {
+        let thread = threads::spawn("link", move || -> io::Result<()> {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async {
                 let listener = socket.listen(LISTEN_BACKLOG)?;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::platform::process::{cpu_quota, system_idle_time};
 use image_cloud_node::actor::process_stats;
 use serde::{Deserialize, Serialize};
@@ -44,8 +45,7 @@ impl ProcessorMeter {
     /// `now_ms` reads the run's clock.
     pub fn start(now_ms: impl Fn() -> u64 + Send + 'static) -> std::io::Result<ProcessorMeter> {
         let (stop, stopped) = mpsc::channel();
-        let builder = thread::Builder::new().name("processors".to_owned());
-        let thread = builder.spawn(move || sample_until_stopped(&now_ms, &stopped))?;
+        let thread = threads::spawn("processors", move || sample_until_stopped(&now_ms, &stopped))?;
         Ok(ProcessorMeter { stop, thread })
     }
 

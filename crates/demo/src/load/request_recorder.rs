@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use image_cloud_base::platform::process::threads;
 use image_cloud_client::web::dashboard::request_stats::{SharedRequestStats, record_warm_up};
 use tokio::sync::mpsc;
 
@@ -45,7 +46,7 @@ impl<S: RecordSink> RequestRecorder<S> {
         warm_up_length: Duration,
     ) -> std::io::Result<(mpsc::Sender<LoadRequestRecord>, RequestRecorder<S>)> {
         let (sender, mut receiver) = mpsc::channel::<LoadRequestRecord>(CHANNEL_CAPACITY);
-        let thread = std::thread::Builder::new().name("recorder".to_owned()).spawn(move || {
+        let thread = threads::spawn("recorder", move || {
             let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
             while let Some(record) = receiver.blocking_recv() {
                 update_live_stats(&live_stats, &record, warm_up_length);

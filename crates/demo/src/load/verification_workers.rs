@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::buffers::max_capacity;
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::time::now;
 use image_cloud_client::JobSpec;
 use image_cloud_image::{DataKey, ImageSizeLimits, unseal_with_data_key};
@@ -215,9 +216,9 @@ pub struct VerificationWorkers {
 ///
 /// Verifying an image costs about as much as encrypting it, and the operating system divides CPU time evenly among
 /// threads. To keep up, verification needs as many threads as the local nodes and the clients, which each have about
-/// one per core.
+/// one per core. The cap is twice that of the clients' threads, for the same reason (see `cli.rs`).
 pub(crate) fn worker_count(cores: usize) -> usize {
-    (cores * 2).max(4)
+    (cores * 2).clamp(4, 32)
 }
 
 /// Spawns `count` worker threads.
@@ -236,9 +237,8 @@ pub fn spawn_workers(
         let checker = checker.clone();
         let receiver = receiver.clone();
         let verdicts = verdicts.clone();
-        let thread = std::thread::Builder::new()
-            .name(format!("check-{number}"))
-            .spawn(move || run_worker(checker.as_ref(), &receiver, &verdicts))?;
+        let thread =
+            threads::spawn(&format!("check-{number}"), move || run_worker(checker.as_ref(), &receiver, &verdicts))?;
         threads.push(thread);
     }
 

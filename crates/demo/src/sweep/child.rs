@@ -11,6 +11,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::platform::process::own_program;
+use image_cloud_base::platform::process::threads::explain_limit;
 use tokio::process::Command;
 
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
@@ -49,7 +50,8 @@ pub async fn run(
     spec.arguments.out = Some(directory.to_owned());
     spec.arguments.no_progress = true;
     command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared_options(), spec.local_options()))?);
-    let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn().map_err(explain_limit)?;
 
     // `wait` would close the child's stdin and thereby stop the child, so take the pipe out of `child` first.
     let stdin_pipe = child.stdin.take();

@@ -19,12 +19,13 @@ pub fn cpu_cores() -> u32 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32)
 }
 
-/// Returns the number of HTTP threads: half the cores, but at least two.
+/// Returns the number of HTTP threads: half the cores, from two to four.
 ///
 /// With one thread, a leader on two cores leaves one core idle while requests queue. That lowers the throughput of
-/// views and single writes by 25%, although image jobs run 10% faster.
+/// views and single writes by 25%, although image jobs run 10% faster. With four, three idle nodes have about 70
+/// threads, which leaves most of a lab server's `ulimit -u 256` to the image workers.
 pub fn http_threads() -> usize {
-    (cpu_cores() as usize / 2).max(2)
+    (cpu_cores() as usize / 2).clamp(2, 4)
 }
 
 /// Returns the configured number of image workers, or one per CPU core by default.

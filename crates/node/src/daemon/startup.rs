@@ -16,6 +16,7 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode, read_b
 use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
+use image_cloud_base::task::reserve_blocking_thread;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::pause_detector::OBSERVATION_INTERVAL;
 use image_cloud_image::CoverImage;
@@ -278,6 +279,7 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
     let thread_result = supervisor.run_thread(|| {
         // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
         System::with_tokio_rt(|| runtime.clone()).block_on(async {
+            reserve_blocking_thread();
             let join_result = actix::spawn(bounded_task).await;
             join_result.ok().flatten()
         })

@@ -11,6 +11,7 @@ use actix::{Actor, Addr};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
@@ -175,6 +176,9 @@ pub async fn run_member(
 
 /// Builds the error for a failure that the supervisor detected.
 pub fn internal_error(reason: &str) -> NodeError {
+    if let Some(message) = threads::limit_message(reason) {
+        return NodeError::System(message.to_owned());
+    }
     NodeError::System(format!("internal error: {reason}; hint: restart the node, and report this bug with its log"))
 }
 
@@ -206,8 +210,7 @@ fn log_start(
 /// the start nor the exit.
 fn check_blob_directory(guard: BlobDiskGuard, config: &ClusterConfig) -> Result<(), NodeError> {
     let directory = config.blob_directory();
-    let thread = std::thread::Builder::new().name("blob-check".to_owned());
-    thread.spawn(move || guard.warn_if_not_durable(&directory)).map_err(NodeError::system)?;
+    threads::spawn("blob-check", move || guard.warn_if_not_durable(&directory)).map_err(NodeError::system)?;
     Ok(())
 }
 

@@ -22,6 +22,8 @@ use actix_web::dev::{AppConfig, ServerHandle, ServiceFactory, ServiceRequest, Se
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
 use image_cloud_base::platform::net;
+use image_cloud_base::platform::process::threads::explain_limit;
+use image_cloud_base::task::reserve_blocking_thread;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_core::pause_detector::Arrival;
 use parking_lot::Mutex;
@@ -108,7 +110,11 @@ impl RunningHttpServer {
         let connection_tracker = tracker.clone();
         let max_age = limits.connection_time;
         let connections_per_thread = (limits.connections as usize).div_ceil(limits.threads);
-        let server = HttpServer::new(move || app())
+        let start_thread = move || {
+            reserve_blocking_thread();
+            app()
+        };
+        let server = HttpServer::new(start_thread)
             .workers(limits.threads)
             .max_connections(connections_per_thread)
             .keep_alive(IDLE_TIMEOUT)
@@ -133,7 +139,7 @@ impl RunningHttpServer {
         let server = server.run();
         let handle = server.handle();
         rt::spawn(async move {
-            if let Err(error) = server.await {
+            if let Err(error) = server.await.map_err(explain_limit) {
                 crate::supervisor::Supervisor::current().fail(format!("the HTTP server failed: {error}"));
             }
         });

@@ -2,10 +2,12 @@
 
 mod queue;
 pub mod queue_state;
+mod worker_pool;
 mod workers;
 
 pub(crate) use queue::{Admission, JobStageTimes, ResponseMemoryGuard};
 pub use queue::{JobAdmissionRequest, JobQueue};
 pub use queue_state::LoadSample;
+pub use worker_pool::start_workers;
+pub use workers::WorkerContext;
 pub(crate) use workers::random_bytes;
-pub use workers::{WorkerContext, start_workers};

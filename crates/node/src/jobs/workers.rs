@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext};
+use actix::{Actor, Addr, SyncArbiter, SyncContext};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::units::format::format_size;
@@ -34,20 +34,12 @@ pub struct WorkerContext {
     pub simulated_delay: Duration,
 }
 
+pub(super) type JobResult = Result<CompletedJob, ProblemDetails>;
+
 /// An actor that processes image jobs on its own thread.
 pub struct ImageWorker {
     worker_context: Arc<WorkerContext>,
     supervisor: Supervisor,
-}
-
-/// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
-pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
-    let worker_context = Arc::clone(worker_context);
-    let supervisor = Supervisor::current();
-    SyncArbiter::start(count as usize, move || ImageWorker {
-        worker_context: Arc::clone(&worker_context),
-        supervisor: supervisor.clone(),
-    })
 }
 
 impl Actor for ImageWorker {
@@ -58,18 +50,24 @@ impl Actor for ImageWorker {
     }
 }
 
-impl Handler<QueuedImageJob> for ImageWorker {
-    type Result = Result<CompletedJob, ProblemDetails>;
+impl ImageWorker {
+    /// Starts one worker. Panics if its thread cannot start.
+    pub(super) fn start_thread(worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
+        let worker_context = Arc::clone(worker_context);
+        let supervisor = Supervisor::current();
+        SyncArbiter::start(1, move || ImageWorker {
+            worker_context: Arc::clone(&worker_context),
+            supervisor: supervisor.clone(),
+        })
+    }
 
-    fn handle(&mut self, job: QueuedImageJob, _context: &mut Self::Context) -> Self::Result {
+    pub(super) fn run_supervised(&self, job: QueuedImageJob) -> JobResult {
         // The result is `None` after a panic, which makes the supervisor stop the node.
-        let result = self.supervisor.clone().run_thread(|| self.run_job(job));
+        let result = self.supervisor.run_thread(|| self.run_job(job));
         result.unwrap_or_else(|| Err(ProblemDetails::new(ProblemCode::Dropped, "the node is stopping")))
     }
-}
 
-impl ImageWorker {
-    fn run_job(&self, job: QueuedImageJob) -> Result<CompletedJob, ProblemDetails> {
+    fn run_job(&self, job: QueuedImageJob) -> JobResult {
         let QueuedImageJob { ticket: mut job_permit, work: task, image, permit: memory_permit } = job;
         panic_if_requested("image-worker");
         job_permit.start();

@@ -13,6 +13,7 @@ use std::{io, thread};
 
 use image_cloud_base::id::MemberId;
 use image_cloud_base::platform::fs::disk_space;
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::time::now;
 use image_cloud_core::disk_headroom::PeerDiskHeadroom;
 use parking_lot::Mutex;
@@ -53,9 +54,9 @@ impl DiskSpace {
         });
         let weak_space = Arc::downgrade(&space);
         let supervisor = Supervisor::current();
-        let sampler = thread::Builder::new()
-            .name("disk-space".to_owned())
-            .spawn(move || supervisor.run_thread(move || sample_until_dropped(&weak_space, &directory)))?;
+        let sampler = threads::spawn("disk-space", move || {
+            supervisor.run_thread(move || sample_until_dropped(&weak_space, &directory))
+        })?;
         space.sampler.get_or_init(|| sampler.thread().clone());
         Ok(space)
     }

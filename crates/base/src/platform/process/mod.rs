@@ -14,6 +14,7 @@ mod endpoint;
 mod linux;
 
 mod cpu_quota;
+pub mod threads;
 
 pub use cpu_quota::{CpuQuota, cpu_quota};
 pub use endpoint::{LocalListener, connect_local};

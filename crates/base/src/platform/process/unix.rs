@@ -14,6 +14,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, kill_process, setrlimit}
 use tokio::signal::unix;
 
 use super::SignalKind;
+use super::threads::explain_limit;
 
 /// The setting that bounds [`max_open_file_limit`], for use in hints.
 pub const OPEN_FILE_LIMIT_SETTING: &str =
@@ -63,7 +64,9 @@ impl Daemon {
         // `flock`, lack that flag and would stay open in the daemon.
         let keep_open = [];
         close_fds::set_fds_cloexec_threadsafe(FIRST_OTHER_DESCRIPTOR, &keep_open);
-        Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().map(Daemon)
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.spawn().map(Daemon).map_err(explain_limit)
     }
 
     pub fn has_exited(&mut self) -> io::Result<bool> {

@@ -48,6 +48,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use image_cloud_base::platform::fs::{read_exact_at, sync_directory, sync_file};
+use image_cloud_base::platform::process::threads;
 use image_cloud_base::protocol::codec;
 use image_cloud_base::task::spawn_blocking;
 use openraft::OptionalSend;
@@ -141,7 +142,7 @@ impl LogStore {
         let writer = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, index, segments));
         let writer_for_thread = writer.clone();
         let supervisor = Supervisor::current();
-        let thread = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
+        let thread = threads::spawn("log", move || {
             supervisor.run_thread(|| writer_for_thread.run());
         })?;
         let vote_marker = Arc::new(VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) });
