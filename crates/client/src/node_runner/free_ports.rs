@@ -12,6 +12,8 @@ use image_cloud_base::config::ConfiguredNode;
 use image_cloud_base::config::node_ports::ports_of;
 use image_cloud_base::protocol::membership::{self, MAX_MEMBERS, MemberAddresses, SHARE_LINK_PORT_OFFSET};
 use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 /// Candidate HTTP ports. They and their peer ports are below the ephemeral range, so no outgoing connection takes them.
@@ -44,7 +46,7 @@ pub fn find_free_addresses_with_offset(peer_offset: u16) -> Option<MemberAddress
 
 /// Returns the first HTTP port of a random block that has room for the largest cluster. The block is free on the hosts
 /// of `nodes`, and contains none of their current ports. It is not reserved.
-pub(super) fn find_free_block(nodes: &[ConfiguredNode]) -> Option<u16> {
+pub(super) fn find_free_block(nodes: &[ConfiguredNode], seed: u64) -> Option<u16> {
     let current_ports: BTreeSet<u16> = nodes.iter().flat_map(ports_of).collect();
     let addresses = nodes.iter().filter_map(|node| node.http.to_socket_addr());
     let hosts: BTreeSet<IpAddr> = addresses.map(|address| address.ip()).collect();
@@ -53,7 +55,7 @@ pub(super) fn find_free_block(nodes: &[ConfiguredNode]) -> Option<u16> {
         hosts.iter().all(|host| TcpListener::bind((*host, port)).is_ok())
     };
     let mut starts = block_starts();
-    starts.shuffle(&mut rand::rng());
+    starts.shuffle(&mut StdRng::seed_from_u64(seed));
     starts.into_iter().find(|start| block_ports(*start).all(|port| !current_ports.contains(&port) && is_free(port)))
 }
 

@@ -111,7 +111,8 @@ fn choose_ports(mut nodes: Vec<ConfiguredNode>, file: &Path) -> Result<HttpPorts
     if nodes.is_empty() {
         return Err(MovePortsError::NoLoopbackNode(file.to_owned()));
     }
-    let first_port = find_free_block(&nodes).ok_or_else(|| MovePortsError::NoFreeBlock(file.to_owned()))?;
+    let first_port =
+        find_free_block(&nodes, rand::random()).ok_or_else(|| MovePortsError::NoFreeBlock(file.to_owned()))?;
     let ids: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     Ok(ids.into_iter().zip(first_port..).collect())
 }
