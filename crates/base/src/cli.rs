@@ -25,7 +25,7 @@ const HINT_SEPARATOR: &str = "; hint: ";
 
 /// Runs a binary's `main`. A command that succeeds but could not write its result exits with code 1.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
-    exit_at_thread_limit();
+    exit_at_thread_limit(print_error);
     console::detect_terminals();
     for filter in invalid_filters_in_env() {
         print_warning(format_args!("ignoring {filter:?} in RUST_LOG; hint: use LEVEL or MODULE=LEVEL, e.g. debug"));
@@ -38,14 +38,16 @@ pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
 
 /// Turns a library's panic at the thread limit into an error. The process exits without unwinding, because destructors
 /// could wait for the missing thread. Child nodes then stop, because their stdin closes.
-fn exit_at_thread_limit() {
+///
+/// A later call replaces `report`.
+pub fn exit_at_thread_limit(report: impl Fn(&'static str) + Send + Sync + 'static) {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if threads::is_start_optional() {
             return;
         }
         if let Some(message) = threads::limit_message(info) {
-            print_error(message);
+            report(message);
             flush_queues();
             std::process::exit(1);
         }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::logging::LogQueue;
+use crate::platform::process::threads;
 
 /// How long a flush waits for each queue. With both streams blocked, an exit is delayed by one second.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -110,8 +111,12 @@ fn write_stderr(record: Vec<u8>) {
 
 /// Queues a line that a running node logs to stdout. Like a diagnostic, it is dropped if the write fails.
 pub fn log_to_stdout(line: &str) {
-    let queue = STDOUT_QUEUE.get_or_init(|| start_queue(io::stdout()));
-    write_through_queue(queue, format!("{line}\n").into_bytes());
+    let record = format!("{line}\n").into_bytes();
+    match threads::try_start(|| STDOUT_QUEUE.get_or_init(|| start_queue(io::stdout()))) {
+        Some(queue) => write_through_queue(queue, record),
+        // A node at its thread limit must keep running.
+        None => write_stderr(record),
+    }
 }
 
 /// Waits briefly for queued output. Call it before `std::process::exit`, which skips the destructor of

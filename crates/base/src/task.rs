@@ -4,7 +4,9 @@
 //! the cost of an allocation.
 
 use std::any::Any;
+use std::io;
 use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::task::{JoinError, JoinHandle};
@@ -33,6 +35,17 @@ where
         let result: Box<T> = erased.downcast().expect("the task returns the result of `work`");
         Ok(*result)
     }
+}
+
+/// Spawns an actix server. It starts its threads when it is first polled, so a failure to start them is returned.
+pub fn spawn_server(server: impl Future<Output = io::Result<()>> + Send + 'static) -> io::Result<()> {
+    let mut server = Box::pin(server);
+    let first_poll = server.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    if let Poll::Ready(result) = first_poll {
+        return result.map_err(threads::explain_limit);
+    }
+    spawn(async { _ = server.await });
+    Ok(())
 }
 
 /// Keeps a thread in the current runtime's blocking pool. At the thread limit, blocking work then waits for that

@@ -12,7 +12,7 @@ mod support;
 
 use std::process::ExitCode;
 
-use image_cloud_base::cli::run_main;
+use image_cloud_base::cli::{exit_at_thread_limit, run_main};
 use image_cloud_base::diagnostic;
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::platform::process::SignalKind;
@@ -52,6 +52,12 @@ fn run() -> ExitCode {
     };
 
     let format = cli.format;
+    let report = move |error: &CommandError| {
+        if let Some(line) = error.render(format) {
+            diagnostic!("{line}");
+        }
+    };
+    exit_at_thread_limit(move |message| report(&CommandError::new(CliExitCode::Failure, message)));
     let result = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime.block_on(run_until_interrupted(cli)),
         Err(error) => Err(CommandError::new(CliExitCode::Failure, format!("cannot start the async runtime: {error}"))),
@@ -59,9 +65,7 @@ fn run() -> ExitCode {
     match result {
         Ok(()) => CliExitCode::Success.into(),
         Err(error) => {
-            if let Some(line) = error.render(format) {
-                diagnostic!("{line}");
-            }
+            report(&error);
             error.exit.into()
         }
     }

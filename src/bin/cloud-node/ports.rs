@@ -14,8 +14,8 @@ use crate::local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE};
 Examples:
   cloud-node ports    choose free ports; then start the nodes as usual
 
-Picks a random block of free ports, and writes it to the loopback addresses in the configuration file, which is created \
-if there is none. Comments, other settings and the cluster's data are kept. Stop the nodes first. Afterwards, run \
+Picks a random block of free ports, and writes it to the loopback addresses in the configuration file. Without one, \
+it creates config/cluster.toml. Comments, other settings and data are kept. Stop the nodes first. Afterwards, run \
 `client` and `demo --attach` in this directory, so that they read the new addresses.")]
 pub struct MovePortsArguments {
     #[command(flatten)]

@@ -57,7 +57,7 @@ async fn job_fails_at_foreign_nodes_only_if_no_member_is_left() {
     let problem = ProblemDetails::new(ProblemCode::WrongCluster, "the node belongs to a different cluster than yours");
     for node in &nodes {
         node.configure(|script| {
-            script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(20))
+            script.announce_behavior = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(20));
         });
     }
     for (node, expected_error) in nodes.iter().zip([None, None, Some("wrong_cluster")]) {

@@ -422,7 +422,11 @@ impl Cluster {
     /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
     /// this client.
     pub fn non_retryable_error(&self) -> Option<ClientError> {
-        let (address, source) = self.last_errors().find(|(_, error)| is_permanent_rejection(error))?;
+        let mut errors: Vec<_> = self.last_errors().collect();
+        if errors.iter().any(|(_, error)| error.is_rejection_by_member()) {
+            errors.retain(|(_, error)| !error.is_foreign_node());
+        }
+        let (address, source) = errors.into_iter().find(|(_, error)| is_permanent_rejection(error))?;
         Some(ClientError::Exchange { address, source })
     }
 

@@ -3,15 +3,13 @@
 //! A response does not prove that a node runs from this directory, because a copy of the directory has the same secrets.
 //! The lock that a running node holds on its data does.
 
-use std::fs::File;
-use std::io::ErrorKind;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
-use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 
+use super::node_data::{has_data, is_data_locked};
 use crate::Cluster;
 
 /// Enough for a connection on this computer or its local network.
@@ -53,22 +51,6 @@ impl AddressHolder {
             },
         };
         AddressHolder::Unknown { reason }
-    }
-}
-
-/// Whether the node has its identity file or its Raft log. A node that has lost only one of the two still counts as
-/// having data, because it reports the damage itself when it starts.
-pub(super) fn has_data(config: &ClusterConfig, node: NodeId) -> bool {
-    let directory = config.node_directory(node);
-    directory.join("node.toml").exists() || directory.join("raft").exists()
-}
-
-/// Whether a process has locked the node's data. A lock that cannot be tested counts as held, so that live data is never
-/// mistaken for a copy.
-fn is_data_locked(config: &ClusterConfig, node: NodeId) -> bool {
-    match File::open(config.node_directory(node).join("lock")) {
-        Ok(file) => file.try_lock_shared().is_err(),
-        Err(error) => error.kind() != ErrorKind::NotFound,
     }
 }
 

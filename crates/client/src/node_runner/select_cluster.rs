@@ -7,6 +7,7 @@ use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
 
 use super::NodeRunnerError;
+use super::node_data::{has_formed_cluster, is_data_locked};
 use crate::NodeAddress;
 
 /// The runner's subdirectory of the data directory.
@@ -60,7 +61,9 @@ impl SelectedCluster {
         let configured_count = selected.config.nodes.len();
         let requested_count = usize::from(count);
 
-        if selected.has_run()? {
+        let config = &selected.config;
+        let is_running = config.nodes.iter().any(|node| is_data_locked(config, node.id));
+        if has_formed_cluster(config) || is_running {
             // An existing cluster can start some of its nodes, but cannot grow this way.
             if requested_count > configured_count {
                 return Err(NodeRunnerError::FewerNodes { data: selected.config.data, known: configured_count });
@@ -144,6 +147,8 @@ mod tests {
         assert_eq!(node_count(load()), 3, "the default configuration has three nodes");
         assert_eq!((node_count(with_nodes(5)), node_count(load())), (5, 3), "the new cluster has no data yet");
         fs::create_dir_all(data.join("node-1/raft")).unwrap();
+        assert_eq!((node_count(with_nodes(7)), node_count(with_nodes(5))), (7, 5), "node 1 only waited for its peers");
+        fs::write(data.join("node-1/raft.begun"), "").unwrap();
         assert_eq!((node_count(load()), node_count(with_nodes(5)), node_count(with_nodes(3))), (5, 5, 3));
         let selected = load().unwrap();
         assert_eq!(selected.config.node(NodeId(5)).unwrap().http.to_string(), "127.0.0.1:8005");

@@ -17,7 +17,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{sleep, timeout};
 
-use super::address_holder::{AddressHolder, has_data, is_listening};
+use super::address_holder::{AddressHolder, is_listening};
+use super::node_data::{has_data, has_formed_cluster};
 use super::restart_policy::{REMOVED_EXIT_CODE, RestartDecision, RestartPolicy};
 use super::{CombinedNodeLog, NodeProcesses, NodeRunnerError};
 use crate::observe::ClusterOverview;
@@ -354,7 +355,7 @@ impl NodeRunner {
         }
 
         let data = config.data.display();
-        let is_new_cluster = !config.nodes.iter().any(|node| self.has_data(node.id));
+        let is_new_cluster = !has_formed_cluster(config);
         let has_no_local_node = !nodes.is_empty() && plan.to_spawn.is_empty() && plan.running_here.is_empty();
         if plan.is_copy {
             // A node that started here would join the original cluster.

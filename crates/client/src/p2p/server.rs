@@ -25,7 +25,7 @@ use image_cloud_base::protocol::inbox::{
     InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
 };
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::task::spawn;
+use image_cloud_base::task::spawn_server;
 use image_cloud_base::time::unix_millis;
 use rustls::ServerConfig;
 use serde::Deserialize;
@@ -75,7 +75,7 @@ impl P2pServer {
         let server = start_http_server(session.clone(), listener, tls).map_err(listen_error)?;
         let relay_node = session.cluster.pick_relay_node(session.signer()).await;
         let p2p_server = P2pServer { session, local_address, initial_relay_node: relay_node, server: server.handle() };
-        spawn(async { _ = server.await });
+        spawn_server(server).map_err(listen_error)?;
         p2p_server.announce_presence(relay_node).await?;
         Ok(p2p_server)
     }

@@ -11,15 +11,13 @@ use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::platform::listeners::{self, Listener};
 
 use super::ClusterOptions;
+use crate::node_runner::has_formed_cluster;
 
 /// Linux distributions reserve lower IDs for root and services (`UID_MIN` in `/etc/login.defs`).
 const MIN_ORDINARY_USER_ID: u32 = 1000;
 
 /// From systemd's dynamic service users to `nobody`, which in a container also stands for every user outside it.
 const HIGH_SERVICE_USER_IDS: RangeInclusive<u32> = 61184..=65534;
-
-/// A node creates this file in its directory when it first votes.
-const VOTE_MARKER_FILE: &str = "raft.begun";
 
 const OWN_CLUSTER_ADVICE: &str =
     "to use your own cluster, change to its directory, or run `cloud-node ports` and then `cloud-node up`";
@@ -77,8 +75,7 @@ fn names_cluster(options: &ClusterOptions) -> bool {
 fn has_own_cluster(config: &ClusterConfig) -> bool {
     let has_ca = config.secrets_directory().join(CA_CERT_FILE).exists();
     let was_given_secrets = config.secrets.is_some() || JoinedNode::exists(config);
-    let has_voted = config.nodes.iter().any(|node| config.node_directory(node.id).join(VOTE_MARKER_FILE).exists());
-    has_ca && (was_given_secrets || has_voted)
+    has_ca && (was_given_secrets || has_formed_cluster(config))
 }
 
 fn loopback_addresses(config: &ClusterConfig) -> Vec<SocketAddr> {

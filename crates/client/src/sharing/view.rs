@@ -46,7 +46,7 @@ pub async fn request_view<'a>(
             Some(view_key) => Ok(ImageViewOutcome::Released(response, view_key)),
             None => Err(SharingError::NoKeyInAnswer),
         },
-        Err(error) if matches!(error.problem_code(), Some(ProblemCode::Denied | ProblemCode::WrongCluster)) => {
+        Err(error) if matches!(error.member_problem_code(), Some(ProblemCode::Denied | ProblemCode::WrongCluster)) => {
             Ok(ImageViewOutcome::Denied(error))
         }
         Err(error) => Err(error.into()),

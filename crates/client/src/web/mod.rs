@@ -18,7 +18,7 @@ use actix_web::http::header::{self, HeaderMap};
 use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, Error, HttpResponse, HttpServer, Route, web};
 use image_cloud_base::config::secrets::{SecretsError, random_bytes};
-use image_cloud_base::task::spawn;
+use image_cloud_base::task::spawn_server;
 use parking_lot::Mutex;
 
 const ACCESS_CODE_HEADER: &str = "x-code";
@@ -108,7 +108,7 @@ impl WebPageServer {
         let server =
             HttpServer::new(app_factory).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
-        spawn(async { _ = server.await });
+        spawn_server(server)?;
         Ok(WebPageServer { address: format!("http://{local_address}/#{code}"), handle })
     }
 }

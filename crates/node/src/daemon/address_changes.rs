@@ -123,9 +123,13 @@ fn is_on_other_computer(recorded: &MemberAddresses, advertised: &MemberAddresses
 
 /// Builds the error for a node that was started on a copy of a running node's data directory.
 pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
+    let hint = if original.http.is_loopback() {
+        "stop the original, or for a separate, empty cluster, run `cloud-node reset all` here"
+    } else {
+        "delete the copy, and add this computer as a new node"
+    };
     NodeError::Config(ConfigError::Contradiction(format!(
-        "node {node} is already running at {}, so this data directory is a copy; hint: delete the copy, and add this \
-         computer as a new node",
+        "node {node} is already running at {}, so this data directory is a copy; hint: {hint}",
         original.http
     )))
 }

@@ -40,6 +40,10 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout between requests on a keep-alive connection, and for a client to read a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// The threads for file access, which start on demand. actix divides this number by the cores, which would leave a large
+/// server's few HTTP threads with too few for slow downloads.
+const MAX_BLOCKING_THREADS: usize = 512;
+
 /// Linger time for a client that is still sending. A client whose large upload is rejected reads the error only after
 /// it finishes sending, so closing earlier would lose the error.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,6 +120,7 @@ impl RunningHttpServer {
         };
         let server = HttpServer::new(start_thread)
             .workers(limits.threads)
+            .worker_max_blocking_threads(MAX_BLOCKING_THREADS.div_ceil(limits.threads))
             .max_connections(connections_per_thread)
             .keep_alive(IDLE_TIMEOUT)
             .client_request_timeout(HEADER_TIMEOUT)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::dev::{MessageResponse, OneshotSender};
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message};
+use actix::{Actor, Addr, Arbiter, AsyncContext, Context, Handler, Message};
 use image_cloud_base::platform::process::threads;
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<Wo
         backlog: Arc::new(Mutex::new(backlog)),
         failed_start_at: None,
     };
-    pool.start()
+    WorkerPool::start_in_arbiter(&Arbiter::current(), |_| pool)
 }
 
 /// An actor that passes jobs to the workers.

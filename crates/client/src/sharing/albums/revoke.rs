@@ -115,7 +115,7 @@ impl AlbumContext<'_> {
             Allowance::Views(left) => ImageRightsAction::SetQuota { user, left },
         };
         if let Err(error) = session.act_by_id(*image, action, new_request_id(), &self.sharer.request.limits).await {
-            let is_already_inaccessible = match error.problem_code() {
+            let is_already_inaccessible = match error.member_problem_code() {
                 // A missing permission is harmless, unless this edit has just seen it active.
                 Some(ProblemCode::NotFound) => !self.current.permission(key).is_active(),
                 // Nobody can open the image any more.

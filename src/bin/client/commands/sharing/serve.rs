@@ -60,14 +60,9 @@ pub async fn run(
     let session = Arc::new(user.open(target).await?);
     let name = session.identity.name().to_owned();
     let gallery = GalleryAppState::new(session.clone(), &directory, &target.limits());
-    let page = gallery.open(*page_port).map_err(|error| {
-        CommandError::new(
-            CliExitCode::Failure,
-            format!(
-                "cannot serve the gallery on port {page_port}: {error}; hint: choose another port with --page-port"
-            ),
-        )
-    })?;
+    let page = gallery
+        .open(*page_port)
+        .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot serve the gallery: {error}")))?;
 
     // An offer has a `presence` while its sender is online. This process is not serving yet, so a presence on one of
     // the user's own offers comes from another process.

@@ -399,3 +399,17 @@ fn image_of_another_cluster_is_not_sent_to_other_nodes() {
     call.fail("a", rejection(ProblemDetails::new(ProblemCode::WrongCluster, "the image belongs to cluster 7")));
     assert_eq!(call.failure(), Some((Some("a"), "wrong_cluster".into(), false)));
 }
+
+/// A revocation would otherwise count as done, and a view as denied.
+#[test]
+fn foreign_node_gives_no_verdict_on_an_image() {
+    let details = [
+        ("the node belongs to a different cluster than yours", None),
+        ("the image belongs to cluster 7", Some(ProblemCode::WrongCluster)),
+    ];
+    for (detail, expected) in details {
+        let source = NodeRequestError::Refused(ProblemDetails::new(ProblemCode::WrongCluster, detail).into());
+        let error = crate::ClientError::Exchange { address: String::new(), source };
+        assert_eq!(error.member_problem_code(), expected);
+    }
+}

@@ -1,0 +1,30 @@
+//! What the files of the configured nodes say about them.
+
+use std::fs::File;
+use std::io::ErrorKind;
+
+use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::id::NodeId;
+
+/// Whether any node has voted. Other files can be the remains of a node that waited in vain for its peers.
+pub(crate) fn has_formed_cluster(config: &ClusterConfig) -> bool {
+    // Data that cannot be read may hold a cluster.
+    let Ok(directories) = config.node_directories() else { return true };
+    directories.values().any(|directory| directory.join("raft.begun").try_exists().unwrap_or(true))
+}
+
+/// Whether the node has its identity file or its Raft log. A node that has lost only one of the two still counts as
+/// having data, because it reports the damage itself when it starts.
+pub(super) fn has_data(config: &ClusterConfig, node: NodeId) -> bool {
+    let directory = config.node_directory(node);
+    directory.join("node.toml").exists() || directory.join("raft").exists()
+}
+
+/// Whether a process has locked the node's data. A lock that cannot be tested counts as held, so that live data is never
+/// mistaken for a copy.
+pub(super) fn is_data_locked(config: &ClusterConfig, node: NodeId) -> bool {
+    match File::open(config.node_directory(node).join("lock")) {
+        Ok(file) => file.try_lock_shared().is_err(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
+}
