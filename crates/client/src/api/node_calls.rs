@@ -456,8 +456,8 @@ impl Cluster {
             };
         }
         let advice = if self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
-            "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
-             CLOUD_NODES"
+            "run `cloud-node up` to start the nodes in this directory, change to your cluster's directory, or specify \
+             other nodes with --nodes or CLOUD_NODES"
         } else {
             REMOTE_NODES_ADVICE
         };

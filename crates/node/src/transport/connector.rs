@@ -328,7 +328,7 @@ impl PeerConnector {
             log::warn!(
                 "node {}: node {} on this computer belongs to another cluster, probably because it was started \
                  in a different directory; hint: start all nodes in the same directory, with the same --data \
-                 and --secrets",
+                 and --secrets; hint: if another user runs that node, stop yours and run `cloud-node ports`",
                 self.dialer.local_id.node,
                 self.peer_id
             );
