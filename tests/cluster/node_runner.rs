@@ -190,3 +190,13 @@ async fn runner_exits_when_any_part_of_its_data_is_gone() {
         assert_eq!(cluster.directory().join("data/node-1/node.toml").exists(), part == "data/run", "{part}");
     }
 }
+
+/// Three nodes must fit into a lab server's limit of 256 threads, however many workers they have.
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+async fn idle_node_has_no_thread_per_worker() {
+    let cluster = TestCluster::single("[jobs]\nworkers = 100\n").await;
+    assert_eq!(cluster.wait_for_status(1).await.workers, 100);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.pids()[0])).unwrap().count();
+    assert!(threads < 256 / 3, "{threads} threads");
+}
