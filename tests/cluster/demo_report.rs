@@ -1,6 +1,8 @@
 //! End-to-end tests of the demo: the report matches its schema, exit codes are as documented, and no node process or
 //! temporary directory is left behind, however the demo exits.
 
+mod run_files;
+
 use std::fs;
 use std::path::Path;
 
@@ -11,24 +13,21 @@ use testkit::json_schema::find_violation;
 use testkit::program::Program;
 use testkit::signals::Signal;
 
+use self::run_files::assert_files_agree;
+
 #[test]
 fn run_succeeds_writes_valid_report_and_cleans_up() {
     let sandbox = DemoSandbox::new();
     let args = ["--clients", "8", "--requests", "30", "--op", "mix", "--threshold", "success_rate>=1"];
     // With the delay, the run lasts long enough for a failure on any computer.
-    let output = sandbox.demo_command(&args).words("--delay 50ms --workers 4").output();
+    let output = sandbox.demo_command(&args).words("--delay 50ms --workers 4 --warm-up 500ms").output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     assert!(combined_output(&output).contains("[COORDINATOR]"), "each election should be printed as it happens");
-    let text = String::from_utf8(output.stdout).unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.starts_with("seed 7 "), "the seed should be printed first: {text}");
     for line in ["All 240 requests succeeded", "by the coordinator", "Loads, in rank order"] {
         assert!(text.contains(line), "{line:?} not found in\n{text}");
     }
-    let saved = fs::read_to_string(sandbox.output_dir().join("report.txt")).unwrap();
-    assert!(
-        saved.starts_with("Throughput") && text.lines().all(|line| saved.contains(line)),
-        "report.txt should match stdout"
-    );
 
     let report = sandbox.report();
     assert_eq!(find_violation(&report_schema(), &report), None);
@@ -54,45 +53,41 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     // On a loaded machine, a write may finish after the failure ends and be counted in the next period.
     let periods = report["periods"].as_array().unwrap();
     assert!(periods.iter().any(|period| period["writes"]["done"].as_u64() > Some(0)), "{periods:?}");
-    for name in ["report.html", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl", "run.json", "node-1.log"] {
-        assert!(fs::metadata(sandbox.output_dir().join(name)).unwrap().len() > 0, "{name}");
+    for pointer in [
+        "/demo_process/cpu_ms",
+        "/demo_process/memory_max_bytes",
+        "/verification/work_s",
+        "/nodes/0/usage/cpu_ms",
+        "/nodes/0/usage/memory_max_bytes",
+    ] {
+        assert!(report.pointer(pointer).unwrap().as_f64() > Some(0.0), "{pointer} should be measured");
     }
-    assert_csv_matches_report(&sandbox);
+    assert!(count_warm_up_requests(&sandbox) > 0);
+    assert_files_agree(&sandbox, &output);
     sandbox.assert_cleaned_up();
 }
 
-/// Recomputes the request count and the percentiles from `requests.csv`.
-fn assert_csv_matches_report(sandbox: &DemoSandbox) {
-    let (report, csv) = (sandbox.report(), fs::read_to_string(sandbox.output_dir().join("requests.csv")).unwrap());
-    let rows: Vec<Vec<&str>> = csv.lines().map(|line| line.split(',').collect()).collect();
-    let (header, rows) = rows.split_first().unwrap();
-    let column = |name: &str| header.iter().position(|cell| *cell == name).unwrap();
-    assert_eq!(report["totals"]["requests"], rows.len());
-    let successes = rows.iter().filter(|row| row[column("outcome")] == "success");
-    let mut latencies: Vec<f64> = successes.map(|row| row[column("latency_ms")].parse().unwrap()).collect();
-    latencies.sort_by(f64::total_cmp);
-    for (name, percent) in [("p50", 50), ("p90", 90), ("p95", 95), ("p99", 99), ("max", 100)] {
-        let exact = latencies[(latencies.len() * percent).div_ceil(100) - 1];
-        let reported = report["metrics"]["latency_ms"][name].as_f64().unwrap();
-        assert!((reported - exact).abs() <= exact / 1000.0, "{name}: {reported} in the report, {exact} in the file");
-    }
+fn count_warm_up_requests(sandbox: &DemoSandbox) -> usize {
+    let csv = fs::read_to_string(sandbox.output_dir().join("requests.csv")).unwrap();
+    csv.lines().filter(|row| row.ends_with(",1")).count()
 }
 
 #[test]
 fn timed_run_applies_and_reports_its_conditions() {
     let sandbox = DemoSandbox::new();
     let args = "--duration 1s --rate 20 --delay 0,0,200ms --workers 1,2,8 --placement round-robin --failures none";
-    let output = sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()).output();
+    let output = sandbox.demo_command(&["--warm-up", "500ms"]).words(args).output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let report = sandbox.report();
     assert_eq!(find_violation(&report_schema(), &report), None);
     assert_eq!([&report["totals"]["successful"], &report["totals"]["planned"]], [20, 20]);
+    assert_eq!(count_warm_up_requests(&sandbox), 10);
     assert_eq!(report["conditions"]["nodes"][2], serde_json::json!({"node": 3, "workers": 8, "delay_ms": 200}));
     assert_eq!(report["conditions"]["placement"], "round-robin");
     assert_eq!(report["load_balancing"]["by_coordinator"], 0);
     assert!(report["by_node"]["3"]["latency_ms"]["min"].as_f64() >= Some(200.0), "{}", report["by_node"]);
     assert!(report["node_load"]["by_node"]["3"].is_array(), "{}", report["node_load"]);
-    assert_csv_matches_report(&sandbox);
+    assert_files_agree(&sandbox, &output);
     sandbox.assert_cleaned_up();
 }
 
@@ -185,6 +180,7 @@ fn emulated_links_count_as_transfer_time() {
     let mean = report["service_time"]["latency_ms"]["mean"].as_f64().unwrap();
     assert!(part("transfer") >= 60.0 && total <= mean + 0.01, "{text}");
     assert_eq!(report["conditions"]["latency_ms"][0], 60);
+    assert_files_agree(&sandbox, &output);
     sandbox.assert_cleaned_up();
 }
 
@@ -236,6 +232,7 @@ fn hangup_saves_a_report_with_the_open_requests() {
     let report = sandbox.report();
     assert_eq!(find_violation(&report_schema(), &report), None);
     assert!(report["errors"]["interrupted"].as_u64() > Some(0) && report["run"]["partial"] == true, "{report}");
+    assert_files_agree(&sandbox, &output);
     sandbox.assert_cleaned_up();
 }
 
