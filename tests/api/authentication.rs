@@ -22,7 +22,7 @@ use image_cloud_node::transport::dial::{DialTarget, dial};
 use testkit::files::{RESTRICT_FILE_COMMAND, make_world_readable, write_private};
 use testkit::program::Program;
 use testkit::users::TestUser;
-use testkit::{TestCluster, test_png, wait_for};
+use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -292,7 +292,7 @@ async fn admin_routes_require_token_on_loopback() {
 /// the token for every request.
 #[tokio::test(flavor = "multi_thread")]
 async fn bundles_enable_tls_and_require_token_on_all_interfaces() {
-    let mut cluster = TestCluster::configure(3, "");
+    let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
     let bundles_dir = init(&cluster, "secrets");
     for id in 1..=3u16 {
         let wildcard_address = |address: std::net::SocketAddr| format!("0.0.0.0:{}", address.port());
@@ -349,11 +349,13 @@ async fn bundles_enable_tls_and_require_token_on_all_interfaces() {
     }
     assert!(testkit::http::get(cluster.url(1) + route::LIVEZ).await.is_err(), "plaintext HTTP should be rejected");
 
-    // A health check on the node's host needs only that node's bundle.
+    // A health check on the node's host needs only that node's bundle. It waits, because the failure of node 2 may have
+    // left the cluster without a coordinator.
     let (bundle, tls_config) = (bundles_dir.join("node-1"), root.join("served.toml"));
     let configuration = fs::read_to_string(root.join("cluster.toml")).unwrap();
     fs::write(&tls_config, configuration + "[http]\ntls = \"always\"\n").unwrap();
-    let output = cloud_node(&["ready", "1", "--config", path_str(&tls_config), "--secrets", path_str(&bundle)]);
+    let output =
+        cloud_node(&["ready", "1", "--wait", "30s", "--config", path_str(&tls_config), "--secrets", path_str(&bundle)]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 

@@ -91,11 +91,22 @@ async fn panic_in_a_request_fails_only_that_request() {
     assert!(cluster.post(leader, route::SEAL, test_png(1)).await.unwrap().status().is_client_error());
     let job = format!(r#"{{"requests":[{{"request_id":"{}","operation":"seal","size_bytes":1}}]}}"#, "07".repeat(16));
     assert_eq!(cluster.post_json(leader, route::ANNOUNCEMENTS, &job).await.status(), 200);
-    wait_for("a forwarded write succeeds", async || try_write(&cluster, 3 - leader).await.then_some(())).await;
+    // On a busy machine, leadership can move at any time. Of two writes, one through each node, one is forwarded.
+    wait_for("a forwarded write panics", async || {
+        try_write(&cluster, 1).await;
+        try_write(&cluster, 2).await;
+        (!cluster.directory().join("forwarded-write").exists()).then_some(())
+    })
+    .await;
+    for id in [1, 2] {
+        wait_for("a write succeeds", async || try_write(&cluster, id).await.then_some(())).await;
+    }
+    cluster.wait_until_stable().await;
     assert!(cluster.post(leader, route::SEAL, test_png(1)).await.unwrap().status().is_success());
 
     cluster.stop(leader).await;
-    let log = cluster.log(leader);
+    cluster.stop(3 - leader).await;
+    let log = cluster.log(1) + &cluster.log(2);
     points.iter().for_each(|point| assert!(log.contains(&format!("injected panic in {point}")), "{point}"));
 }
 

@@ -1,9 +1,10 @@
 //! Tests of `client log` and `cloud-node log`, which print the entries of the replicated log.
 
 use serde_json::Value;
+use testkit::kv::{connect, put, request_id};
 use testkit::program::{Program, quote};
 use testkit::signals::Signal;
-use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for, write_with_retries};
 
 /// Returns the rows of `client log -o json` whose description contains `needle`.
 async fn matching_rows(cluster: &TestCluster, needle: &str) -> Vec<Value> {
@@ -19,35 +20,58 @@ fn dump_log_from_disk(cluster: &TestCluster, id: u16) -> String {
     Program::new("cloud-node log", cluster.home()).arg(directory).run().expect_success()
 }
 
+/// Partitions the leader, and makes it append an entry. Returns the leader and the entry's description.
+///
+/// The leader accepts writes only until its lease expires. On a busy machine, the client can take longer than that to
+/// start, so this tries again with another value.
+async fn append_to_partitioned_leader(cluster: &TestCluster) -> (u16, String) {
+    let mut attempt = 0;
+    wait_for("a partitioned leader appends an entry", async || {
+        attempt += 1;
+        let leader = cluster.wait_until_stable().await.node.0;
+        let followers: Vec<String> = (1..=3).filter(|id| *id != leader).map(|id| id.to_string()).collect();
+        cluster.run_client_ok(&format!("partition {leader}/{}", followers.join(","))).await;
+        let (code, _, _) = cluster.run_client(&format!("set color lost{attempt} --node {leader} --timeout 1s")).await;
+        let entry = format!("set color = lost{attempt}");
+        if !dump_log_from_disk(cluster, leader).contains(&entry) {
+            cluster.run_client_ok("heal").await;
+            return None;
+        }
+        assert_ne!(code, 0, "the write should fail without a quorum");
+        Some((leader, entry))
+    })
+    .await
+}
+
 /// A partitioned leader holds an uncommitted entry. The log shows it on that node until the partition heals.
 #[tokio::test(flavor = "multi_thread")]
 async fn uncommitted_entry_is_listed_until_partition_heals() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
-    let leader = cluster.wait_until_stable().await;
-    let followers: Vec<String> = (1..=3).filter(|id| *id != leader.node.0).map(|id| id.to_string()).collect();
-    cluster.run_client_ok("set color blue").await;
-    cluster.run_client_ok(&format!("partition {}/{}", leader.node, followers.join(","))).await;
-    let (code, _, _) = cluster.run_client(&format!("set color lost --node {} --timeout 1s", leader.node)).await;
-    assert_ne!(code, 0, "the write should fail without a quorum");
-    cluster.run_client_ok(&format!("set color green --node {}", followers[0])).await;
+    let (leader, entry) = append_to_partitioned_leader(&cluster).await;
+    let follower = leader % 3 + 1;
+    write_with_retries(&connect(&cluster, &[follower]), request_id(1), &put("color", "green")).await.unwrap();
 
-    let uncommitted = matching_rows(&cluster, "lost").await;
+    // The table omits a node that responds too late.
+    let uncommitted = wait_for("the entry is listed for all nodes", async || {
+        let rows = matching_rows(&cluster, &entry).await;
+        (rows.first()?["nodes"].as_object()?.len() == 3).then_some(rows)
+    })
+    .await;
     assert_eq!(uncommitted.len(), 1, "{uncommitted:?}");
-    assert_eq!(uncommitted[0]["nodes"][leader.node.to_string()], "written");
-    assert_eq!(uncommitted[0]["nodes"][&followers[0]], "missing");
-    assert!(dump_log_from_disk(&cluster, leader.node.0).contains("set color = lost"));
+    assert_eq!(uncommitted[0]["nodes"][leader.to_string()], "written");
+    assert_eq!(uncommitted[0]["nodes"][follower.to_string()], "missing");
 
     cluster.run_client_ok("heal").await;
     wait_for("the uncommitted entry is truncated", async || {
-        matching_rows(&cluster, "lost").await.is_empty().then_some(())
+        matching_rows(&cluster, &entry).await.is_empty().then_some(())
     })
     .await;
-    let committed = wait_for("the majority's entry is committed on all nodes", async || {
+    wait_for("the majority's entry is committed on all nodes", async || {
         let green_rows = matching_rows(&cluster, "set color = green").await;
-        green_rows[0]["nodes"].as_object()?.values().all(|state| state == "committed").then(|| green_rows[0].clone())
+        let states = green_rows.first()?["nodes"].as_object()?;
+        (states.len() == 3 && states.values().all(|state| state == "committed")).then_some(())
     })
     .await;
-    assert_eq!(committed["nodes"].as_object().unwrap().len(), 3);
 }
 
 /// The log output does not reveal user or image names. Reading a running node's files does not modify them.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::AdminToken;
 use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::{self, KvAtomicBatch, KvWriteResponse, StateHashResponse};
@@ -361,7 +362,7 @@ impl TestCluster {
         self.http.post(self.url(id) + path).body(image).send().await
     }
 
-    /// Waits until all running nodes are Active and agree on a running coordinator.
+    /// Waits until all running nodes are Active, know the cluster version, and agree on a running coordinator.
     pub async fn wait_until_stable(&self) -> ElectedCoordinator {
         self.wait_until_stable_after(0).await
     }
@@ -373,7 +374,9 @@ impl TestCluster {
             let mut coordinators = Vec::new();
             for id in &running {
                 let status = self.status(*id).await?;
-                if status.state != NodeState::Active {
+                // A new cluster sets its version before it records its first election, unless it keeps the oldest.
+                let has_version = status.level > ClusterVersion::UNVERSIONED || status.cause.is_some();
+                if status.state != NodeState::Active || !has_version {
                     return None;
                 }
                 coordinators.push(status.coordinator?);
