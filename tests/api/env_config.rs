@@ -66,3 +66,48 @@ fn node_id_argument_and_flags_override_env_vars() {
     let (code, _, stderr) = cloud_node(&cluster, &[("NODE_ID", "1"), ("PEERS_JSON", "{2:x}")], "").run().into_parts();
     assert!(code == 2 && stderr.starts_with("error: PEERS_JSON: "), "{stderr}");
 }
+
+/// The help lists the `CLOUD_` variables, so a new one fails here until it has a row.
+#[test]
+fn every_flag_and_variable_overrides_its_setting() {
+    let node = json!({"id": 1, "http": "127.0.0.1:21103", "peer": "127.0.0.1:21104"});
+    let overrides = [
+        ("--listen", "CLOUD_LISTEN", "127.0.0.1:21103", "nodes.1", node.clone()),
+        ("--peer-listen", "CLOUD_PEER_LISTEN", "127.0.0.1:21104", "nodes.1", node),
+        ("--data", "CLOUD_DATA", "disk", "data", json!("disk")),
+        ("--secrets", "CLOUD_SECRETS", "bundle", "secrets", json!("bundle")),
+        ("--insecure-http", "CLOUD_INSECURE_HTTP", "true", "http.tls", json!("never")),
+        ("--strategy", "CLOUD_STRATEGY", "raft", "election.strategy", json!("raft")),
+        ("--workers", "CLOUD_WORKERS", "5", "jobs.workers", json!(5)),
+        ("--simulated-delay", "CLOUD_SIMULATED_DELAY_MS", "6", "jobs.simulated_delay_ms", json!(6)),
+        ("--failures", "CLOUD_FAILURES", "true", "failures.random", json!(true)),
+        ("--cover", "CLOUD_COVER", "cover.png", "jobs.cover", json!("cover.png")),
+    ];
+    let directory = tempfile::tempdir().unwrap();
+    let file = "data = 'a'\nsecrets = 'b'\n[jobs]\nworkers = 1\nsimulated_delay_ms = 2\ncover = 'c'\n";
+    fs::write(directory.path().join("cluster.toml"), file).unwrap();
+    let command = || Program::new("cloud-node config 1 -o json", directory.path());
+
+    let help = command().arg("--help").run().stdout;
+    let without_setting = ["CLOUD_CONFIG", "CLOUD_SEED"];
+    assert_eq!(help.matches("CLOUD_").count(), overrides.len() + without_setting.len(), "{help}");
+
+    let mut with_flags = command();
+    let mut with_variables = command();
+    for (flag, variable, text, ..) in &overrides {
+        with_variables = with_variables.env(variable, text);
+        with_flags = with_flags.arg(flag);
+        let is_switch = *text == "true";
+        if !is_switch {
+            with_flags = with_flags.arg(text);
+        }
+    }
+    let from_flags: Value = serde_json::from_str(&with_flags.run().stdout).unwrap();
+    let from_variables: Value = serde_json::from_str(&with_variables.run().stdout).unwrap();
+    for (flag, variable, _, key, value) in overrides {
+        for (origin, setting) in [(flag, &from_flags[key]), (variable, &from_variables[key])] {
+            assert_eq!(setting["value"], value, "{origin}");
+            assert!(setting["origin"].as_str().unwrap().contains(origin), "{origin}: {setting}");
+        }
+    }
+}

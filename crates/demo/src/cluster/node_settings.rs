@@ -147,6 +147,22 @@ mod tests {
     }
 
     #[test]
+    fn variables_override_their_settings() {
+        let variables = BTreeMap::from([
+            ("CLOUD_COVER", "cover.png"),
+            ("CLOUD_WORKERS", "5"),
+            ("CLOUD_SIMULATED_DELAY_MS", "6"),
+            ("CLOUD_FAILURES", "true"),
+        ]);
+        let mut config = ClusterConfig::default();
+        apply_variables(&mut config, &|name| variables.get(name).map(OsString::from)).unwrap();
+        assert_eq!(config.jobs.cover, Some("cover.png".into()));
+        assert_eq!(config.jobs.workers, 5);
+        assert_eq!(config.jobs.simulated_delay_ms, 6);
+        assert!(config.failures.random);
+    }
+
+    #[test]
     fn setting_takes_effect_or_is_named() {
         assert_eq!(load(include_str!("../../../../config/cluster.toml"), ""), Ok((json!({}), vec![])));
         let (changed, warnings) = load("kept = 's3://photos'\nlimits.side = 99\nhttp.upload_s = 9", "raft").unwrap();

@@ -13,15 +13,21 @@ use crate::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_
 use crate::panic_injection::{panic_if_requested, take_failure_request};
 use crate::services::Node;
 
-/// Sends a heartbeat once per `period` to the peers that need one, until Raft stops. `suspicion_timeout` is how long
-/// peers wait for a heartbeat before they suspect a failure.
-pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion_timeout: Duration, workers: u32) {
+pub struct HeartbeatSettings {
+    pub interval: Duration,
+    /// Decides which peers need each heartbeat.
+    pub filter: HeartbeatFilter,
+    /// The number of image workers, which each heartbeat reports.
+    pub workers: u32,
+}
+
+/// Sends a heartbeat once per interval to the peers that need one, until Raft stops.
+pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
+    let HeartbeatSettings { interval, mut filter, workers } = settings;
     let raft = &node.ledger.raft;
     let raft_views = raft.views();
-    let mut ticker = Ticker::new(period);
+    let mut ticker = Ticker::new(interval);
     let job_queue = &node.desk;
-    // The filter decides which peers need each heartbeat.
-    let mut filter = HeartbeatFilter::new(period, suspicion_timeout);
     let mut version = ClusterVersion::OLDEST;
     for sequence in 1.. {
         ticker.tick().await;

@@ -20,6 +20,8 @@ pub mod raft_log_source;
 mod raft_status_log;
 mod repeated_warnings;
 mod settings;
+#[cfg(test)]
+mod settings_tests;
 mod share_link_listener;
 mod shutdown;
 mod standby;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::config::{ConfiguredNode, ElectionConfig, JoinStage, JoinedNode};
+use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
@@ -20,13 +20,11 @@ use image_cloud_core::membership::Membership;
 use super::address_changes::copy_error;
 use super::options::NodeOptions;
 use super::raft_log_source::WeakRaftHandle;
-use super::settings::raft_settings;
+use super::settings::{connect_timeout, raft_settings};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::raft::{RaftNode, RaftTransport, TransportError};
-use crate::transport::{
-    CONNECT_TIMEOUT, FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig,
-};
+use crate::transport::{FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig};
 
 /// Added to the node's seed, so that network faults get their own random sequence.
 const NETWORK_FAULT_SEED_OFFSET: u64 = 3;
@@ -99,15 +97,6 @@ impl NodeNetworkStack {
         }
         Ok(NodeNetworkStack { configured_nodes, gate, faults, peers, weak_raft, raft })
     }
-}
-
-/// Returns the timeout for connecting to a peer, which grows on a slow network.
-///
-/// Connecting takes 3 round trips. On a slow network, the maximum election timeout should be set to 12 round trips
-/// (docs/configuration.md), so a quarter of the election timeout is enough.
-fn connect_timeout(election: &ElectionConfig) -> Duration {
-    let three_round_trips = Duration::from_millis(election.raft_election_max_ms) / 4;
-    CONNECT_TIMEOUT.max(three_round_trips)
 }
 
 /// Logs the operator's next step, if there is one, for a node whose log has no membership.

@@ -1,19 +1,32 @@
 //! Converts the configuration into settings for Raft and the `core` modules.
+//!
+//! `settings_tests.rs` follows every key to the field that uses it. A component that hides its fields gets its settings
+//! from a function here, and takes them whole, so that no untested conversion lies between the two.
 
 use std::time::Duration;
 
-use image_cloud_base::config::{ClusterConfig, ElectionConfig, ElectionStrategyName, LimitsConfig};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, ElectionConfig, ElectionStrategyName, LimitsConfig};
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_core::election::{self, ElectionStrategy};
+use image_cloud_core::heartbeat_filter::HeartbeatFilter;
+use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::{failure_detector, failure_injection, node_lifecycle};
 use image_cloud_image::ImageSizeLimits;
 
+use super::heartbeats::HeartbeatSettings;
 use super::options::NodeOptions;
+use super::shutdown::ShutdownSettings;
+use crate::actor::node_core::NodeCoreSettings;
 use crate::data_dir::DataDir;
 use crate::raft::RaftConfig;
+use crate::state::quorum::NO_QUORUM_TIMEOUT;
+use crate::transport::CONNECT_TIMEOUT;
 
 pub const MIB: u64 = 1 << 20;
+
+/// The time constant of the smoothed load.
+const LOAD_SMOOTHING: Duration = Duration::from_millis(500);
 
 pub fn cpu_cores() -> u32 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32)
@@ -37,7 +50,60 @@ pub fn image_limits(limits: &LimitsConfig) -> ImageSizeLimits {
     ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
 }
 
-pub fn election_settings(options: &NodeOptions, member: MemberId) -> election::ElectionSettings {
+pub fn job_admission_settings(config: &ClusterConfig) -> JobAdmissionSettings {
+    JobAdmissionSettings {
+        workers: worker_count(config),
+        waiting_per_worker: config.jobs.waiting_per_worker,
+        transfer_bytes: config.limits.transfer_memory_mib * MIB,
+        repeat_bytes: config.jobs.repeats_mib * MIB,
+        simulated_load: config.jobs.simulated_load,
+        smoothing: LOAD_SMOOTHING,
+    }
+}
+
+pub fn heartbeat_settings(config: &ClusterConfig) -> HeartbeatSettings {
+    let interval = Duration::from_millis(config.election.heartbeat_ms);
+    let suspicion_timeout = Duration::from_millis(config.election.suspicion_ms);
+    HeartbeatSettings {
+        interval,
+        filter: HeartbeatFilter::new(interval, suspicion_timeout),
+        workers: worker_count(config),
+    }
+}
+
+pub fn shutdown_settings(config: &ClusterConfig) -> ShutdownSettings {
+    ShutdownSettings {
+        finish_timeout: Duration::from_secs_f64(config.jobs.finish_s),
+        drain_delay: Duration::from_secs_f64(config.http.drain_s),
+    }
+}
+
+/// Returns the timeout for connecting to a peer, which grows on a slow network.
+///
+/// Connecting takes 3 round trips. On a slow network, the maximum election timeout should be set to 12 round trips
+/// (docs/configuration.md), so a quarter of the election timeout is enough.
+pub fn connect_timeout(election: &ElectionConfig) -> Duration {
+    let three_round_trips = Duration::from_millis(election.raft_election_max_ms) / 4;
+    CONNECT_TIMEOUT.max(three_round_trips)
+}
+
+/// Returns how long a silent member still counts toward the ledger's quorum.
+pub fn unreachable_timeout(election: &ElectionConfig) -> Duration {
+    NO_QUORUM_TIMEOUT.max(Duration::from_millis(election.suspicion_ms))
+}
+
+pub fn core_settings(options: &NodeOptions, member: MemberId, configured_nodes: &[ConfiguredNode]) -> NodeCoreSettings {
+    let config = &options.config;
+    NodeCoreSettings {
+        election: election_settings(options, member),
+        liveness: failure_detector_settings(config, member.node),
+        recovery: recovery_settings(config, member.node),
+        failures: failure_injector_settings(config),
+        configured: configured_nodes.iter().map(|node| (node.id, node.http.clone())).collect(),
+    }
+}
+
+fn election_settings(options: &NodeOptions, member: MemberId) -> election::ElectionSettings {
     let election_config = &options.config.election;
     let nodes = options.config.nodes.iter().map(|node| node.id).collect();
     // After this long without a leader, the node falls back to Raft's own elections.
@@ -71,7 +137,7 @@ fn lease(election_config: &ElectionConfig) -> Duration {
     Duration::from_millis(election_config.raft_election_max_ms) / 2
 }
 
-pub fn failure_detector_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::FailureDetectorSettings {
+fn failure_detector_settings(config: &ClusterConfig, node_id: NodeId) -> failure_detector::FailureDetectorSettings {
     let election_config = &config.election;
     let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != node_id).collect();
     failure_detector::FailureDetectorSettings {
@@ -82,7 +148,7 @@ pub fn failure_detector_settings(config: &ClusterConfig, node_id: NodeId) -> fai
     }
 }
 
-pub fn failure_injector_settings(config: &ClusterConfig) -> failure_injection::FailureInjectorSettings {
+fn failure_injector_settings(config: &ClusterConfig) -> failure_injection::FailureInjectorSettings {
     let failure_config = &config.failures;
     failure_injection::FailureInjectorSettings {
         random: failure_config.random,
@@ -93,7 +159,7 @@ pub fn failure_injector_settings(config: &ClusterConfig) -> failure_injection::F
     }
 }
 
-pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecycle::NodeRecoverySettings {
+fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecycle::NodeRecoverySettings {
     node_lifecycle::NodeRecoverySettings {
         answer_limit: Duration::from_millis(config.recovery.answer_limit_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
@@ -131,87 +197,4 @@ pub(super) fn reported_settings(config: &ClusterConfig) -> ReportedSettings {
     settings.waiting_per_worker = Some(config.jobs.waiting_per_worker);
     settings.strategy = strategy.as_str().map(str::to_owned);
     settings
-}
-
-#[cfg(test)]
-mod tests {
-    use image_cloud_base::id::Incarnation;
-    use image_cloud_core::election::BootstrapMode;
-
-    use super::*;
-
-    const MEMBER: MemberId = MemberId { node: NodeId(1), incarnation: Incarnation(7) };
-
-    fn options(config: ClusterConfig) -> NodeOptions {
-        NodeOptions {
-            id: MEMBER.node,
-            place: config.nodes[0].addresses(),
-            config,
-            first_start: BootstrapMode::Everybody,
-            home: None,
-            secrets_from: None,
-            seed: 1,
-            exit_with_parent: false,
-        }
-    }
-
-    /// Docs, tests and running nodes must agree on the defaults.
-    #[test]
-    fn core_defaults_match_config_defaults() {
-        let config = ClusterConfig::default();
-        let nodes: Vec<NodeId> = config.nodes.iter().map(|node| node.id).collect();
-        let peers = nodes.iter().copied().filter(|node| *node != MEMBER.node).collect();
-        assert_eq!(
-            failure_detector_settings(&config, MEMBER.node),
-            failure_detector::FailureDetectorSettings::new(peers)
-        );
-        assert_eq!(image_limits(&config.limits), ImageSizeLimits::default());
-        assert_eq!(election_settings(&options(config), MEMBER), election::ElectionSettings::new(MEMBER, nodes));
-    }
-
-    /// An omitted key would silently keep its default, so each one gets a value of its own.
-    #[test]
-    fn election_keys_reach_the_cores() {
-        let election = ElectionConfig {
-            strategy: ElectionStrategyName::Raft,
-            heartbeat_ms: 101,
-            suspicion_ms: 102,
-            tick_ms: 103,
-            raft_heartbeat_ms: 104,
-            raft_election_min_ms: 2 * 105,
-            raft_election_max_ms: 2 * 106,
-            round_timeout_ms: 107,
-            nominee_timeout_ms: 108,
-            back_off_ms: 109,
-            dead_man_ms: 110,
-            prefer: vec![NodeId(2)],
-            hand_over_margin: 111.0,
-            hand_over_cost: 112.0,
-            hand_over_hold_s: 113.0,
-            hand_over_cooldown_s: 114.0,
-            disk_stall_ms: 115,
-        };
-        let config = ClusterConfig { election, ..ClusterConfig::default() };
-        let millis = Duration::from_millis;
-        let liveness = failure_detector_settings(&config, MEMBER.node);
-        assert_eq!([liveness.suspicion, liveness.tick, liveness.lease], [102, 103, 106].map(millis));
-        let expected = election::ElectionSettings {
-            strategy: ElectionStrategy::Raft,
-            suspicion: millis(102),
-            hand_over: millis(105),
-            lease: millis(106),
-            round_timeout: millis(107),
-            nominee_timeout: millis(108),
-            back_off: millis(109),
-            dead_man: millis(110),
-            prefer: vec![NodeId(2)],
-            hand_over_margin: NodeLoad::from(111.0),
-            hand_over_cost: NodeLoad::from(112.0),
-            hand_over_hold: Duration::from_secs(113),
-            hand_over_cool_down: Duration::from_secs(114),
-            disk_stall: millis(115),
-            ..election::ElectionSettings::new(MEMBER, config.nodes.iter().map(|node| node.id).collect())
-        };
-        assert_eq!(election_settings(&options(config), MEMBER), expected);
-    }
 }

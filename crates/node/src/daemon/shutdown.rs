@@ -43,6 +43,13 @@ const MAX_QUEUED_STDIN_LINES: usize = 8;
 
 const TERMINATION_REASON: &str = "termination requested";
 
+pub struct ShutdownSettings {
+    /// How long accepted jobs may take to finish.
+    pub finish_timeout: Duration,
+    /// How long the node keeps serving behind a load balancer.
+    pub drain_delay: Duration,
+}
+
 /// What the process does once the node has shut down.
 #[derive(Clone, Copy, PartialEq)]
 pub enum AfterShutdown {
@@ -59,11 +66,11 @@ pub enum AfterShutdown {
 pub async fn shut_down(
     node: &Node,
     reason: &'static str,
-    finish_timeout: Duration,
-    drain_delay: Duration,
+    settings: ShutdownSettings,
     signals: &mut ShutdownSignalListener,
     mut next_step: AfterShutdown,
 ) -> AfterShutdown {
+    let ShutdownSettings { finish_timeout, drain_delay } = settings;
     let shutdown =
         async { tokio::join!(stop_gracefully(node, reason, finish_timeout), drain_load_balancer(node, drain_delay)) };
     tokio::pin!(shutdown);

@@ -130,7 +130,7 @@ fn check_config(options: &NodeOptions, joined: Option<&JoinedNode>) -> Result<()
 }
 
 /// Loads the secrets, and builds what depends on them: the context of the image workers, and the listeners.
-fn prepare_active_period(
+pub(super) fn prepare_active_period(
     options: &NodeOptions,
     http_sockets: Vec<TcpListener>,
     peer_sockets: Vec<TcpListener>,

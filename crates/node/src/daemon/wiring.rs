@@ -15,7 +15,7 @@ use image_cloud_base::platform::process::threads;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
-use image_cloud_core::{failure_injection, job_admission};
+use image_cloud_core::failure_injection;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -29,8 +29,8 @@ use super::options::NodeOptions;
 use super::own_address::{AddressChooser, network_host};
 use super::peer_messages::PeerServer;
 use super::settings::{
-    MIB, election_settings, failure_detector_settings, failure_injector_settings, http_threads, recovery_settings,
-    reported_settings, worker_count,
+    MIB, core_settings, heartbeat_settings, http_threads, job_admission_settings, reported_settings, shutdown_settings,
+    unreachable_timeout, worker_count,
 };
 use super::shutdown::{self, AfterShutdown, ParentProcess, wait_for_exit_request};
 use super::standby::NodeRunOutcome;
@@ -38,7 +38,7 @@ use super::{
     address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
     share_link_listener, standby,
 };
-use crate::actor::node_core::{self, NodeCore, NodeCoreInput};
+use crate::actor::node_core::{NodeCore, NodeCoreInput};
 use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
@@ -50,7 +50,6 @@ use crate::services::{
     RequestLimits, RightsService,
 };
 use crate::state::SharedNodeState;
-use crate::state::quorum::NO_QUORUM_TIMEOUT;
 use crate::supervisor::{Supervisor, essential};
 use crate::transport::listener::PeerListenerConfig;
 use crate::transport::{NodeTlsConfig, OwnMembershipStatus, PeerPool};
@@ -63,9 +62,6 @@ const SERVICE_SEED_OFFSET: u64 = 2;
 /// How much larger a blob may be than the encrypted ("sealed") image in it. A blob adds a second layer of encryption
 /// and an optional preview.
 const BLOB_OVERHEAD_BYTES: u64 = MIB;
-
-/// The time constant of the smoothed load.
-const LOAD_SMOOTHING: Duration = Duration::from_millis(500);
 
 /// Process state that outlives standby periods.
 pub struct ProcessContext {
@@ -215,7 +211,7 @@ fn check_blob_directory(guard: BlobDiskGuard, config: &ClusterConfig) -> Result<
 }
 
 /// Starts the actor and builds the node's services.
-fn start_node(
+pub(super) fn start_node(
     process: &ProcessContext,
     network: &NodeNetworkStack,
     worker_context: Arc<WorkerContext>,
@@ -228,20 +224,18 @@ fn start_node(
     let mut shared = SharedNodeState::new(member, address, place.clone());
     shared.settings = reported_settings(config);
     let shared = Arc::new(shared);
-    let workers = worker_count(config);
-    let job_queue = build_job_queue(config, workers, &worker_context);
-    let actor = start_actor(process, network, &shared, &worker_context, &job_queue, workers);
+    let job_queue = build_job_queue(config, &worker_context);
+    let actor = start_actor(process, network, &shared, &worker_context, &job_queue);
 
     // Limits the requests that are held during a leader change.
     let held_request_permits = Arc::new(Semaphore::new(HELD_REQUEST_PERMITS));
-    let unreachable_after = NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms));
     let ledger = LedgerService {
         raft: raft.as_ref().clone(),
         shared: shared.clone(),
         rules: Arc::new(config.http.clone()),
         kept: held_request_permits,
         first_nodes: configured_nodes.iter().map(|node| node.id).collect(),
-        lost_after: unreachable_after,
+        lost_after: unreachable_timeout(&config.election),
     };
     let blobs = build_blob_service(process, peers, &ledger, &worker_context)?;
     let service_seed = seed.wrapping_add(SERVICE_SEED_OFFSET) ^ member.incarnation.0;
@@ -278,18 +272,11 @@ fn start_actor(
     shared: &Arc<SharedNodeState>,
     worker_context: &Arc<WorkerContext>,
     job_queue: &JobQueue,
-    workers: u32,
 ) -> Addr<NodeActor> {
-    let NodeOptions { id, config, seed, .. } = &process.options;
+    let NodeOptions { config, seed, .. } = &process.options;
     let NodeNetworkStack { configured_nodes, gate, peers, raft, .. } = network;
     let member = process.directory.member();
-    let core_settings = node_core::NodeCoreSettings {
-        election: election_settings(&process.options, member),
-        liveness: failure_detector_settings(config, *id),
-        recovery: recovery_settings(config, *id),
-        failures: failure_injector_settings(config),
-        configured: configured_nodes.iter().map(|node| (node.id, node.http.clone())).collect(),
-    };
+    let settings = core_settings(&process.options, member, configured_nodes);
     let heartbeat_phase = Duration::ZERO;
     let dependencies = NodeActorComponents {
         shared: shared.clone(),
@@ -298,10 +285,10 @@ fn start_actor(
         links: peers.clone(),
         gate: gate.clone(),
         raft: raft.as_ref().clone(),
-        workers,
-        tick: Duration::from_millis(config.election.tick_ms),
-        cores: NodeCore::new(time::now(), *seed, core_settings)
-            .with_heartbeat_timer(Duration::from_millis(config.election.heartbeat_ms), heartbeat_phase),
+        workers: worker_count(config),
+        tick: settings.liveness.tick,
+        cores: NodeCore::new(time::now(), *seed, settings)
+            .with_heartbeat_timer(heartbeat_settings(config).interval, heartbeat_phase),
     };
     NodeActor::new(dependencies).start()
 }
@@ -369,12 +356,10 @@ fn start_tasks(
     let config = &options.config;
     let raft = &network.raft;
     let local_member = directory.member();
-    let interval = Duration::from_millis(config.election.heartbeat_ms);
-    let suspicion = Duration::from_millis(config.election.suspicion_ms);
     let blobs_for_repair = node.kept.clone();
     let blobs_for_key_sync = node.kept.clone();
 
-    let heartbeats = heartbeats::send_heartbeats(node.clone(), interval, suspicion, worker_count(config));
+    let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_settings(config));
     let persist_version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
     let housekeeping = housekeeping::run_housekeeping(options.clone(), directory.clone(), node.clone(), reloader);
     let tasks = [
@@ -454,13 +439,11 @@ async fn run_until_stopped(
         StopReason::ShutdownCommand => "shutdown requested",
     };
     log::info!("node {id}: {description}, stopping");
-    let finish_timeout = Duration::from_secs_f64(config.jobs.finish_s);
-    let drain_delay = Duration::from_secs_f64(config.http.drain_s);
     let planned_step = match reason {
         StopReason::ProcessExit(_) => AfterShutdown::Exit,
         StopReason::Removed | StopReason::ShutdownCommand => AfterShutdown::Continue,
     };
-    let next_step = shutdown::shut_down(node, description, finish_timeout, drain_delay, signals, planned_step).await;
+    let next_step = shutdown::shut_down(node, description, shutdown_settings(config), signals, planned_step).await;
     match reason {
         StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
         StopReason::ProcessExit(_) => Ok(NodeRunOutcome::Stopped),
@@ -501,20 +484,9 @@ async fn wait_for_removal(node: &Node) {
     }
 }
 
-fn build_job_queue(config: &ClusterConfig, workers: u32, worker_context: &Arc<WorkerContext>) -> JobQueue {
-    let settings = job_admission::JobAdmissionSettings {
-        workers,
-        waiting_per_worker: config.jobs.waiting_per_worker,
-        transfer_bytes: config.limits.transfer_memory_mib * MIB,
-        repeat_bytes: config.jobs.repeats_mib * MIB,
-        simulated_load: config.jobs.simulated_load,
-        smoothing: LOAD_SMOOTHING,
-    };
+fn build_job_queue(config: &ClusterConfig, worker_context: &Arc<WorkerContext>) -> JobQueue {
+    let settings = job_admission_settings(config);
+    let workers = start_workers(settings.workers, worker_context);
     let decode_bytes = config.limits.decode_memory_mib * MIB;
-    JobQueue::new(
-        settings,
-        decode_bytes,
-        worker_context.limits.clone(),
-        start_workers(workers, worker_context).recipient(),
-    )
+    JobQueue::new(settings, decode_bytes, worker_context.limits.clone(), workers.recipient())
 }

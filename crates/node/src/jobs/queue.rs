@@ -166,6 +166,12 @@ impl JobQueue {
         ResponseMemoryGuard { queue: self.clone(), bytes }
     }
 
+    /// Returns the unreserved part of the decode budget.
+    #[cfg(test)]
+    pub(crate) fn free_decode_bytes(&self) -> u64 {
+        self.decode_memory.available_permits() as u64 * BYTES_PER_MEMORY_UNIT
+    }
+
     /// Returns the number of units of `decode_memory` that a job needs.
     ///
     /// An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus

@@ -124,3 +124,35 @@ pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolic
     };
     config.validate().map_err(|error| RaftError::Settings { node: settings.member, error: error.to_string() })
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{Incarnation, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn settings_reach_openraft() {
+        let member = MemberId { node: NodeId(1), incarnation: Incarnation(7) };
+        let mut settings = RaftConfig::new(member, "unused");
+        settings.heartbeat = Duration::from_millis(101);
+        settings.election_min = Duration::from_millis(2 * 500);
+        settings.election_max = Duration::from_millis(2 * 700);
+        settings.keep_after_snapshot = 102;
+        let config = build_config(&settings, SnapshotPolicy::Never).unwrap();
+        assert_eq!(config.heartbeat_interval, 101);
+        assert_eq!(config.election_timeout_min, 500);
+        assert_eq!(config.election_timeout_max, 700);
+        assert_eq!(config.max_in_snapshot_log_to_keep, 102);
+        assert_eq!(config.max_payload_entries, MAX_APPEND_ENTRIES);
+        assert_eq!(config.enable_pre_vote, Some(true));
+        assert_eq!(config.enable_leader_restore, Some(false));
+        assert!(!config.enable_elect);
+
+        settings.native_elections = true;
+        settings.heartbeat = Duration::from_millis(400);
+        let config = build_config(&settings, SnapshotPolicy::Never).unwrap();
+        assert!(config.enable_elect);
+        assert_eq!(config.heartbeat_interval, 250, "two heartbeats must fit into the shortest timeout");
+    }
+}
