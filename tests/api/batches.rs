@@ -1,13 +1,18 @@
 //! Commands that take several images, end to end. The plan, the names and the runner have generated tests in
 //! `crates/client/src/sharing/batch/`.
 
+mod identity;
+mod validity;
+
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde_json::{Value, json};
+use testkit::program::CommandOutcome;
 use testkit::{SharingFixture, test_png, wait_for};
 
 async fn start_with_photos(paths: &[&str]) -> SharingFixture {
@@ -33,8 +38,8 @@ async fn counters(fixture: &SharingFixture, folder: &str, counter: &str) -> Vec<
 }
 
 fn bobs_keys(fixture: &SharingFixture) -> PathBuf {
-    let cluster = fs::read_dir(fixture.path("keys")).unwrap().next().unwrap().unwrap().path();
-    cluster.join("bob")
+    let entries = fs::read_dir(fixture.path("keys")).unwrap();
+    entries.map(|entry| entry.unwrap().path().join("bob")).find(|path| path.exists()).unwrap()
 }
 
 /// Puts the requests of Bob's unfinished batch back into his journal, as if it had been killed after saving each image.
@@ -64,6 +69,48 @@ async fn block_journal(fixture: &SharingFixture, file: &str, suffix: &str) -> Pa
     let entry = bobs_keys(fixture).join("journal").join(format!("{image}{suffix}"));
     image_cloud_base::platform::fs::create_private_directories(&entry).unwrap();
     entry
+}
+
+/// Makes these users' views and leases of one image fail like on a broken disk.
+async fn block_image(fixture: &SharingFixture, file: &str, users: &[&str]) {
+    let image = image_id(fixture, file).await;
+    for user in users {
+        let keys = bobs_keys(fixture).with_file_name(user);
+        for entry in [format!("journal/{image}"), format!("journal/{image}.lease"), format!("leases/{image}")] {
+            image_cloud_base::platform::fs::create_private_directories(&keys.join(entry)).unwrap();
+        }
+    }
+}
+
+struct UnfinishedRun {
+    is_resumed: bool,
+    /// The report of each image that succeeded, by the name of its original without the extension.
+    results: BTreeMap<String, Value>,
+}
+
+/// Runs a batch that cannot finish, because one input is a blocked image, or is stdin, which is unreadable.
+async fn run_unfinished(fixture: &SharingFixture, command: &str) -> UnfinishedRun {
+    let directory = fixture.path("");
+    let unreadable =
+        if cfg!(windows) { fs::File::create(directory.join("write-only")) } else { fs::File::open(&directory) };
+    let program = fixture.cluster.client_command(&fixture.expand_args(&format!("{command} --json")));
+    let output = program.current_dir(directory).stdin(unreadable.unwrap()).output_async().await;
+    let (code, stdout, stderr) = CommandOutcome::from(output).into_parts();
+    assert_eq!(code, 1, "{command}: {stderr}");
+
+    let mut results = BTreeMap::new();
+    for line in stdout.lines() {
+        let result: Value = serde_json::from_str(line).unwrap();
+        if result["type"] == "skipped" {
+            continue;
+        }
+        let input = result["input"].as_str().or(result["file"].as_str()).expect(line);
+        let stem = Path::new(input).file_stem().unwrap().to_str().unwrap();
+        let name = stem.trim_start_matches("locked_").to_owned();
+        results.insert(name, result);
+    }
+    assert!(!results.is_empty(), "{command}: {stdout}{stderr}");
+    UnfinishedRun { is_resumed: stderr.contains("resuming"), results }
 }
 
 /// Drops the private chunk that follows the PNG header, as an image editor does.

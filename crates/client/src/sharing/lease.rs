@@ -121,10 +121,23 @@ impl UserSession {
 pub struct LeaseBatch<'a> {
     session: &'a UserSession,
     inputs: &'a BatchInputs,
-    views: u64,
-    duration: Duration,
+    terms: LeaseTerms,
     /// A file that lists the finished leases, so that a repeat of the command does not pay for them again.
     progress: BatchRecord<RecordedLease>,
+}
+
+/// What a batch requests for each image.
+#[derive(Clone, Copy)]
+struct LeaseTerms {
+    views: u64,
+    duration: Duration,
+}
+
+impl LeaseTerms {
+    fn fingerprint(self) -> String {
+        let LeaseTerms { views, duration } = self;
+        format!("lease {views} {duration:?}")
+    }
 }
 
 /// What a batch remembers about a finished lease. The response is stored without the image's key.
@@ -143,10 +156,10 @@ impl<'a> LeaseBatch<'a> {
         views: u64,
         duration: Duration,
     ) -> Result<LeaseBatch<'a>, SharingError> {
-        let command = format!("lease {views} {duration:?}");
+        let terms = LeaseTerms { views, duration };
         let no_output_files = None;
-        let progress = BatchRecord::open(&session.identity.directory, &command, inputs, no_output_files)?;
-        Ok(LeaseBatch { session, inputs, views, duration, progress })
+        let progress = BatchRecord::open(&session.identity.directory, &terms.fingerprint(), inputs, no_output_files)?;
+        Ok(LeaseBatch { session, inputs, terms, progress })
     }
 
     pub fn is_resumed(&self) -> bool {
@@ -166,8 +179,7 @@ impl<'a> LeaseBatch<'a> {
         if let Some(earlier) = self.progress.earlier_result(&image_key) {
             // The earlier run may have stopped between recording the lease and closing its journal entry.
             RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
-            let is_still_valid = earlier.until.0 > unix_millis();
-            if is_still_valid {
+            if self.is_still_valid(&file, earlier).await? {
                 return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
             }
         }
@@ -180,17 +192,38 @@ impl<'a> LeaseBatch<'a> {
         Ok(receipt)
     }
 
+    /// A lease is valid until it expires, is lost, or is returned in full. Using its views does not invalidate it,
+    /// because the user has then received what they paid for.
+    async fn is_still_valid(&self, file: &SealedImageFile, earlier: &RecordedLease) -> Result<bool, SharingError> {
+        if earlier.until.0 <= unix_millis() {
+            return Ok(false);
+        }
+        let store = ViewLeaseStore::open(&self.session.identity)?;
+        let leases = store.get(file.image)?.map(|stored| stored.leases).unwrap_or_default();
+        let Some(lease) = leases.iter().find(|lease| lease.id == earlier.id) else { return Ok(false) };
+        if lease.left > 0 {
+            return Ok(true);
+        }
+        // The store does not tell used views from returned ones, but only a return lowers the cluster's count.
+        let rights = self.session.current_rights(file).await?;
+        let leased_then = earlier.response.right.unwrap_or_default().leased;
+        let leased_now = rights.right.unwrap_or_default().leased;
+        let returned_views = leased_then.saturating_sub(leased_now);
+        Ok(returned_views < lease.views)
+    }
+
     /// Requests and stores a lease. If that resumes a pending request whose lease has already expired, requests a new
     /// one.
     async fn obtain_unexpired_lease(
         &self,
         file: &SealedImageFile,
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
-        let (receipt, journal_entry) = self.session.request_and_store_lease(file, self.views, self.duration).await?;
+        let LeaseTerms { views, duration } = self.terms;
+        let (receipt, journal_entry) = self.session.request_and_store_lease(file, views, duration).await?;
         let resumed_expired_lease = journal_entry.is_repeated && receipt.until.0 <= unix_millis();
         if resumed_expired_lease {
             journal_entry.close()?;
-            return self.session.request_and_store_lease(file, self.views, self.duration).await;
+            return self.session.request_and_store_lease(file, views, duration).await;
         }
         Ok((receipt, journal_entry))
     }

@@ -9,11 +9,11 @@ use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
+use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo};
 use image_cloud_image::ImageSizeLimits;
 
 use super::{DecryptedShareLink, SealedImageFile, UserSession};
-use crate::api::ClientError;
+use crate::api::{ClientError, new_request_id};
 
 type ActionResult = Result<ImageRightsActionResponse, ClientError>;
 
@@ -52,6 +52,13 @@ impl UserSession {
         let result = self.cluster.apply_owner_action(self.signer(), id, image, action).await;
         self.note_action(image, action, &result);
         result
+    }
+
+    /// Returns an image's permissions, without its audit log.
+    pub(super) async fn current_rights(&self, file: &SealedImageFile) -> Result<RightsInfo, ClientError> {
+        // The response includes the audit log from a given entry on. Starting past its end leaves the log out.
+        let query = file.rights_query(u64::MAX);
+        self.cluster.query_rights(self.signer(), new_request_id(), &query).await
     }
 
     /// Revokes a whole share link.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::user::UnixMillis;
@@ -79,6 +80,12 @@ pub struct SealDetails {
     pub expires: Option<UnixMillis>,
 }
 
+/// Whether an earlier result still opens for everyone for whom it was sealed.
+enum Access {
+    Open { expires: Option<UnixMillis> },
+    Closed,
+}
+
 impl<'a> SealBatch<'a> {
     pub fn new(sealer: Sealer<'a>, inputs: &'a BatchInputs, outputs: &'a BatchOutputs) -> SealBatch<'a> {
         SealBatch { sealer, inputs, outputs, record: BatchRecord::none() }
@@ -87,19 +94,7 @@ impl<'a> SealBatch<'a> {
     /// Opens the batch's record, and returns whether it resumes an earlier run. After an error, the batch still works,
     /// but cannot be resumed.
     pub async fn open_record(&mut self) -> Result<bool, SharingError> {
-        // An earlier run is resumed only if it had the same settings.
-        let (key_directory, settings) = match &self.sealer {
-            Sealer::Unowned { store: None, .. } => return Ok(false),
-            Sealer::Unowned { cluster, encoding, store: Some(store) } => {
-                let cluster_id = cluster.identity().await?.cluster_id;
-                (store.directory(), format!("encrypt {cluster_id} {encoding:?}"))
-            }
-            Sealer::Owned(OwnerTerms { session, options, recipients, lifetime, is_local }) => {
-                let ShareOptions { leases_returnable, form, .. } = options;
-                let settings = format!("encrypt {recipients:?} {lifetime:?} {is_local} {leases_returnable} {form:?}");
-                (&session.identity.directory, settings)
-            }
-        };
+        let Some((key_directory, settings)) = self.sealer.record_location().await? else { return Ok(false) };
         self.record = BatchRecord::open(key_directory, &settings, self.inputs, Some(self.outputs))?;
         // Keep this run from overwriting the results of the earlier one.
         for (file, _) in self.record.earlier_results() {
@@ -125,7 +120,7 @@ impl<'a> SealBatch<'a> {
         let hash = OriginalImageHash::from_bytes(&original);
         // The key includes the hash, so that an image that was edited since the earlier run is sealed again.
         let record_key = format!("{:?} {hash:?}", canonical(input));
-        let (sealed, output, details) = match self.read_reusable_result(&record_key) {
+        let (sealed, output, details) = match self.read_reusable_result(&record_key).await? {
             Some(earlier) => earlier,
             None => {
                 let (sealed, details) = self.sealer.seal(input, original.clone(), self.inputs).await?;
@@ -140,14 +135,18 @@ impl<'a> SealBatch<'a> {
         Ok(SavedSeal { sealed, output, input_bytes: original.len(), details, damage, catalog_error })
     }
 
-    /// Returns the sealed file of an earlier run, if it is intact and its permissions have not expired.
-    fn read_reusable_result(&self, record_key: &str) -> Option<(Bytes, OutputDestination, SealDetails)> {
-        let (file, details) = self.record.earlier_result(record_key)?;
-        if details.expires.is_some_and(|expires| expires.0 <= unix_millis()) {
-            return None;
+    /// Returns the sealed file of an earlier run, if it is intact and can still be opened.
+    async fn read_reusable_result(
+        &self,
+        record_key: &str,
+    ) -> Result<Option<(Bytes, OutputDestination, SealDetails)>, BatchError> {
+        let Some((saved, details)) = self.record.earlier_result(record_key) else { return Ok(None) };
+        let Some((output, sealed)) = saved.read_if_intact(self.outputs) else { return Ok(None) };
+        let file = SealedImageFile::parse(sealed.into(), self.inputs.limits().clone())?;
+        match self.sealer.query_access(&file).await? {
+            Access::Open { expires } => Ok(Some((file.bytes, output, SealDetails { expires, ..*details }))),
+            Access::Closed => Ok(None),
         }
-        let (output, sealed) = file.read_if_intact(self.outputs)?;
-        Some((sealed.into(), output, *details))
     }
 
     /// Adds the result to the record, and then writes the sealed file. In this order, no crash leaves an unrecorded
@@ -183,7 +182,56 @@ impl<'a> SealBatch<'a> {
     }
 }
 
+impl OwnerTerms<'_> {
+    async fn query_access(&self, file: &SealedImageFile) -> Result<Access, BatchError> {
+        let info = match self.session.current_rights(file).await.map_err(BatchError::from) {
+            Ok(info) => info,
+            // The image may still be open, and sealing it again would then give its views twice.
+            Err(error) if error.leaves_image_pending() => return Err(error),
+            // The image has expired permanently, or its key was retired.
+            Err(_) => return Ok(Access::Closed),
+        };
+        let Some(owned) = info.owned else { return Ok(Access::Closed) };
+        let is_expired = info.expires.is_some_and(|expires| expires.0 <= unix_millis());
+        let mut balances = self.recipients.keys().filter_map(|user| owned.rights.get(user));
+        let is_revoked = balances.any(|balance| balance.is_revoked);
+        if is_expired || is_revoked {
+            return Ok(Access::Closed);
+        }
+        Ok(Access::Open { expires: info.expires })
+    }
+}
+
 impl Sealer<'_> {
+    /// Returns the key directory that holds the batch's record, and the fingerprint of the settings.
+    async fn record_location(&self) -> Result<Option<(&SecretDirectory, String)>, SharingError> {
+        match self {
+            Sealer::Unowned { cluster, encoding, store } => {
+                let Some(store) = store else { return Ok(None) };
+                let cluster_id = cluster.identity().await?.cluster_id;
+                Ok(Some((store.directory(), format!("encrypt {cluster_id} {encoding:?}"))))
+            }
+            Sealer::Owned(OwnerTerms { session, options, recipients, lifetime, is_local }) => {
+                // `recipients` stands for `to`, and `lifetime` for `expires`.
+                let ShareOptions { to: _, expires: _, leases_returnable, form } = options;
+                let settings = format!("encrypt {recipients:?} {lifetime:?} {is_local} {leases_returnable} {form:?}");
+                Ok(Some((&session.identity.directory, settings)))
+            }
+        }
+    }
+
+    async fn query_access(&self, file: &SealedImageFile) -> Result<Access, BatchError> {
+        match self {
+            Sealer::Owned(owner) => owner.query_access(file).await,
+            Sealer::Unowned { cluster, .. } => {
+                // Any older key may have been retired. The image has no views, so sealing it again is harmless.
+                let current_key = cluster.identity().await?.key_id;
+                let has_current_key = file.header.public.key_id.to_string() == current_key;
+                if has_current_key { Ok(Access::Open { expires: None }) } else { Ok(Access::Closed) }
+            }
+        }
+    }
+
     async fn seal(
         &self,
         input: &Path,

@@ -21,7 +21,7 @@ use super::files::stem;
 use super::plan::{Entry, EntryKind, SkipReason, id_prefix};
 use super::runner::run_in_order;
 use super::scan::Scan;
-use crate::api::{ClientError, new_request_id};
+use crate::api::ClientError;
 use crate::keystore::CatalogEntry;
 use crate::sharing::names::fold_name;
 use crate::sharing::{DecryptedShareLink, SealedImageFile, SharingError, UserSession};
@@ -224,9 +224,7 @@ impl Scan {
         let Some(file) = SealedImageFile::from_catalog_entry(record, self.options.limits.clone()) else {
             return CopyState::InvalidRecord;
         };
-        // The response includes the audit log from a given entry on. Starting past its end leaves the log out.
-        let query = file.rights_query(u64::MAX);
-        match owner.cluster.query_rights(owner.signer(), new_request_id(), &query).await {
+        match owner.current_rights(&file).await {
             Ok(info) => CopyState::Open(info.owned.map(|owned| owned.rights).unwrap_or_default()),
             Err(error) if error.problem_code().is_none_or(is_temporary) => CopyState::Unavailable(error),
             Err(_) => CopyState::Closed,

@@ -15,7 +15,7 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 use super::error::BatchError;
 use super::files::{canonical, read_intact, read_sealed};
 use super::plan::{EntryKind, FailedInput, Plan, PlannedImage, SkippedFile, Wanted, plan};
-use super::scan::Scan;
+use super::scan::{Scan, ScanOptions};
 use crate::sharing::{SealedImageFile, SharingError};
 
 pub struct BatchInputs {
@@ -163,7 +163,9 @@ impl BatchInputs {
     /// results of its earlier run.
     pub(super) fn fingerprint(&self) -> String {
         let arguments: BTreeSet<PathBuf> = self.fingerprint_arguments.iter().map(|path| canonical(path)).collect();
-        format!("{arguments:?}, recursive: {}", self.scan.options.is_recursive)
+        // The command determines `wanted`. The limits and the store can make an input fail, but change no result.
+        let ScanOptions { is_recursive, wanted: _, limits: _, store: _ } = &self.scan.options;
+        format!("{arguments:?}, recursive: {is_recursive}")
     }
 
     /// Returns the input files that hold an image. If there are none, e.g. because the user gave an ID, returns the

@@ -118,6 +118,8 @@ impl BatchOutputs {
     /// Returns a text that identifies the output options. A repeated command gets the same text, and uses it to find
     /// the results of its earlier run.
     pub(super) fn fingerprint(&self) -> String {
-        format!("{:?}, {:?}", canonical(&self.directory), self.overwrite)
+        // A batch with an explicit destination has no record. The other two fields are not options.
+        let BatchOutputs { directory, overwrite, explicit_destination: _, allocator: _, protected_files: _ } = self;
+        format!("{:?}, {overwrite:?}", canonical(directory))
     }
 }

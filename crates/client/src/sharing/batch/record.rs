@@ -4,6 +4,10 @@
 //! result is added before its file is saved, so no crash leaves a file that the record does not know. The record is
 //! removed once no image is pending, and ignored after a day. An image is *pending* until it succeeds, or fails in a
 //! way that a repeat cannot fix.
+//!
+//! The hashed text is the request's *fingerprint*. Each part of it is built by destructuring a type without `..`, so that
+//! a new option does not compile until it is handled. The text is a stored format: if it changed for an existing request,
+//! a user who upgrades during a batch would pay again. So add a new option to the text only when that option is set.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

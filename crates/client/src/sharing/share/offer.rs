@@ -19,7 +19,6 @@ use super::error::quote;
 use super::{
     ClusterStorage, ImageSource, SentOffer, ShareError, ShareWarning, SharedImage, Sharer, blocking, is_rejection,
 };
-use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::output_file::{OutputDestination, with_portable_name};
 use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError};
@@ -266,10 +265,7 @@ impl Sharer<'_> {
 
     /// Whether the permissions of the user's image have expired. Fails if the user does not own the image.
     async fn is_expired(&self, file: &SealedImageFile) -> Result<bool, SharingError> {
-        let session = self.session;
-        // The response includes the audit log from a given entry on. Starting past its end leaves the log out.
-        let query = file.rights_query(u64::MAX);
-        let info = session.cluster.query_rights(session.signer(), new_request_id(), &query).await?;
+        let info = self.session.current_rights(file).await?;
         if info.owned.is_none() {
             return Err(SharingError::NotTheOwner);
         }
