@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 use testkit::local_pages::{PageServerProcess, assert_routes_require_code, path_variants, raw_status};
 use testkit::program::quote;
-use testkit::{SharingFixture, TestCluster, test_png, wait_for};
+use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -23,7 +23,7 @@ async fn local_web_routes_require_access_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn path_variants_do_not_bypass_authentication() {
-    let mut cluster = TestCluster::configure(1, "");
+    let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
     cluster.spawn_with_args(1, &["--insecure-http"]);
     wait_for("the node accepts writes", async || (cluster.run_client("set a b").await.0 == 0).then_some(())).await;
     let host = cluster.http_address(1).to_string();

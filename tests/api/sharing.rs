@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_base::time::now;
 use image_cloud_client::sharing::SealedImageFile;
 use image_cloud_image::{ImageSizeLimits, read_header};
@@ -267,9 +268,11 @@ async fn commands_accept_multiple_images() {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(windows, ignore = "needs SIGSTOP")]
 async fn client_killed_mid_request_does_not_spend_second_view() {
-    const VIEWS: u64 = 12;
+    // The kills are spread over the first 12 ms of a request.
+    let views: u64 = quick_or_thorough(4, 12);
+    let delay_step_ms = 12 / views;
     let fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
-    fixture.run_ok(&format!("encrypt --input @photo.png --owner alice --to bob={VIEWS} -o @sealed.png")).await;
+    fixture.run_ok(&format!("encrypt --input @photo.png --owner alice --to bob={views} -o @sealed.png")).await;
     let (mut killed_in_flight, mut free_views) = (0, 0);
     let coordinator = fixture.cluster.wait_until_stable().await.node;
     let signal_followers = |signal| {
@@ -279,7 +282,7 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
     };
     // A kill can leave an empty file, before the entry is written or while it is removed.
     let has_pending_entry = || fs::metadata(journal_path(&fixture, "bob")).is_ok_and(|file| file.len() > 0);
-    for index in 0..VIEWS {
+    for index in 0..views {
         let view = format!("view --input @sealed.png --user bob -o @{index}.png");
         // The first client is guaranteed to be killed mid-request, because its view cannot commit. The others are
         // killed at arbitrary points.
@@ -293,7 +296,7 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
             assert!(now() < deadline, "view {index}: the client neither sent its request nor exited");
             std::thread::sleep(Duration::from_micros(500));
         }
-        tokio::time::sleep(Duration::from_millis(index)).await;
+        tokio::time::sleep(Duration::from_millis(index * delay_step_ms)).await;
         client.kill();
         if index == 0 {
             signal_followers(Signal::CONT);
@@ -303,17 +306,17 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
         killed_in_flight += u64::from(has_entry && !has_image);
         // The journal entry is deleted last. If the client is killed after writing the image but before that deletion,
         // the next run reuses the same view. There is no next run after the last iteration.
-        free_views += u64::from(has_entry && has_image && index + 1 < VIEWS);
+        free_views += u64::from(has_entry && has_image && index + 1 < views);
         if !has_image {
             fixture.run_ok(&view).await;
         }
         assert!(fixture.read(&format!("{index}.png")) == fixture.original, "view {index}");
     }
-    println!("{killed_in_flight} of {VIEWS} clients were killed mid-request");
+    println!("{killed_in_flight} of {views} clients were killed mid-request");
     assert!(killed_in_flight > 0, "no client was killed mid-request");
     let rights = fixture.run_ok("rights @sealed.png --user bob -o json").await;
     let rights: serde_json::Value = serde_json::from_str(rights.lines().next().unwrap()).unwrap();
-    assert_eq!(rights["right"]["spent"], VIEWS - free_views, "{rights}");
+    assert_eq!(rights["right"]["spent"], views - free_views, "{rights}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

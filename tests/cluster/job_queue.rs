@@ -48,7 +48,7 @@ async fn long_queue_is_fair_rejects_late_jobs_and_drains_to_an_idle_node() {
     assert!(times.unwrap().work.as_millis() >= 1000, "{times:?}");
     assert!(cluster.wait_for_status(1).await.queued >= 5, "the single job waited for the whole queue");
 
-    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let http = testkit::http::client();
     for (timeout, status) in [("100", 503), ("soon", 400)] {
         let request = http.post(format!("{}{}", cluster.url(1), route::SEAL)).header(route::TIMEOUT_MS, timeout);
         assert_eq!(request.body(test_png(1)).send().await.unwrap().status(), status);

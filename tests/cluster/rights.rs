@@ -8,6 +8,7 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_hash};
 use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_base::time::unix_millis;
 use testkit::users::{TestUser, image_id, read_header, unique_request_id};
 use testkit::{RELAXED_TIMINGS, TestCluster, env_or, test_png};
@@ -174,10 +175,10 @@ async fn any_node_serves_view_requests() {
 }
 
 /// 64 clients race for 10 views while the leader is killed. Exactly 10 keys are released, each with an audit entry.
-/// `VIEW_RACES` sets the number of races (default: 2).
+/// `VIEW_RACES` sets the number of races.
 #[tokio::test(flavor = "multi_thread")]
 async fn racing_views_do_not_exceed_quota() {
-    let races = env_or("VIEW_RACES", 2);
+    let races = env_or("VIEW_RACES", quick_or_thorough(1, 2));
     let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
     for race in 0..races {
         let leader = cluster.wait_until_stable().await;
@@ -192,7 +193,7 @@ async fn racing_views_do_not_exceed_quota() {
         };
         let kill = async {
             // Vary the time of the kill between races.
-            tokio::time::sleep(Duration::from_millis(race * 3 % 40)).await;
+            tokio::time::sleep(Duration::from_millis((race + 1) * 3 % 40)).await;
             cluster.kill(leader.node.0);
         };
         let (results, ()) = tokio::join!(join_all((0..64).map(send_view)), kill);
@@ -229,7 +230,7 @@ async fn revocation_is_ordered_with_concurrent_views() {
         ImageRightsAction::SetQuota { user: bob.user, left: 0 },
         ImageRightsAction::Expire { at: Some(UnixMillis(1)) },
     ];
-    for action in revocations.into_iter().cycle().take(6) {
+    for action in revocations.repeat(quick_or_thorough(1, 2)) {
         let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D64").await.unwrap();
         let header = read_header(&sealed);
         let body = testkit::users::rights_request(&header, ImageRightsAction::View);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{panic, thread};
 
+use image_cloud_base::test_effort::quick_or_thorough;
 use sim::invariants::RaftInvariant;
 use sim::kv_clients::InjectedClientBug;
 use sim::late_writes::{LateWriteRules, PauseKind};
@@ -40,7 +41,7 @@ fn any_connected_majority_makes_progress() {
         println!("{}", outcome.transcript.join("\n"));
         return outcome.result.map(drop).unwrap_or_else(|violation| panic!("{violation}"));
     }
-    let results = run_seeds(env_or("SIMULATIONS", 8));
+    let results = run_seeds(env_or("SIMULATIONS", quick_or_thorough(4, 8)));
     let failures: Vec<(u64, &String)> =
         results.iter().filter_map(|(seed, result)| Some((*seed, result.as_ref().err()?))).collect();
     failures.iter().for_each(|(seed, error)| println!("seed {seed}: {error}"));

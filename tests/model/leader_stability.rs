@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
@@ -77,8 +78,9 @@ struct LeaderStabilityFixture {
 }
 
 impl LeaderStabilityFixture {
-    /// Runs `test` once per seed. `SEEDS=100` runs more.
+    /// Runs `test` once per seed. A quick run uses half of the seeds, and `SEEDS=100` runs more.
     fn run(seeds: u64, test: impl AsyncFn(&LeaderStabilityFixture) + Sync) {
+        let seeds = quick_or_thorough(seeds.div_ceil(2), seeds);
         for seed in 0..env_or("SEEDS", seeds) {
             println!("seed {seed}");
             let network = Arc::new(AdjustableNetworkModel::default());

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
+use image_cloud_base::test_effort::quick_or_thorough;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::history::reference_store::ReferenceKvStore;
@@ -206,9 +207,10 @@ fn correct_histories_are_accepted() {
 /// Both checkers detect every stale read, double decrement and lost write.
 #[test]
 fn injected_bugs_are_detected() {
+    let seeds = quick_or_thorough(40, 200);
     for bug in [InjectedStoreBug::StaleRead, InjectedStoreBug::DoubleDecrement, InjectedStoreBug::LostWrite] {
         let mut histories = 0;
-        for seed in 0..200 {
+        for seed in 0..seeds {
             // Disable unknown outcomes, since such a write could happen to explain the anomaly.
             let Some(calls) =
                 simulate_store(seed, &SimWorkloadConfig { unknown_probability: 0.0, ..SMALL_WORKLOAD }, bug)
@@ -220,7 +222,7 @@ fn injected_bugs_are_detected() {
                 assert!(result.is_err(), "seed {seed}: {bug:?} was not detected {checker}: {calls:#?}");
             }
         }
-        assert!(histories > 100, "{bug:?} was injected into only {histories} histories");
+        assert!(histories > seeds / 2, "{bug:?} was injected into only {histories} histories");
     }
 }
 

@@ -17,6 +17,7 @@ mod node_workload;
 mod recording;
 mod secrets_workload;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -235,19 +236,26 @@ fn check_crash_points(
     let runtime = runtime();
     stats.runs += 1;
     stats.syncs += run.events.iter().filter(|event| matches!(event, FileSystemEvent::Sync(_))).count();
-    let mut last_synced = None;
+    let mut checked_files = BTreeSet::new();
     let mut disk = run.initial_disk.clone();
     let mut applied = 0;
     for point in 0..points {
         let event_count = (point + 1) * run.events.len() / points;
         run.events[applied..event_count].iter().for_each(|event| disk.apply(event));
+        if event_count > applied {
+            checked_files.clear();
+        }
         applied = event_count;
-        let expected = run.expected_after(event_count);
         let mode = if disk.is_synced() { UnsyncedDataFate::Lost } else { MODES[point % MODES.len()] };
-        if disk.is_synced() && last_synced.replace(event_count) == Some(event_count) {
+        let files = disk.after_power_loss(mode, rng);
+        // Several crashes after the same event often leave the same files.
+        let is_new = checked_files.insert(files.clone());
+        let should_restart = point % 20 == 0;
+        if !is_new && !should_restart {
             continue;
         }
-        let (_temp_dir, root) = write_temp_dir(&disk.after_power_loss(mode, rng), &expected);
+        let expected = run.expected_after(event_count);
+        let (_temp_dir, root) = write_temp_dir(&files, &expected);
         match runtime.block_on(expected.check(&root)) {
             Err(error) => {
                 let recent_events = &run.events[event_count.saturating_sub(4)..event_count];
@@ -255,7 +263,7 @@ fn check_crash_points(
                     recent_events.iter().map(|event| format!("{event:?}").chars().take(200).collect()).collect();
                 return Err(format!("after event {event_count}, {mode:?}: {error}\nrecent events: {recent_events:#?}"));
             }
-            Ok(()) if point % 20 == 0 => runtime.block_on(expected.verify_usable(&root)),
+            Ok(()) if should_restart => runtime.block_on(expected.verify_usable(&root)),
             Ok(()) => {}
         }
         stats.points += 1;

@@ -2,26 +2,38 @@
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
+use std::thread;
+
+use tokio::sync::watch;
 
 /// One output stream of a process. The default stands for a stream that the test has redirected.
 #[derive(Default)]
 pub(super) struct Capture {
     buffer: SharedBuffer,
-    reader: Option<JoinHandle<io::Result<u64>>>,
+    /// The reading thread holds the only receiver, and drops it at the end of the stream.
+    reader: watch::Sender<()>,
 }
 
 impl Capture {
     pub(super) fn start(mut pipe: impl Read + Send + 'static) -> Capture {
         let buffer = SharedBuffer::default();
         let mut destination = buffer.clone();
-        let reader = thread::spawn(move || io::copy(&mut pipe, &mut destination));
-        Capture { buffer, reader: Some(reader) }
+        let (reader, receiver) = watch::channel(());
+        thread::spawn(move || {
+            // An error also ends the stream.
+            let _ = io::copy(&mut pipe, &mut destination);
+            drop(receiver);
+        });
+        Capture { buffer, reader }
     }
 
     /// Whether the process and all of its children have closed the stream.
     pub(super) fn is_closed(&self) -> bool {
-        self.reader.as_ref().is_none_or(JoinHandle::is_finished)
+        self.reader.is_closed()
+    }
+
+    pub(super) async fn wait_until_closed(&self) {
+        self.reader.closed().await;
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {

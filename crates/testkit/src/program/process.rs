@@ -91,6 +91,9 @@ impl Process {
     /// Like [`Process::wait`], but lets the test's other tasks run.
     pub async fn wait_async(mut self) -> Output {
         let started = now();
+        // Waking an unoptimized runtime is costly, so polling starts only once the output has ended. The loop reports
+        // a timeout.
+        let _ = tokio::time::timeout(self.timeout, self.stdout.wait_until_closed()).await;
         loop {
             if let Some(output) = self.complete_output() {
                 return output;
