@@ -165,6 +165,8 @@ impl RightsService {
     /// # Errors
     /// Fails if the user does not exist or the cluster upgrade is not finalized.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
+        // A node that has not caught up may know only an older cluster version.
+        self.read_barrier().await?;
         // Key resets were introduced in the same cluster version as blob storage.
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
             let detail = "not all nodes support this command yet; hint: run `client upgrade finish`";
