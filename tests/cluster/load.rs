@@ -1,27 +1,35 @@
 //! Added load with real processes.
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::job::route;
-use serde_json::{Value, json};
+use image_cloud_base::protocol::job::{EncryptionResponse, route};
+use serde_json::json;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
-/// Announces `count` jobs to the coordinator and returns the nodes that it assigns them to.
-async fn place(cluster: &TestCluster, coordinator: u16, count: u8) -> Vec<u16> {
-    let request = |number| json!({"request_id": format!("{number:032x}"), "operation": "seal", "size_bytes": u64::MAX});
-    let batch = json!({"requests": (0..count).map(request).collect::<Vec<_>>()});
-    let response = cluster.post_json(coordinator, route::ANNOUNCEMENTS, &batch.to_string()).await;
-    let responses: Vec<Value> = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
-    responses.iter().map(|response| response["placement"].as_u64().unwrap() as u16).collect()
+/// Announces six jobs to the coordinator, to which the client has already sent the first one.
+async fn announce(cluster: &TestCluster, coordinator: u16) -> Vec<EncryptionResponse> {
+    let job = |number| json!({"request_id": format!("{number:032x}"), "operation": "seal", "size_bytes": u64::MAX});
+    let batch = json!({"requests": (0..6).map(job).collect::<Vec<_>>()});
+    let hints = json!({"chosen": [coordinator]});
+    let request = testkit::http::client().post(cluster.url(coordinator) + route::ANNOUNCEMENTS);
+    let request = request.header("content-type", "application/json").header(route::PLACEMENT_HINTS, hints.to_string());
+    let response = request.body(batch.to_string()).send().await.unwrap();
+    serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn added_load_diverts_jobs_and_is_explained() {
+pub async fn added_load_diverts_jobs_and_is_explained() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let first = cluster.wait_until_stable().await;
     let leader = first.node.0;
     cluster.run_client_ok("load coordinator --add 50 --for 10m").await;
     wait_for("the countdown starts", async || cluster.status(leader).await?.planned_transfer).await;
-    assert!(!place(&cluster, leader, 6).await.contains(&leader));
+    let responses = announce(&cluster, leader).await;
+    assert_eq!(responses[0].placement, Some(first.node), "the client's choice stands");
+    for response in &responses[1..] {
+        assert_ne!(response.placement.unwrap(), first.node);
+        assert!(response.load >= 50.0.into(), "{response:?}");
+    }
+    assert_eq!(cluster.wait_for_status(leader).await.placements, 5, "the client's choice is not counted");
     let status = cluster.run_client("status").await.1;
     assert!(status.contains("+ added 50.00 (expires in ") && status.contains("transfers leadership to"), "{status}");
     let events = cluster.run_client("events").await.1;

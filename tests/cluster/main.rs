@@ -4,7 +4,9 @@
 
 mod blobs;
 mod broken_node;
+mod core_inputs;
 mod demo_report;
+mod first_election;
 mod job_queue;
 mod late_commands;
 mod ledger;

@@ -33,7 +33,7 @@ async fn wait_until_peers_are_the_running_nodes(cluster: &TestCluster) {
 /// Grows from one voter to three and back. Each step reports the cluster's fault tolerance. The last voter cannot be
 /// removed.
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
+pub async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
     let mut cluster = TestCluster::start(1, RELAXED_TIMINGS).await;
     wait_for("the single node logs its fault tolerance", async || {
         cluster.log(1).contains("a single voter tolerates no failures").then_some(())
@@ -174,7 +174,7 @@ async fn removed_incarnation_cannot_rejoin() {
 
 /// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
 #[tokio::test(flavor = "multi_thread")]
-async fn running_node_with_stale_data_can_be_replaced() {
+pub async fn running_node_with_stale_data_can_be_replaced() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let id = follower(&cluster).await;
     let (data, backup) = (cluster.directory().join(format!("data/node-{id}")), cluster.directory().join("backup"));
@@ -189,6 +189,7 @@ async fn running_node_with_stale_data_can_be_replaced() {
     copy_dir(&backup, &data);
     cluster.spawn(id);
     wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
+    wait_for("the node withdraws from elections", async || cluster.status(id).await?.is_outsider.then_some(())).await;
 
     // Invariant 22: a later leader could not detect the stale data, so the node must remember it.
     wait_for("the node marks its data", async || data.join("old-copy.toml").exists().then_some(())).await;

@@ -1,11 +1,14 @@
 //! Failover tests with real processes on loopback: crashes, pauses, simulated failures and restarts.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::read_cluster_key;
+use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use testkit::program::quote;
@@ -89,7 +92,7 @@ async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
 /// E1, E7: with real jobs running, the least loaded node is elected. The logged result lists each node's load and marks
 /// the winner.
 #[tokio::test(flavor = "multi_thread")]
-async fn least_loaded_node_wins_and_result_is_logged() {
+pub async fn least_loaded_node_wins_and_result_is_logged() {
     let mut cluster =
         TestCluster::start(3, &format!("{RELAXED_TIMINGS}[jobs]\nworkers = 1\nsimulated_delay_ms = 60000\n")).await;
     let first = cluster.wait_until_stable().await;
@@ -122,7 +125,7 @@ async fn least_loaded_node_wins_and_result_is_logged() {
 
 /// A failed coordinator stops responding and is replaced. It recovers through `StateSync` and becomes Active again.
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
+pub async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let first = cluster.wait_until_stable().await;
     let failed = first.node.0;
@@ -136,6 +139,14 @@ async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
     })
     .await;
     assert_can_seal(&cluster, other).await;
+    // A Failed node keeps its connections open, so only its missing heartbeats reveal the failure.
+    let mut events = Vec::new();
+    for id in (1..=3).filter(|id| *id != failed) {
+        events.extend(cluster.events(id).await.into_iter().map(|event| event.what));
+    }
+    let suspicion = NodeEventKind::Suspected { coordinator: first, why: ElectionCause::Silence.to_string() };
+    assert!(events.contains(&suspicion), "{events:?}");
+    assert!(events.contains(&NodeEventKind::CoordinatorKnown { coordinator: second }), "{events:?}");
     assert_eq!(
         cluster.wait_until_stable_after(first.term.0).await,
         second,
@@ -153,10 +164,12 @@ async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
     use NodeState::{Active, Failed, Recovering};
     assert_eq!(transitions[1..], [(Active, Failed), (Failed, Recovering), (Recovering, Active)]);
     let recovery = cluster.events(failed).await.into_iter().rev().find_map(|event| match event.what {
-        NodeEventKind::Recovered { from, entries, .. } => Some((from, entries)),
+        NodeEventKind::Recovered { from, entries, took_ms } => Some((from, entries, took_ms)),
         _ => None,
     });
-    let (from, entries) = recovery.unwrap();
+    let (from, entries, took_ms) = recovery.unwrap();
+    let uptime_ms = cluster.wait_for_status(failed).await.uptime_ms;
+    assert!((1..uptime_ms).contains(&took_ms), "{took_ms} should be in milliseconds");
     assert!(from.is_some_and(|from| from.0 != failed) && entries > 0, "{recovery:?}");
 }
 
@@ -252,19 +265,27 @@ async fn full_cluster_restart_elects_coordinator() {
     assert_eq!(cluster.wait_for_status(2).await.cluster_id, cluster_id, "the cluster ID should survive a restart");
 }
 
-/// A single-node cluster recovers from a failure even though it has no peer to sync from.
+/// A single-node cluster recovers from a failure even though it has no peer to sync from. Its parent process can
+/// end the failure early.
 #[tokio::test(flavor = "multi_thread")]
-async fn single_node_recovers_from_failure() {
-    let cluster = TestCluster::start(1, "").await;
-    let first = cluster.wait_until_stable().await;
-    cluster.inject_failure(1, Duration::from_millis(500)).await;
-    assert_eq!(cluster.wait_until_stable().await, first);
+pub async fn single_node_recovers_from_failure() {
+    let cluster = TestCluster::configure(1, "");
+    let mut node = cluster.node_command(1).arg("--with-parent").stdin(Stdio::piped()).spawn();
+    let active_coordinator = async || {
+        let status = cluster.status(1).await?;
+        if status.state == NodeState::Active { status.coordinator } else { None }
+    };
+    let first = wait_for("the node is Active", &active_coordinator).await;
+    cluster.inject_failure(1, Duration::from_secs(500)).await;
+    node.stderr_line("Active → Failed: simulated failure for 500.0 s").await;
+    node.write_input(&format!("{RECOVER_COMMAND}\n"));
+    assert_eq!(wait_for("the node has recovered", &active_coordinator).await, first);
     assert_can_seal(&cluster, 1).await;
 }
 
 /// E0: a wiped node could vote twice under its old ID, so it does not participate and logs how to replace it.
 #[tokio::test(flavor = "multi_thread")]
-async fn wiped_node_does_not_participate_and_logs_hint() {
+pub async fn wiped_node_does_not_participate_and_logs_hint() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let coordinator = cluster.wait_until_stable().await;
     let wiped = cluster.running().into_iter().find(|id| *id != coordinator.node.0).unwrap();

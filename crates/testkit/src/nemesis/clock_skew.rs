@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use crate::files::overwrite_in_place;
 use crate::nemesis::{packet_loss, slow_disk};
+use crate::program::Program;
 use crate::{TestCluster, ld_preload};
 
 pub struct ClockSkewInjector {
@@ -22,8 +23,13 @@ impl ClockSkewInjector {
     /// Starts a node with an adjustable clock, packet loss and disk latency. All three persist across restarts. They
     /// need `LD_PRELOAD`, so they take effect only on Linux.
     pub fn spawn(&self, cluster: &mut TestCluster, node: u16) {
+        cluster.spawn_with_command(node, self.node_command(cluster, node));
+    }
+
+    /// Returns the command that [`ClockSkewInjector::spawn`] runs.
+    pub fn node_command(&self, cluster: &TestCluster, node: u16) -> Program {
         if !cfg!(target_os = "linux") {
-            return cluster.spawn(node);
+            return cluster.node_command(node);
         }
         let clock_file = self.offset_file(node);
         if !clock_file.exists() {
@@ -36,7 +42,7 @@ impl ClockSkewInjector {
             ("LARGE_LOST", packet_loss::control_file(cluster, node)),
             ("SYNC_DELAY", slow_disk::control_file(cluster, node)),
         ];
-        cluster.spawn_with_command(node, cluster.node_command(node).preload(&libraries).envs(environment));
+        cluster.node_command(node).preload(&libraries).envs(environment)
     }
 
     /// Sets a node's clock offset in seconds. Positive values run ahead of real time, negative values behind.

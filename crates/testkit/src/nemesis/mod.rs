@@ -26,6 +26,7 @@ use crate::node_runner::wait_until_ready;
 use crate::signals::Signal;
 use crate::{TestCluster, wait_for};
 use clock_skew::ClockSkewInjector;
+pub use packet_loss::set_drop_large;
 pub use slow_disk::set_sync_delay;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

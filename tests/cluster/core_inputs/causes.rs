@@ -1,0 +1,121 @@
+//! Faults whose recorded cause shows which input has arrived.
+
+use std::time::Duration;
+
+use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use testkit::nemesis::{set_drop_large, set_sync_delay};
+use testkit::{TestCluster, wait_for};
+
+use super::{NODES, field_values, followers, has_line, repeat_until, spawn, start_write};
+
+/// Elections probe only the coordinator, so nothing but a closed connection leads to the probe of a follower.
+pub async fn killed_follower(cluster: &mut TestCluster) {
+    repeat_until("the probe of a killed follower is refused", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        let [killed, observer] = followers(coordinator);
+        let log_start = cluster.log(observer).len();
+        cluster.kill(killed);
+        wait_for("the status explains why the follower is unreachable", async || {
+            let peers = cluster.status(observer).await?.peers;
+            peers.into_iter().find(|peer| peer.node.0 == killed)?.problem
+        })
+        .await;
+        spawn(cluster, killed);
+        cluster.wait_until_stable().await;
+        let suspicion = format!("node {killed} is suspected to have failed: {}", ElectionCause::ConnectionRefused);
+        cluster.log(observer)[log_start..].contains(&suspicion)
+    })
+    .await;
+}
+
+pub async fn stopped_coordinator(cluster: &mut TestCluster) {
+    repeat_until("a stopping coordinator transfers leadership", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        let id = coordinator.node.0;
+        cluster.stop(id).await;
+        assert!(cluster.log(id).contains("Active → Stopping: termination requested"));
+        let cause = cause_of_replacement(cluster, coordinator).await;
+        spawn(cluster, id);
+        cause == ElectionCause::PlannedStop
+    })
+    .await;
+}
+
+pub async fn stalled_disk(cluster: &TestCluster) {
+    repeat_until("a stalled disk is reported and moves the leadership", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        // This is three times the default of `disk_stall_ms`.
+        set_sync_delay(cluster, coordinator.node.0, Duration::from_millis(1500));
+        write_until_replaced(cluster, coordinator).await;
+        set_sync_delay(cluster, coordinator.node.0, Duration::ZERO);
+        let cause = cause_of_replacement(cluster, coordinator).await;
+
+        let [follower, _] = followers(coordinator);
+        let is_in_heartbeat = has_other_value(cluster, follower, "disk_waits_ms", "0");
+        cause == ElectionCause::DiskStall && is_in_heartbeat
+    })
+    .await;
+}
+
+/// Heartbeats pass and all disks are fast, so only the entry's wait for a quorum reveals the fault.
+pub async fn stalled_replication(cluster: &TestCluster) {
+    repeat_until("a lost entry moves the leadership and is overwritten", async || {
+        let first = cluster.wait_until_stable().await;
+        let id = first.node.0;
+        set_drop_large(cluster, id, true);
+        write_until_replaced(cluster, first).await;
+        let second = cluster.wait_until_stable_after(first.term.0).await;
+        set_drop_large(cluster, id, false);
+        cluster.assert_replicas_converge(&NODES).await;
+
+        let is_recorded = cluster.events(id).await.iter().any(|event| {
+            let NodeEventKind::HandedOver { coordinator, to, cause, .. } = event.what else { return false };
+            coordinator == first && to == second.node && cause == ElectionCause::HandOver
+        });
+        let peers = cluster.wait_for_status(id).await.peers;
+        let is_explained = peers.into_iter().filter_map(|peer| peer.problem).any(|problem| problem.contains("MTU"));
+        let is_overwritten = has_other_value(cluster, id, "overwritten", "0");
+        eprintln!("recorded: {is_recorded}, explained: {is_explained}, overwritten: {is_overwritten}");
+        is_recorded && is_explained && is_overwritten
+    })
+    .await;
+}
+
+/// Leaves the cluster with fewer members.
+pub async fn removed_coordinator(cluster: &TestCluster) {
+    let cause = ElectionCause::MembershipChange.to_string();
+    wait_for("the coordinator transfers leadership before its removal", async || {
+        for id in NODES {
+            let coordinator = cluster.status(id).await.and_then(|status| status.coordinator);
+            if coordinator.is_some_and(|coordinator| coordinator.node.0 == id) {
+                cluster.run_client(&format!("members remove {id}")).await;
+            }
+            if has_line(&cluster.log(id), &["transferring leadership", &cause]) {
+                return Some(());
+            }
+        }
+        None
+    })
+    .await;
+}
+
+async fn write_until_replaced(cluster: &TestCluster, coordinator: ElectedCoordinator) {
+    let [follower, _] = followers(coordinator);
+    wait_for("the coordinator is replaced", async || {
+        start_write(cluster, coordinator.node.0).await;
+        cluster.status(follower).await?.coordinator.filter(|successor| successor.term > coordinator.term)
+    })
+    .await;
+}
+
+async fn cause_of_replacement(cluster: &TestCluster, coordinator: ElectedCoordinator) -> ElectionCause {
+    let successor = cluster.wait_until_stable_after(coordinator.term.0).await;
+    wait_for("the election is recorded", async || cluster.status(successor.node.0).await?.cause).await
+}
+
+/// Whether a node's core has received any value but `idle_value` in a field.
+fn has_other_value(cluster: &TestCluster, id: u16, field: &str, idle_value: &str) -> bool {
+    field_values(&cluster.log(id), field).iter().any(|value| *value != idle_value)
+}

@@ -1,0 +1,175 @@
+//! The values in ticks and heartbeats. Most only tune a timeout or an estimate, so the checks read the core's trace log.
+
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::status::RaftRole;
+use testkit::nemesis::clock_skew::ClockSkewInjector;
+use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+use tokio::task::JoinSet;
+
+use super::{NODES, field_values, followers, has_line, repeat_until, spawn, wait_for_line};
+
+const TICK: &str = "tick with";
+
+fn heartbeat_from(id: u16) -> String {
+    format!("heartbeat from node {id}:")
+}
+
+/// Returns the last line with `text` in a node's log.
+fn last_line(cluster: &TestCluster, id: u16, text: &str) -> Option<String> {
+    cluster.log(id).lines().rfind(|line| line.contains(text)).map(str::to_owned)
+}
+
+pub async fn idle_nodes(cluster: &TestCluster) {
+    wait_for("a follower's heartbeats describe it, at the full and the sparse rate", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        let [sender, other] = followers(coordinator);
+        let status = cluster.status(sender).await?;
+        let contents: [&str; _] = [
+            &format!("{:?}", status.incarnation),
+            &format!("last_log: {:?}", status.last_log),
+            &format!("coordinator: Some({coordinator:?})"),
+            "state: Active",
+            "disk_waits_ms: 0",
+            "disk_headroom_bytes: Some(",
+            "echo: Some(",
+            "is_reachable: true",
+        ];
+        let full = last_line(cluster, coordinator.node.0, &heartbeat_from(sender))?;
+        let sparse = last_line(cluster, other, &heartbeat_from(sender))?;
+        let has_contents = has_line(&full, &contents) && has_line(&sparse, &contents);
+        let has_rates = full.contains("sparse_interval: None") && sparse.contains("sparse_interval: Some(250ms)");
+        (has_contents && has_rates && status.role == RaftRole::Follower).then_some(())
+    })
+    .await;
+
+    wait_for("ticks carry Raft's timings", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        let [follower, _] = followers(coordinator);
+        let leader_tick = last_line(cluster, coordinator.node.0, TICK)?;
+        let is_idle = has_line(&leader_tick, &["disk_wait: 0ns", "quorum_wait: 0ns", "quorum_ack_age: Some("]);
+        let has_round_trip = !leader_tick.contains("round_trip: 0ns");
+        let has_append = last_line(cluster, follower, TICK)?.contains("last_append: Some(");
+        (is_idle && has_round_trip && has_append).then_some(())
+    })
+    .await;
+}
+
+/// Of ten jobs, three run, six wait and one is rejected, so no two counts can be swapped.
+pub async fn jobs(cluster: &mut TestCluster) {
+    let coordinator = cluster.wait_until_stable().await;
+    let [busy, other] = followers(coordinator);
+    let mut requests = JoinSet::new();
+    for seed in 0..10 {
+        let request = testkit::http::client().post(cluster.url(busy) + route::SEAL);
+        requests.spawn(request.body(test_png(seed)).send());
+    }
+    wait_for("the status counts the jobs", async || {
+        let status = cluster.status(busy).await?;
+        assert_eq!(status.workers, 3);
+        assert_eq!(status.jobs_done, 0);
+        assert_eq!(status.repeats_answered, 0);
+        (status.running == 3 && status.queued == 6 && status.jobs_refused == 1).then_some(())
+    })
+    .await;
+
+    let backlog = "WorkReport { jobs: 9,";
+    wait_for_line(cluster, busy, &[TICK, "workers: 3,", "jobs_accepted: 9,", backlog]).await;
+    for receiver in [coordinator.node.0, other] {
+        wait_for_line(cluster, receiver, &[&heartbeat_from(busy), "workers: 3,", "jobs_accepted: 9,", backlog]).await;
+    }
+
+    // Only a restart ends the jobs.
+    cluster.kill(busy);
+    spawn(cluster, busy);
+}
+
+pub async fn skewed_clock(cluster: &TestCluster) {
+    let coordinator = cluster.wait_until_stable().await;
+    let [skewed, _] = followers(coordinator);
+    let clocks = ClockSkewInjector::new(cluster);
+    clocks.set_offset(skewed, 3 * 3600);
+    let expected = format!("node {skewed}'s clock is 3 hours ahead");
+    let reporter = wait_for("the coordinator reports the clock", async || {
+        let id = cluster.wait_until_stable().await.node.0;
+        let reported = cluster.status(id).await?.wrong_clocks;
+        reported.iter().any(|clock| clock.to_string() == expected).then_some(id)
+    })
+    .await;
+    wait_for_line(cluster, reporter, &["ALARM", &expected]).await;
+    clocks.set_offset(skewed, 0);
+}
+
+/// A coordinator that receives nothing sends only one heartbeat per second, which leaves gaps in the sequence numbers.
+pub async fn muted_coordinator(cluster: &TestCluster) {
+    repeat_until("a leader without a quorum is muted", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        let id = coordinator.node.0;
+        let [receiver, other] = followers(coordinator);
+        let log_start = cluster.log(receiver).len();
+        cluster.run_client_ok(&format!("partition --one-way {receiver},{other}/{id}")).await;
+        let is_muted = wait_for("the coordinator skips heartbeats", async || {
+            // On a busy machine, an election can precede the partition.
+            if cluster.status(id).await?.role != RaftRole::Leader {
+                return Some(false);
+            }
+            has_sequence_gap(&cluster.log(receiver)[log_start..], id).then_some(true)
+        })
+        .await;
+        cluster.run_client_ok("heal").await;
+        is_muted
+    })
+    .await;
+}
+
+/// Whether `sender` has skipped more heartbeats than the one that any follower may omit.
+fn has_sequence_gap(log: &str, sender: u16) -> bool {
+    let label = heartbeat_from(sender);
+    let heartbeats = log.lines().filter(|line| line.contains(&label));
+    let values = heartbeats.flat_map(|line| field_values(line, "sequence"));
+    let sequence: Vec<u64> = values.filter_map(|value| value.parse().ok()).collect();
+    sequence.windows(2).any(|pair| pair[1] > pair[0] + 2)
+}
+
+/// Must run before any restart, which resets the metrics.
+pub async fn sent_messages(cluster: &TestCluster) {
+    let labels = [
+        ("LoadQuery", "load_query"),
+        ("LoadResponse", "load_response"),
+        ("Election", "election"),
+        ("Ok", "ok"),
+        ("Coordinator", "coordinator"),
+        ("HandingOver", "handing_over"),
+    ];
+    for id in NODES {
+        wait_for("the metrics count each election message under its own type", async || {
+            let response = testkit::http::get(cluster.url(id) + route::METRICS).await.ok()?;
+            let metrics = response.text().await.ok()?;
+            let log = cluster.log(id);
+            let sent: Vec<&str> = log.lines().filter(|line| line.contains("sending to node")).collect();
+            for (variant, label) in labels {
+                let count = sent.iter().filter(|line| line.contains(&format!(": {variant} {{"))).count();
+                let metric = metrics.lines().find(|line| line.contains(&format!("type=\"{label}\"")))?;
+                if !metric.ends_with(&format!(" {count}")) {
+                    return None;
+                }
+            }
+            Some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(debug_assertions), ignore = "needs CLOUD_NEWEST")]
+async fn heartbeats_of_older_cluster_versions_reach_the_core() {
+    let formats = [(ClusterVersion::OLDEST, "report: None"), (ClusterVersion::LOAD_REPORTS, "report: Some(")];
+    for (version, report) in formats {
+        let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);
+        for id in [1, 2] {
+            let command = cluster.node_command(id).env("CLOUD_NEWEST", version.0.to_string());
+            cluster.spawn_with_command(id, command.env("RUST_LOG", "trace"));
+        }
+        wait_for_line(&cluster, 1, &[&heartbeat_from(2), "state: Active", report, "acks: None"]).await;
+    }
+}
