@@ -2,22 +2,35 @@
 //! automatically.
 //!
 //! The cluster version determines which formats and messages the members may use. Some released names call it *level*.
+//!
+//! Every log begins at the oldest version, so a new cluster must be told apart from one that an older release has run,
+//! which may still want to roll back. The sign is the election history, to which every release adds its elections:
+//!
+//! ```text
+//! 1  voters set to nodes 1, 2 and 3
+//! 2  new leader started its term      the cluster is new: no version, and no recorded election
+//! 3  cluster version set to 0.7.0     if the leader stops before this entry, any successor writes it
+//! 4  node 1 was elected in term 1     waits for entry 3, because it erases the sign
+//! ```
 
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{LogPosition, NodeId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::VersionMismatchError;
+use image_cloud_core::election::RaftView;
 use thiserror::Error;
 
+use crate::panic_injection::panic_if_requested;
 use crate::pause;
 use crate::raft::error::stale_write_error;
 use crate::raft::{ProposeError, RaftCommand, RaftNode};
 use crate::transport::framing::PeerProtocolError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
 
+/// Each attempt costs a handshake with every member, and a stopped member takes seconds to return.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Failure to raise the cluster version.
@@ -46,7 +59,10 @@ pub(crate) fn handshake_timeout(raft: &RaftNode) -> Duration {
 
 /// Raises the cluster version to the newest one that this binary supports. Must be called on the leader.
 pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<ClusterVersion, UpgradeError> {
-    let version = max_supported_version();
+    raise_to(raft, peers, max_supported_version()).await
+}
+
+async fn raise_to(raft: &RaftNode, peers: &PeerPool, version: ClusterVersion) -> Result<ClusterVersion, UpgradeError> {
     if raft.cluster_version() >= version {
         return Ok(raft.cluster_version());
     }
@@ -78,24 +94,96 @@ async fn check_support(
     }
 }
 
-/// Raises the version of a newly bootstrapped cluster, so that no manual upgrade is needed. Runs on the leader, and
-/// does nothing if a member runs an older release.
+/// Returns once the cluster's first version is decided. Runs on every node, and acts while that node leads a new
+/// cluster. The node must not record an election before this returns.
 pub async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
-    while raft.is_leader() {
-        match raise_cluster_version(&raft, &peers).await {
-            Ok(_) => return,
-            Err(error @ UpgradeError::OutdatedBinary { .. }) => {
-                log::warn!(
-                    "node {}: starting with cluster version {}: {error}",
-                    raft.group().me().node,
-                    raft.cluster_version()
-                );
-                return;
-            }
-            // Every member was up during the bootstrap moments ago, so an unreachable one should respond soon.
-            Err(UpgradeError::Unreachable { .. } | UpgradeError::NotCommitted(_)) => {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+    let node = raft.group().me().node;
+    let mut is_wait_reported = false;
+    while wait_to_lead_new_cluster(&raft).await {
+        panic_if_requested("first-version");
+        let Err(error) = raise_to_common_version(&raft, &peers).await else { return };
+        if matches!(error, UpgradeError::Unreachable { .. }) && !is_wait_reported {
+            log::info!("node {node}: the new cluster needs all members once to enable its features: {error}");
+            is_wait_reported = true;
         }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Waits until this node leads a new cluster. Returns `false` once the cluster is not new, or Raft has stopped.
+async fn wait_to_lead_new_cluster(raft: &RaftNode) -> bool {
+    let node = raft.group().me().node;
+    let mut views = raft.views();
+    let mut replay = LogReplay::default();
+    loop {
+        let view = views.borrow_and_update().clone();
+        let has_version = raft.cluster_version() > ClusterVersion::UNVERSIONED;
+        let has_history = raft.group().machine().last_recorded_election().is_some();
+        if has_version || has_history {
+            return false;
+        }
+        if view.leader == Some(node) && replay.advance(&view) {
+            return true;
+        }
+        if views.changed().await.is_err() {
+            return false;
+        }
+    }
+}
+
+/// A leader's wait until it has applied the log that it inherited. Before that, any cluster may look new.
+#[derive(Default)]
+struct LogReplay {
+    /// The end of the log when it first had an entry of the leader's term. Later writes do not prolong the wait.
+    end: LogPosition,
+}
+
+impl LogReplay {
+    /// Takes in the leader's latest view, and returns whether the wait is over.
+    fn advance(&mut self, view: &RaftView) -> bool {
+        if self.end.term != view.term {
+            self.end = view.last_log;
+        }
+        self.end.term == view.term && view.applied >= self.end.length
+    }
+}
+
+/// Raises the cluster version to the newest one that every member supports. A handshake tests only one version, so
+/// this counts down, at most to the current version, which needs no test.
+async fn raise_to_common_version(raft: &RaftNode, peers: &PeerPool) -> Result<(), UpgradeError> {
+    let mut version = max_supported_version();
+    let mut oldest_node = None;
+    while let Err(error) = raise_to(raft, peers, version).await {
+        let UpgradeError::OutdatedBinary { node, .. } = error else { return Err(error) };
+        oldest_node = Some(node);
+        version = ClusterVersion(version.0 - 1);
+    }
+    if let Some(oldest_node) = oldest_node {
+        log::warn!(
+            "node {}: starting with cluster version {version}, because node {oldest_node} runs that release; hint: \
+             upgrade its binary, then run `client upgrade finish`",
+            raft.group().me().node
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::Term;
+
+    use super::*;
+
+    #[test]
+    fn leader_waits_for_the_inherited_log_but_not_for_later_writes() {
+        let mut replay = LogReplay::default();
+        let mut advance = |term, last_term, length, applied| {
+            let last_log = LogPosition { term: Term(last_term), length };
+            replay.advance(&RaftView { term: Term(term), last_log, applied, ..RaftView::default() })
+        };
+        assert!(!advance(2, 1, 2, 2), "the view lacks the leader's own entry");
+        assert!(!advance(2, 2, 4, 2), "entry 3 may be an election record");
+        assert!(!advance(4, 4, 7, 4), "the leader of term 3 may have recorded one");
+        assert!(advance(4, 4, 9, 7));
     }
 }

@@ -80,6 +80,8 @@ pub struct NodeActor {
     /// The timer of the next tick.
     timer: Option<SpawnHandle>,
     narrator: Narrator,
+    /// Whether [`initialize_cluster_version`] has returned. Elections are recorded only afterwards.
+    is_version_decided: bool,
 }
 
 impl Actor for NodeActor {
@@ -98,6 +100,7 @@ impl Actor for NodeActor {
         // Tick immediately, so that the local load is known before the first message arrives.
         self.tick(context);
 
+        self.decide_cluster_version(context);
         spawn(forward_raft_changes(raft_views, context.address()));
         spawn(forward_membership_dispute(self.peers.membership_status(), context.address()));
         detail!(Info, "node {}: started in state Recovering", self.node_id());
@@ -131,6 +134,7 @@ impl NodeActor {
             last_tick: time::now(),
             timer: None,
             narrator: Narrator::default(),
+            is_version_decided: false,
         }
     }
 
@@ -216,16 +220,21 @@ impl NodeActor {
         *self.shared.quorum_round_trip.lock() = self.core.election.quorum_round_trip();
     }
 
-    /// Proposes the next record of the replicated election history, if one is due. An empty history means that the
-    /// cluster is new, in which case this also starts raising the cluster version.
+    fn decide_cluster_version(&self, context: &mut Context<Self>) {
+        let decision = initialize_cluster_version(self.raft.clone(), self.peers.clone()).into_actor(self);
+        context.spawn(decision.map(|(), actor, context| {
+            actor.is_version_decided = true;
+            actor.propose_election_record(context);
+        }));
+    }
+
+    /// Proposes the next record of the replicated election history, if one is due.
     fn propose_election_record(&mut self, context: &Context<Self>) {
+        if !self.is_version_decided {
+            return;
+        }
         let read_last_recorded_term = || self.raft.group().machine().last_recorded_election();
         let Some(result) = self.core.election_to_record(time::now(), read_last_recorded_term) else { return };
-
-        let is_new_cluster = read_last_recorded_term().is_none();
-        if is_new_cluster {
-            spawn(initialize_cluster_version(self.raft.clone(), self.peers.clone()));
-        }
         executor::propose(&ActorHost { actor: self, context }, RaftCommand::RecordElection(result));
     }
 
