@@ -173,38 +173,6 @@ pub async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
     assert!(from.is_some_and(|from| from.0 != failed) && entries > 0, "{recovery:?}");
 }
 
-/// A node stays Recovering and rejects jobs until it receives a `StateSync` response.
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(windows, ignore = "needs SIGSTOP")]
-async fn node_rejects_jobs_until_state_sync_completes() {
-    let cluster = TestCluster::start(3, "[recovery]\njobs_only_after_ms = 600000\n").await;
-    let coordinator = cluster.wait_until_stable().await.node.0;
-    let failed = cluster.running().into_iter().find(|id| *id != coordinator).unwrap();
-    let other_nodes: Vec<u16> = cluster.running().into_iter().filter(|id| *id != failed).collect();
-    cluster.inject_failure(failed, Duration::from_secs(2)).await;
-    // Paused processes accept the request but never respond.
-    for id in &other_nodes {
-        cluster.signal(*id, Signal::STOP);
-    }
-    wait_for("the simulated failure has ended", async || {
-        (cluster.status(failed).await?.state == NodeState::Recovering).then_some(())
-    })
-    .await;
-    let deadline = image_cloud_base::time::now() + Duration::from_secs(1);
-    while image_cloud_base::time::now() < deadline {
-        let response = cluster.post(failed, route::SEAL, test_png(1)).await.unwrap();
-        assert_eq!(response.status().as_u16(), 503);
-        let status = cluster.wait_for_status(failed).await;
-        assert_eq!((status.state, status.jobs_done), (NodeState::Recovering, 0));
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    for id in &other_nodes {
-        cluster.signal(*id, Signal::CONT);
-    }
-    cluster.wait_until_stable().await;
-    assert_can_seal(&cluster, failed).await;
-}
-
 /// Jobs do not depend on the ledger: without a quorum, no coordinator is confirmed but sealing continues.
 #[tokio::test(flavor = "multi_thread")]
 async fn sealing_continues_without_quorum() {
@@ -295,7 +263,11 @@ pub async fn wiped_node_does_not_participate_and_logs_hint() {
     let hint = format!("members replace {wiped}");
     wait_for("the wiped node logs the replacement command", async || cluster.log(wiped).contains(&hint).then_some(()))
         .await;
-    let status = cluster.wait_for_status(wiped).await;
+    // The peers reject its connections, so no election message can tell the core that it is not a member.
+    let status = wait_for("the core excludes the node", async || {
+        cluster.status(wiped).await.filter(|status| status.is_outsider)
+    })
+    .await;
     assert_eq!((status.state, status.last_log.length), (NodeState::Recovering, 0));
     assert_eq!(cluster.wait_for_status(coordinator.node.0).await.coordinator, Some(coordinator));
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::identity::UserPrivateKeys;
+use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now};
@@ -16,13 +17,17 @@ use super::in_flight::OpenJob;
 
 /// Timings under which a stalled computer causes no election. A node that won one would end its state sync.
 const NO_ELECTIONS: &str = "[election]\ntick_ms = 50\nheartbeat_ms = 250\nsuspicion_ms = 20000\n\
-    raft_election_min_ms = 20000\nraft_election_max_ms = 30000\nnominee_timeout_ms = 10000\ndisk_stall_ms = 20000\n";
+    raft_election_min_ms = 20000\nraft_election_max_ms = 30000\nnominee_timeout_ms = 10000\ndisk_stall_ms = 20000\n\
+    hand_over_hold_s = 600\n";
 
 /// One tick of `NO_ELECTIONS`. A node waits twice as long for a `StateSyncResponse`.
 const SYNC_TIMEOUT_MS: u64 = 50;
 
 /// With this delay, every `StateSync` times out, while Raft keeps working.
 const LINK_DELAY_MS: u64 = 3 * SYNC_TIMEOUT_MS;
+
+/// Longer than the node's `PEER_RPC_TIMEOUT`, within which the target of a leadership transfer must respond.
+const TRANSFER_DELAY_MS: u64 = 700;
 
 /// Usually enough to send every request. Those that arrive too late are repeated in another failure.
 const FAILURE_DURATION: Duration = Duration::from_secs(2);
@@ -55,6 +60,16 @@ impl State {
         }
     }
 
+    /// The roles from which the test enters this state.
+    pub fn roles(self) -> &'static [Role] {
+        match self {
+            State::Active | State::NotFormed | State::Failed | State::Standby => &[Role::Alone],
+            State::Syncing | State::Recovering => &[Role::Follower],
+            State::NoQuorum => &[Role::Follower, Role::Coordinator],
+            State::Stopping => &[Role::Alone, Role::Coordinator],
+        }
+    }
+
     /// The state in the node's status.
     pub fn reported(self) -> NodeState {
         match self {
@@ -66,9 +81,19 @@ impl State {
     }
 }
 
-/// The node under test. In a cluster of two, it is the follower.
+/// A node's role before it enters its state.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Role {
+    /// The only running node.
+    Alone,
+    Follower,
+    Coordinator,
+}
+
+/// The node under test.
 pub struct TestNode {
     pub state: State,
+    pub role: Role,
     pub cluster: TestCluster,
     pub id: u16,
     pub http: reqwest::Client,
@@ -83,14 +108,15 @@ pub struct TestNode {
 
 impl TestNode {
     /// Starts a node that can enter `state`. Until then, it is Active, unless its cluster must not form.
-    pub async fn prepare(state: State) -> TestNode {
-        let cluster = start_cluster(state).await;
+    pub async fn prepare(state: State, role: Role) -> TestNode {
+        let cluster = start_cluster(state, role).await;
         let http = testkit::http::builder().redirect(Policy::none()).timeout(WAIT_TIMEOUT).build().unwrap();
         if state == State::NotFormed {
             let user = unregistered_user();
             let image_header = Vec::new();
             return TestNode {
                 state,
+                role,
                 cluster,
                 id: 1,
                 http,
@@ -104,10 +130,11 @@ impl TestNode {
         let user = TestUser::register(&cluster, "alice", 1).await;
         let coordinator = cluster.wait_until_stable().await.node.0;
         let follower = cluster.running().into_iter().find(|id| *id != coordinator);
-        let id = follower.unwrap_or(coordinator);
+        let id = if role == Role::Follower { follower.unwrap() } else { coordinator };
         let image = user.seal(&cluster.url(id), &test_png(1), "").await.unwrap();
         let image_header = read_header(&image);
-        let node = TestNode { state, cluster, id, http, user, image_header, failure_end: None, unfinished_job: None };
+        let node =
+            TestNode { state, role, cluster, id, http, user, image_header, failure_end: None, unfinished_job: None };
         wait_for("the node is in sync", async || node.get(route::READYZ_FOR_STORE).await.error_for_status().ok()).await;
         node.wait_until("has the newest cluster version", |status| status.level == status.newest_level).await;
         node
@@ -122,8 +149,7 @@ impl TestNode {
                 self.wait_until("has no quorum", |status| status.without_quorum_ms.is_some()).await;
             }
             State::Syncing | State::Recovering => {
-                let faults = json!([{"peer": self.peer(), "delay_ms": LINK_DELAY_MS}]);
-                self.command(route::FAULTS, &faults.to_string()).await;
+                self.delay_link(LINK_DELAY_MS).await;
                 self.cluster.inject_failure(self.id, Duration::from_millis(1)).await;
                 self.wait_until("is syncing", |status| status.state == self.state.reported()).await;
             }
@@ -132,16 +158,41 @@ impl TestNode {
                 self.failure_end = Some(now() + FAILURE_DURATION);
                 self.cluster.inject_failure(self.id, FAILURE_DURATION).await;
             }
-            State::Stopping => {
-                self.unfinished_job = Some(OpenJob::start(self).await);
-                self.command(route::SHUTDOWN, "").await;
-                self.wait_until("is Stopping", |status| status.state == NodeState::Stopping).await;
-            }
+            State::Stopping if self.role == Role::Coordinator => self.stop_coordinator().await,
+            State::Stopping => self.start_stopping().await,
             State::Standby => {
                 self.command(route::SHUTDOWN, "").await;
                 self.wait_until("is in standby", |status| status.stands_by).await;
             }
         }
+    }
+
+    async fn start_stopping(&mut self) {
+        self.unfinished_job = Some(OpenJob::start(self).await);
+        self.command(route::SHUTDOWN, "").await;
+        self.wait_until("is Stopping", |status| status.state == NodeState::Stopping).await;
+    }
+
+    /// The first transfer fails, and the node must try again.
+    async fn stop_coordinator(&mut self) {
+        self.delay_link(TRANSFER_DELAY_MS).await;
+        self.start_stopping().await;
+        let (from, to) = wait_for("the refused transfer is recorded", async || {
+            self.cluster.events(self.id).await.into_iter().find_map(|event| match event.what {
+                NodeEventKind::HandOverRefused { coordinator, to, .. } => Some((coordinator.node, to)),
+                _ => None,
+            })
+        })
+        .await;
+        assert_eq!(from.0, self.id);
+        assert_eq!(to.0, self.peer());
+        self.delay_link(0).await;
+        self.wait_until("has a successor", |status| status.coordinator.is_some_and(|new| new.node == to)).await;
+    }
+
+    async fn delay_link(&self, delay_ms: u64) {
+        let faults = json!([{"peer": self.peer(), "delay_ms": delay_ms}]);
+        self.command(route::FAULTS, &faults.to_string()).await;
     }
 
     /// Returns the cell for a response that has just arrived. A slow computer cannot make a held response look early.
@@ -180,17 +231,19 @@ impl TestNode {
     }
 }
 
-async fn start_cluster(state: State) -> TestCluster {
+async fn start_cluster(state: State, role: Role) -> TestCluster {
+    let slow_stop = "[jobs]\nfinish_s = 600\n[http]\nupload_s = 600\n";
     let recovery = format!("{NO_ELECTIONS}[recovery]\nanswer_limit_ms = {SYNC_TIMEOUT_MS}\n");
     match state {
         State::Active | State::Failed | State::Standby => TestCluster::single("").await,
-        State::Stopping => TestCluster::single("[jobs]\nfinish_s = 600\n[http]\nupload_s = 600\n").await,
+        State::Stopping if role == Role::Alone => TestCluster::single(slow_stop).await,
+        State::Stopping => TestCluster::start(2, &format!("{NO_ELECTIONS}{slow_stop}")).await,
         State::Syncing => TestCluster::start(2, &format!("{recovery}jobs_only_after_ms = 1\n")).await,
         State::Recovering => TestCluster::start(2, &format!("{recovery}jobs_only_after_ms = 600000\n")).await,
         State::NoQuorum => TestCluster::start(2, RELAXED_TIMINGS).await,
         State::NotFormed => {
-            // A node whose startup outlasts this setting becomes Active before it has looked at its log.
-            let config = format!("{RELAXED_TIMINGS}[recovery]\njobs_only_after_ms = 600000\n");
+            // A node without a cluster must stay Recovering, even if its startup outlasts this setting.
+            let config = format!("{RELAXED_TIMINGS}[recovery]\njobs_only_after_ms = 1\n");
             let mut cluster = TestCluster::configure(2, &config);
             cluster.spawn(1);
             cluster

@@ -21,7 +21,7 @@ use image_cloud_base::time::now;
 use serde_json::{Value, json};
 use testkit::WAIT_TIMEOUT;
 
-use self::fixture::{State, TestNode};
+use self::fixture::{Role, State, TestNode};
 use self::in_flight::{OpenJob, OpenWatch};
 use self::routes::Route;
 use self::table::Column;
@@ -34,14 +34,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_state_responds_as_documented() {
-    let mismatches = join_all(table::columns().iter().map(check_column)).await.concat();
+    let columns = table::columns();
+    let mut checks = Vec::new();
+    for column in &columns {
+        for role in column.state.roles() {
+            checks.push(check_column(column, *role));
+        }
+    }
+    let mismatches = join_all(checks).await.concat();
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// Returns a description of each route that responds differently than documented.
-async fn check_column(column: &Column) -> Vec<String> {
+async fn check_column(column: &Column, role: Role) -> Vec<String> {
     let state = column.state;
-    let mut node = TestNode::prepare(state).await;
+    let mut node = TestNode::prepare(state, role).await;
     if state == State::Active {
         assert_table_is_complete(&node, column).await;
     }
@@ -79,7 +86,8 @@ async fn check_routes(node: &mut TestNode, column: &Column) -> Vec<String> {
             let expected = column.cell(route.kind);
             let is_documented = expected.split(" or ").any(|alternative| alternative == outcome);
             if !is_documented {
-                mismatches.push(format!("{:?}: {}: expected {expected}, found {outcome}", node.state, route.line));
+                let request = format!("{:?} ({:?}): {}", node.state, node.role, route.line);
+                mismatches.push(format!("{request}: expected {expected}, found {outcome}"));
                 pending.push(route);
             }
         }

@@ -13,7 +13,7 @@ use testkit::{WAIT_TIMEOUT, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::fixture::{State, TestNode};
+use super::fixture::{Role, State, TestNode};
 use super::routes::{signed, with_upgrade};
 
 /// Four times the largest send buffer of a Linux socket, so that an unread download stays in progress.
@@ -21,7 +21,7 @@ const BLOB_BYTES: usize = 16 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failure_cuts_off_downloads_and_relays() {
-    let node = TestNode::prepare(State::Failed).await;
+    let node = TestNode::prepare(State::Failed, Role::Alone).await;
     let bob = TestUser::register(&node.cluster, "bob", 2).await;
     let offer = offer_stored_image(&node, &bob).await;
 

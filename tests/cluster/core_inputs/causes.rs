@@ -5,10 +5,14 @@ use std::time::Duration;
 use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::time::now;
 use testkit::nemesis::{set_drop_large, set_sync_delay};
 use testkit::{TestCluster, wait_for};
 
 use super::{NODES, field_values, followers, has_line, repeat_until, spawn, start_write};
+
+/// A transfer takes at least four messages between processes, at 50 µs each.
+const MIN_TRANSFER_TIME: Duration = Duration::from_micros(200);
 
 /// Elections probe only the coordinator, so nothing but a closed connection leads to the probe of a follower.
 pub async fn killed_follower(cluster: &mut TestCluster) {
@@ -46,14 +50,18 @@ pub async fn stopped_coordinator(cluster: &mut TestCluster) {
 pub async fn stalled_disk(cluster: &TestCluster) {
     repeat_until("a stalled disk is reported and moves the leadership", async || {
         let coordinator = cluster.wait_until_stable().await;
+        let [follower, _] = followers(coordinator);
+        let log_start = cluster.log(follower).len();
         // This is three times the default of `disk_stall_ms`.
         set_sync_delay(cluster, coordinator.node.0, Duration::from_millis(1500));
         write_until_replaced(cluster, coordinator).await;
         set_sync_delay(cluster, coordinator.node.0, Duration::ZERO);
         let cause = cause_of_replacement(cluster, coordinator).await;
 
-        let [follower, _] = followers(coordinator);
-        let is_in_heartbeat = has_other_value(cluster, follower, "disk_waits_ms", "0");
+        let log = cluster.log(follower);
+        let mut waits = field_values(&log[log_start..], "disk_waits_ms").into_iter().flat_map(str::parse::<u32>);
+        // Ordinary fsyncs also appear in heartbeats, but are shorter.
+        let is_in_heartbeat = waits.any(|wait_ms| (250..=1500).contains(&wait_ms));
         cause == ElectionCause::DiskStall && is_in_heartbeat
     })
     .await;
@@ -62,6 +70,7 @@ pub async fn stalled_disk(cluster: &TestCluster) {
 /// Heartbeats pass and all disks are fast, so only the entry's wait for a quorum reveals the fault.
 pub async fn stalled_replication(cluster: &TestCluster) {
     repeat_until("a lost entry moves the leadership and is overwritten", async || {
+        let started_at = now();
         let first = cluster.wait_until_stable().await;
         let id = first.node.0;
         set_drop_large(cluster, id, true);
@@ -71,12 +80,14 @@ pub async fn stalled_replication(cluster: &TestCluster) {
         cluster.assert_replicas_converge(&NODES).await;
 
         let is_recorded = cluster.events(id).await.iter().any(|event| {
-            let NodeEventKind::HandedOver { coordinator, to, cause, .. } = event.what else { return false };
-            coordinator == first && to == second.node && cause == ElectionCause::HandOver
+            let NodeEventKind::HandedOver { coordinator, to, cause, took_micros } = event.what else { return false };
+            let possible_durations = MIN_TRANSFER_TIME..now().since(started_at);
+            let has_right_unit = possible_durations.contains(&Duration::from_micros(took_micros));
+            coordinator == first && to == second.node && cause == ElectionCause::HandOver && has_right_unit
         });
         let peers = cluster.wait_for_status(id).await.peers;
         let is_explained = peers.into_iter().filter_map(|peer| peer.problem).any(|problem| problem.contains("MTU"));
-        let is_overwritten = has_other_value(cluster, id, "overwritten", "0");
+        let is_overwritten = field_values(&cluster.log(id), "overwritten").iter().any(|count| *count != "0");
         eprintln!("recorded: {is_recorded}, explained: {is_explained}, overwritten: {is_overwritten}");
         is_recorded && is_explained && is_overwritten
     })
@@ -113,9 +124,4 @@ async fn write_until_replaced(cluster: &TestCluster, coordinator: ElectedCoordin
 async fn cause_of_replacement(cluster: &TestCluster, coordinator: ElectedCoordinator) -> ElectionCause {
     let successor = cluster.wait_until_stable_after(coordinator.term.0).await;
     wait_for("the election is recorded", async || cluster.status(successor.node.0).await?.cause).await
-}
-
-/// Whether a node's core has received any value but `idle_value` in a field.
-fn has_other_value(cluster: &TestCluster, id: u16, field: &str, idle_value: &str) -> bool {
-    field_values(&cluster.log(id), field).iter().any(|value| *value != idle_value)
 }

@@ -1,9 +1,12 @@
 //! The values in ticks and heartbeats. Most only tune a timeout or an estimate, so the checks read the core's trace log.
 
+use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::job::{EncryptionResponse, route};
 use image_cloud_base::protocol::status::RaftRole;
+use serde_json::json;
 use testkit::nemesis::clock_skew::ClockSkewInjector;
+use testkit::users::unique_request_id;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 use tokio::task::JoinSet;
 
@@ -55,6 +58,20 @@ pub async fn idle_nodes(cluster: &TestCluster) {
     .await;
 }
 
+/// Heartbeats are 125 ms apart. If their acknowledgments kept the time of the last tick, they would seem to be 100 and
+/// 150 ms apart. A busy machine only delays this check, because any three punctual heartbeats satisfy it.
+pub async fn heartbeat_times(cluster: &TestCluster) {
+    wait_for("heartbeats are sent and stamped at the configured interval", async || {
+        let coordinator = cluster.wait_until_stable().await;
+        let [receiver, _] = followers(coordinator);
+        let times = heartbeat_numbers(&cluster.log(receiver), coordinator.node.0, "sent_at");
+        let gaps_micros: Vec<u64> = times.windows(2).map(|pair| pair[1].abs_diff(pair[0])).collect();
+        let is_punctual = |gap: &u64| (115_000..135_000).contains(gap);
+        gaps_micros.windows(2).any(|gaps| gaps.iter().all(is_punctual)).then_some(())
+    })
+    .await;
+}
+
 /// Of ten jobs, three run, six wait and one is rejected, so no two counts can be swapped.
 pub async fn jobs(cluster: &mut TestCluster) {
     let coordinator = cluster.wait_until_stable().await;
@@ -72,6 +89,12 @@ pub async fn jobs(cluster: &mut TestCluster) {
         (status.running == 3 && status.queued == 6 && status.jobs_refused == 1).then_some(())
     })
     .await;
+
+    // The smoothed load needs seconds to reach three jobs per worker.
+    let announcement = json!({"requests": [{"request_id": unique_request_id(), "operation": "seal", "size_bytes": 5}]});
+    let response = cluster.post_json(busy, route::ANNOUNCEMENTS, &announcement.to_string()).await;
+    let responses: Vec<EncryptionResponse> = response.json().await.unwrap();
+    assert!(responses[0].load >= NodeLoad::from(3.0), "expected the instantaneous load: {responses:?}");
 
     let backlog = "WorkReport { jobs: 9,";
     wait_for_line(cluster, busy, &[TICK, "workers: 3,", "jobs_accepted: 9,", backlog]).await;
@@ -124,11 +147,16 @@ pub async fn muted_coordinator(cluster: &TestCluster) {
 
 /// Whether `sender` has skipped more heartbeats than the one that any follower may omit.
 fn has_sequence_gap(log: &str, sender: u16) -> bool {
+    heartbeat_numbers(log, sender, "sequence").windows(2).any(|pair| pair[1] > pair[0] + 2)
+}
+
+/// Returns the number in a field of each heartbeat from `sender`.
+fn heartbeat_numbers(log: &str, sender: u16, field: &str) -> Vec<u64> {
     let label = heartbeat_from(sender);
     let heartbeats = log.lines().filter(|line| line.contains(&label));
-    let values = heartbeats.flat_map(|line| field_values(line, "sequence"));
-    let sequence: Vec<u64> = values.filter_map(|value| value.parse().ok()).collect();
-    sequence.windows(2).any(|pair| pair[1] > pair[0] + 2)
+    let values = heartbeats.flat_map(|line| field_values(line, field));
+    let numbers = values.map(|value| value.trim_matches(|character: char| !character.is_ascii_digit()));
+    numbers.filter_map(|number| number.parse().ok()).collect()
 }
 
 /// Must run before any restart, which resets the metrics.

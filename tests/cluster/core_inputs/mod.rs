@@ -47,6 +47,7 @@ async fn inputs_reach_the_core() {
 
     measurements::idle_nodes(&cluster).await;
     measurements::skewed_clock(&cluster).await;
+    measurements::heartbeat_times(&cluster).await;
     causes::stalled_replication(&cluster).await;
     measurements::muted_coordinator(&cluster).await;
     measurements::sent_messages(&cluster).await;

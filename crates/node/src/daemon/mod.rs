@@ -15,6 +15,8 @@ mod network;
 mod options;
 mod own_address;
 mod peer_messages;
+#[cfg(test)]
+mod peer_messages_tests;
 mod persist_cluster_version;
 pub mod raft_log_source;
 mod raft_status_log;

@@ -44,9 +44,9 @@ impl PeerServer {
     }
 }
 
-struct InboundPeerHandler {
-    node: Arc<Node>,
-    discovery_host: Option<IpAddr>,
+pub(super) struct InboundPeerHandler {
+    pub node: Arc<Node>,
+    pub discovery_host: Option<IpAddr>,
 }
 
 impl InboundPeerHandler {

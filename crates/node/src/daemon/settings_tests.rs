@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTlsMode};
-use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings, ElectionStrategy};
 use image_cloud_core::failure_detector::FailureDetectorSettings;
 use image_cloud_core::failure_injection::FailureInjectorSettings;
@@ -25,7 +26,7 @@ use serde_json::{Value, json};
 use super::network::NodeNetworkStack;
 use super::options::NodeOptions;
 use super::startup::prepare_active_period;
-use super::wiring::{ProcessContext, start_node};
+use super::wiring::{ProcessContext, build_core, start_node};
 use super::{settings, share_link_listener};
 use crate::data_dir::DataDir;
 use crate::http::HttpServerSettings;
@@ -37,13 +38,36 @@ const PROCESS_KEYS: [&str; 2] = ["log_level", "secrets"];
 
 #[test]
 fn every_key_reaches_its_field() {
+    let keep_config = |_: &mut ClusterConfig| {};
+    with_node(keep_config, async |process, http, node| {
+        let ProcessContext { options, directory, .. } = process;
+        let config = &options.config;
+        let mut keys = Keys::new(config);
+        check_cores(&mut keys, options, directory);
+        check_raft(&mut keys, &settings::raft_settings(config, directory.member(), directory));
+        check_peers(&mut keys, config, &node);
+        check_jobs(&mut keys, config, &node);
+        check_http(&mut keys, http, &node);
+        check_blobs(&mut keys, &node);
+        check_share_links(&mut keys, config, &node);
+        check_shutdown(&mut keys, config);
+        assert_eq!(node.status().await.unwrap().workers, keys.get::<u32>("jobs.workers"));
+        assert_eq!(Vec::from_iter(keys.unread), PROCESS_KEYS, "every key needs an assertion");
+    });
+}
+
+/// Runs `check` on node 1 of [`distinct_config`]. The node has its actor and services, but no servers or heartbeats.
+pub(super) fn with_node(
+    configure: fn(&mut ClusterConfig),
+    check: impl AsyncFnOnce(&ProcessContext, &HttpServerSettings, Node),
+) {
     let root = tempfile::tempdir().unwrap();
     // The node dials its peer, so the test holds the peer's ports too.
     let sockets = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let options = node_options(distinct_config(root.path(), &sockets));
+    let mut options = node_options(distinct_config(root.path(), &sockets));
+    configure(&mut options.config);
     let [http_socket, peer_socket, _other_http_socket, _other_peer_socket] = sockets;
     let config = &options.config;
-    let mut keys = Keys::new(config);
     let directory = Arc::new(DataDir::open(&config.node_directory(options.id), options.id).unwrap());
     let (workers, listeners) = prepare_active_period(&options, vec![http_socket], vec![peer_socket]).unwrap();
     let process = ProcessContext {
@@ -59,18 +83,9 @@ fn every_key_reaches_its_field() {
     actix::System::new().block_on(async {
         let network = NodeNetworkStack::open(&options, &directory, &listeners.tls).await.unwrap();
         let node = start_node(&process, &network, workers, &listeners.http_sockets[0]).unwrap();
-        check_cores(&mut keys, &options, &directory);
-        check_raft(&mut keys, &settings::raft_settings(config, directory.member(), &directory));
-        check_peers(&mut keys, config, &node);
-        check_jobs(&mut keys, config, &node);
-        check_http(&mut keys, &listeners.http, &node);
-        check_blobs(&mut keys, &node);
-        check_share_links(&mut keys, config, &node);
-        check_shutdown(&mut keys, config);
-        assert_eq!(node.status().await.unwrap().workers, keys.get::<u32>("jobs.workers"));
+        check(&process, &listeners.http, node).await;
         network.raft.shutdown().await;
     });
-    assert_eq!(Vec::from_iter(keys.unread), PROCESS_KEYS, "every key needs an assertion");
 }
 
 /// Docs, simulations and running nodes must agree on the defaults.
@@ -99,6 +114,17 @@ fn core_defaults_match_config_defaults() {
     // With the default timings, these two are at their lower bounds.
     assert_eq!(settings::connect_timeout(&config.election), Duration::from_millis(1_500));
     assert_eq!(settings::unreachable_timeout(&config.election), Duration::from_secs(1));
+}
+
+#[test]
+fn regular_ticks_coincide_with_heartbeats() {
+    let mut options = node_options(ClusterConfig::default());
+    // A joining node has no deadline that would bring its tick forward.
+    options.first_start = BootstrapMode::Never;
+    options.config.election.heartbeat_ms = 41;
+    let member = MemberId { node: options.id, ..MemberId::default() };
+    let mut core = build_core(&options, settings::core_settings(&options, member, &[]));
+    assert_eq!(core.schedule_tick(MonotonicTime(0)), Some(MonotonicTime::from_millis(41)));
 }
 
 /// The durations without a key must keep the cores' defaults, with which the simulator runs.
@@ -179,7 +205,9 @@ fn check_peers(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
     assert_eq!(heartbeats.interval, interval);
     assert_eq!(heartbeats.workers, keys.get::<u32>("jobs.workers"));
     assert_eq!(format!("{:?}", heartbeats.filter), format!("{:?}", HeartbeatFilter::new(interval, suspicion)));
-    assert_eq!(settings::connect_timeout(&config.election), keys.duration("election.raft_election_max_ms") / 4);
+    let connect_timeout = keys.duration("election.raft_election_max_ms") / 4;
+    let peers = format!("{:?}", node.membership.links);
+    assert!(peers.contains(&format!("connect_timeout: {connect_timeout:?},")));
     assert_eq!(node.ledger.lost_after, suspicion);
     assert_eq!(*node.ledger.first_nodes, [NodeId(1), NodeId(2)]);
     assert_eq!(node.shared.settings.strategy, Some(keys.get("election.strategy")));
@@ -210,6 +238,7 @@ fn check_jobs(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
         ..ImageSizeLimits::default()
     };
     assert_eq!(workers.limits, limits);
+    assert_eq!(*node.desk.image_limits(), limits);
     let cover_file = std::fs::read(keys.get::<PathBuf>("jobs.cover")).unwrap();
     let cover = image_cloud_image::CoverImage::from_file(&cover_file, &limits).unwrap();
     assert_eq!(format!("{:?}", workers.cover), format!("{cover:?}"));

@@ -38,7 +38,7 @@ use super::{
     address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
     share_link_listener, standby,
 };
-use crate::actor::node_core::{NodeCore, NodeCoreInput};
+use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeCoreSettings};
 use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
@@ -273,11 +273,10 @@ fn start_actor(
     worker_context: &Arc<WorkerContext>,
     job_queue: &JobQueue,
 ) -> Addr<NodeActor> {
-    let NodeOptions { config, seed, .. } = &process.options;
+    let config = &process.options.config;
     let NodeNetworkStack { configured_nodes, gate, peers, raft, .. } = network;
     let member = process.directory.member();
     let settings = core_settings(&process.options, member, configured_nodes);
-    let heartbeat_phase = Duration::ZERO;
     let dependencies = NodeActorComponents {
         shared: shared.clone(),
         tools: worker_context.clone(),
@@ -287,10 +286,15 @@ fn start_actor(
         raft: raft.as_ref().clone(),
         workers: worker_count(config),
         tick: settings.liveness.tick,
-        cores: NodeCore::new(time::now(), *seed, settings)
-            .with_heartbeat_timer(heartbeat_settings(config).interval, heartbeat_phase),
+        cores: build_core(&process.options, settings),
     };
     NodeActor::new(dependencies).start()
+}
+
+pub(super) fn build_core(options: &NodeOptions, settings: NodeCoreSettings) -> NodeCore {
+    let heartbeat_interval = heartbeat_settings(&options.config).interval;
+    let heartbeat_phase = Duration::ZERO;
+    NodeCore::new(time::now(), options.seed, settings).with_heartbeat_timer(heartbeat_interval, heartbeat_phase)
 }
 
 /// Builds the service for blobs, the stored image files. The configuration calls them `kept`.

@@ -172,6 +172,11 @@ impl JobQueue {
         self.decode_memory.available_permits() as u64 * BYTES_PER_MEMORY_UNIT
     }
 
+    #[cfg(test)]
+    pub(crate) fn image_limits(&self) -> &ImageSizeLimits {
+        &self.limits
+    }
+
     /// Returns the number of units of `decode_memory` that a job needs.
     ///
     /// An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus

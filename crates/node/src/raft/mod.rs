@@ -209,6 +209,11 @@ impl RaftNode {
         self.disk_space.record_peer_headroom(member, bytes);
     }
 
+    #[cfg(test)]
+    pub(crate) fn disk_space(&self) -> &DiskSpace {
+        &self.disk_space
+    }
+
     /// Returns the members whose clocks deviate significantly from the cluster time.
     pub fn skewed_clocks(&self) -> Vec<ClockSkew> {
         self.cluster_clock.skewed_clocks(self.last_applied_time())
