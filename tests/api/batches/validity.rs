@@ -95,6 +95,13 @@ async fn check_changed_files_and_permissions(fixture: &SharingFixture) {
         case.change_result(&bobs_keys(fixture).join("leases").join(image));
     }
     repeat(fixture, LEASE, &leased, Case::expected_of_lease).await;
+
+    let corrupt = "got/locked_ResultEditedValid.png";
+    let paid = counters(fixture, corrupt, "leased").await;
+    let fresh_lease = fixture.expand_args(&format!("lease @{corrupt} --views 1 --for 2h --user bob"));
+    let (_, _, stderr) = fixture.cluster.run_client(&fresh_lease).await;
+    assert!(stderr.contains("is corrupt"), "{stderr}");
+    assert_eq!(counters(fixture, corrupt, "leased").await, paid, "a lease that cannot be stored must cost nothing");
 }
 
 async fn check_ended_leases(fixture: &SharingFixture) {
@@ -104,7 +111,7 @@ async fn check_ended_leases(fixture: &SharingFixture) {
     fixture.run_ok("lease return @leased/locked_a.png --views 1 --user bob").await;
     fixture.run_ok("view @leased/locked_b.png --offline --user bob -o @b.png").await;
     let second = run_unfinished(fixture, lease).await;
-    assert_eq!(outcome("a", &first, &second), Outcome::Redone, "a returned lease");
+    assert_eq!(outcome("a", &first, &second), Outcome::Reused, "a returned lease");
     assert_eq!(outcome("b", &first, &second), Outcome::Reused, "a used lease");
 
     let short_lease = lease.replace("1h", "1ms");
@@ -147,10 +154,11 @@ fn cases() -> Vec<Case> {
 }
 
 impl Case {
+    /// A new image would undo the owner's revocation or expiry.
     fn expected_of_encrypt(&self) -> Outcome {
-        match (self.files, self.permission) {
-            (Files::Intact, Permission::Valid) => Outcome::Reused,
-            _ => Outcome::Redone,
+        match self.files {
+            Files::Intact => Outcome::Reused,
+            Files::InputReplaced | Files::ResultDeleted | Files::ResultEdited => Outcome::Redone,
         }
     }
 

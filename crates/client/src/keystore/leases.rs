@@ -30,8 +30,8 @@ pub enum ViewLeaseError {
     #[error(transparent)]
     Store(#[from] SecretsError),
     #[error(
-        "the lease for image {image} is corrupt or belongs to different keys; hint: create a new lease, or view the \
-         image online"
+        "the lease for image {image} is corrupt or belongs to different keys; hint: view the image online, or move \
+         leases/{image} out of the user's key directory and create a new lease"
     )]
     Unreadable { image: ImageId },
     #[error(

@@ -51,8 +51,9 @@ impl UserSession {
         views: u64,
         duration: Duration,
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
-        // Open the store first, to avoid paying for a lease that cannot be saved.
+        // Read the store first, to avoid paying for a lease that cannot be saved.
         let store = ViewLeaseStore::open(&self.identity)?;
+        store.get(file.image)?;
         let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let action = ImageRightsAction::Lease { views, for_ms: duration_ms };
         let journal_entry =
@@ -179,7 +180,7 @@ impl<'a> LeaseBatch<'a> {
         if let Some(earlier) = self.progress.earlier_result(&image_key) {
             // The earlier run may have stopped between recording the lease and closing its journal entry.
             RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
-            if self.is_still_valid(&file, earlier).await? {
+            if self.is_still_valid(&file, earlier)? {
                 return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
             }
         }
@@ -192,24 +193,14 @@ impl<'a> LeaseBatch<'a> {
         Ok(receipt)
     }
 
-    /// A lease is valid until it expires, is lost, or is returned in full. Using its views does not invalidate it,
-    /// because the user has then received what they paid for.
-    async fn is_still_valid(&self, file: &SealedImageFile, earlier: &RecordedLease) -> Result<bool, SharingError> {
+    /// A lease is valid until it expires or is lost. A user who has used or returned its views does not pay again.
+    fn is_still_valid(&self, file: &SealedImageFile, earlier: &RecordedLease) -> Result<bool, SharingError> {
         if earlier.until.0 <= unix_millis() {
             return Ok(false);
         }
         let store = ViewLeaseStore::open(&self.session.identity)?;
-        let leases = store.get(file.image)?.map(|stored| stored.leases).unwrap_or_default();
-        let Some(lease) = leases.iter().find(|lease| lease.id == earlier.id) else { return Ok(false) };
-        if lease.left > 0 {
-            return Ok(true);
-        }
-        // The store does not tell used views from returned ones, but only a return lowers the cluster's count.
-        let rights = self.session.current_rights(file).await?;
-        let leased_then = earlier.response.right.unwrap_or_default().leased;
-        let leased_now = rights.right.unwrap_or_default().leased;
-        let returned_views = leased_then.saturating_sub(leased_now);
-        Ok(returned_views < lease.views)
+        let Some(stored) = store.get(file.image)? else { return Ok(false) };
+        Ok(stored.leases.iter().any(|lease| lease.id == earlier.id))
     }
 
     /// Requests and stores a lease. If that resumes a pending request whose lease has already expired, requests a new

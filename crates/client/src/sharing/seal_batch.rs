@@ -12,6 +12,7 @@ use bytes::Bytes;
 use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_image::{ImageError, detect_corruption, has_sealed_prefix};
@@ -80,12 +81,6 @@ pub struct SealDetails {
     pub expires: Option<UnixMillis>,
 }
 
-/// Whether an earlier result still opens for everyone for whom it was sealed.
-enum Access {
-    Open { expires: Option<UnixMillis> },
-    Closed,
-}
-
 impl<'a> SealBatch<'a> {
     pub fn new(sealer: Sealer<'a>, inputs: &'a BatchInputs, outputs: &'a BatchOutputs) -> SealBatch<'a> {
         SealBatch { sealer, inputs, outputs, record: BatchRecord::none() }
@@ -135,18 +130,22 @@ impl<'a> SealBatch<'a> {
         Ok(SavedSeal { sealed, output, input_bytes: original.len(), details, damage, catalog_error })
     }
 
-    /// Returns the sealed file of an earlier run, if it is intact and can still be opened.
+    /// Returns the sealed file of an earlier run, unless it has changed, reached its original expiry or lost its key.
+    /// An image that its owner has since revoked or closed is reused, because a new one would undo that decision.
     async fn read_reusable_result(
         &self,
         record_key: &str,
     ) -> Result<Option<(Bytes, OutputDestination, SealDetails)>, BatchError> {
         let Some((saved, details)) = self.record.earlier_result(record_key) else { return Ok(None) };
+        if details.expires.is_some_and(|expires| expires.0 <= unix_millis()) {
+            return Ok(None);
+        }
         let Some((output, sealed)) = saved.read_if_intact(self.outputs) else { return Ok(None) };
         let file = SealedImageFile::parse(sealed.into(), self.inputs.limits().clone())?;
-        match self.sealer.query_access(&file).await? {
-            Access::Open { expires } => Ok(Some((file.bytes, output, SealDetails { expires, ..*details }))),
-            Access::Closed => Ok(None),
+        if !self.sealer.has_key_of(&file).await? {
+            return Ok(None);
         }
+        Ok(Some((file.bytes, output, *details)))
     }
 
     /// Adds the result to the record, and then writes the sealed file. In this order, no crash leaves an unrecorded
@@ -182,26 +181,6 @@ impl<'a> SealBatch<'a> {
     }
 }
 
-impl OwnerTerms<'_> {
-    async fn query_access(&self, file: &SealedImageFile) -> Result<Access, BatchError> {
-        let info = match self.session.current_rights(file).await.map_err(BatchError::from) {
-            Ok(info) => info,
-            // The image may still be open, and sealing it again would then give its views twice.
-            Err(error) if error.leaves_image_pending() => return Err(error),
-            // The image has expired permanently, or its key was retired.
-            Err(_) => return Ok(Access::Closed),
-        };
-        let Some(owned) = info.owned else { return Ok(Access::Closed) };
-        let is_expired = info.expires.is_some_and(|expires| expires.0 <= unix_millis());
-        let mut balances = self.recipients.keys().filter_map(|user| owned.rights.get(user));
-        let is_revoked = balances.any(|balance| balance.is_revoked);
-        if is_expired || is_revoked {
-            return Ok(Access::Closed);
-        }
-        Ok(Access::Open { expires: info.expires })
-    }
-}
-
 impl Sealer<'_> {
     /// Returns the key directory that holds the batch's record, and the fingerprint of the settings.
     async fn record_location(&self) -> Result<Option<(&SecretDirectory, String)>, SharingError> {
@@ -220,14 +199,19 @@ impl Sealer<'_> {
         }
     }
 
-    async fn query_access(&self, file: &SealedImageFile) -> Result<Access, BatchError> {
+    /// Whether the cluster still has the key with which `file` was sealed.
+    async fn has_key_of(&self, file: &SealedImageFile) -> Result<bool, BatchError> {
         match self {
-            Sealer::Owned(owner) => owner.query_access(file).await,
+            Sealer::Owned(owner) => match owner.session.current_rights(file).await {
+                Ok(_) => Ok(true),
+                Err(error) if error.member_problem_code() == Some(ProblemCode::WrongCluster) => Ok(false),
+                // The image may still open, and sealing it again would then give its views twice.
+                Err(error) => Err(error.into()),
+            },
             Sealer::Unowned { cluster, .. } => {
                 // Any older key may have been retired. The image has no views, so sealing it again is harmless.
                 let current_key = cluster.identity().await?.key_id;
-                let has_current_key = file.header.public.key_id.to_string() == current_key;
-                if has_current_key { Ok(Access::Open { expires: None }) } else { Ok(Access::Closed) }
+                Ok(file.header.public.key_id.to_string() == current_key)
             }
         }
     }

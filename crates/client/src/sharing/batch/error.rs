@@ -75,7 +75,7 @@ impl BatchError {
 
     /// Whether the image is still *pending*: the network or a disk failed, so repeating the command may succeed for it.
     /// A denied or damaged image is not pending, because it would fail again.
-    pub(crate) fn leaves_image_pending(&self) -> bool {
+    pub(super) fn leaves_image_pending(&self) -> bool {
         let BatchError::Sharing(error) = self else {
             return matches!(self, BatchError::Unreadable { .. });
         };
