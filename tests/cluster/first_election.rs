@@ -58,7 +58,7 @@ async fn successor_sets_the_newest_version_that_the_stopped_leader_supports() {
     let has_panicked = |id: &u16| cluster.log(*id).contains("injected panic");
     let first_leader = wait_for("the first leader stops", async || NODES.into_iter().find(has_panicked)).await;
     cluster.wait_for_exit(first_leader).await;
-    let reports_wait = |id: &u16| cluster.log(*id).contains("needs all members");
+    let reports_wait = |id: &u16| cluster.log(*id).contains("must reach every member");
     wait_for("a successor waits for it", async || NODES.into_iter().find(reports_wait)).await;
 
     let older = ClusterVersion(ClusterVersion::NEWEST.0 - 2);

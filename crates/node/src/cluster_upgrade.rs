@@ -12,6 +12,8 @@
 //! 3  cluster version set to 0.7.0     if the leader stops before this entry, any successor writes it
 //! 4  node 1 was elected in term 1     waits for entry 3, because it erases the sign
 //! ```
+//!
+//! So a cluster that an older release stopped before its first record also counts as new.
 
 use std::time::Duration;
 
@@ -103,7 +105,7 @@ pub async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
         panic_if_requested("first-version");
         let Err(error) = raise_to_common_version(&raft, &peers).await else { return };
         if matches!(error, UpgradeError::Unreachable { .. }) && !is_wait_reported {
-            log::info!("node {node}: the new cluster needs all members once to enable its features: {error}");
+            log::info!("node {node}: the new cluster must reach every member before it enables its features: {error}");
             is_wait_reported = true;
         }
         tokio::time::sleep(RETRY_DELAY).await;

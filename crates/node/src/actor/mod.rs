@@ -48,6 +48,7 @@ pub mod outgoing_heartbeat;
 pub mod process_stats;
 mod queries;
 mod report;
+mod traced;
 
 pub use components::NodeActorComponents;
 pub use queries::{GetLastContact, GetStatus, GetSyncState, PlaceJobs};
@@ -93,7 +94,10 @@ impl Actor for NodeActor {
         // A restarted node must know its stored voters, or its first tick would try to bootstrap the cluster again.
         let raft_views = self.raft.views();
         let stored_view = raft_views.borrow().clone();
-        if !stored_view.voters.is_empty() {
+        if stored_view.voters.is_empty() {
+            // A new node must know that its log is empty, or after a slow startup its first tick would make it Active.
+            self.core.recovery.record_log(stored_view.last_log.length, self.raft.group().overwritten_entries());
+        } else {
             self.handle(RaftChanged(stored_view), context);
         }
 
@@ -150,7 +154,7 @@ impl NodeActor {
 
         let sample = self.jobs.sample_load();
         let timings = executor::raft_timings(self.raft.group(), self.raft.disk_wait_time());
-        let effects = self.core.on_tick(now, self.workers, &sample, timings);
+        let effects = traced::on_tick(&mut self.core, now, self.workers, &sample, timings);
         self.publish_peer_state(now);
         self.apply_effects(effects, context);
 
@@ -321,7 +325,7 @@ impl Handler<RaftChanged> for NodeActor {
         let now = time::now();
         self.share_cluster_id_with_workers();
         self.apply_membership_change(now, context);
-        let effects = self.core.on_raft_state(now, view, self.raft.group().overwritten_entries());
+        let effects = traced::on_raft_state(&mut self.core, now, view, self.raft.group().overwritten_entries());
         self.apply_effects(effects, context);
     }
 }
@@ -361,7 +365,7 @@ impl Handler<DetailedHeartbeatReceived> for NodeActor {
             self.raft.record_clock_sample(heartbeat.member, UnixMillis(heartbeat.unix_ms), at);
             self.shared.record_heartbeat(heartbeat.member, at);
         }
-        let effects = self.core.on_detailed_heartbeat(at, heartbeat, message.details);
+        let effects = traced::on_heartbeat(&mut self.core, at, heartbeat, message.details);
         self.apply_effects(effects, context);
     }
 }

@@ -1,7 +1,5 @@
 //! The [`NodeCore`]'s handlers for events that take several steps, such as a tick or a client's announcement of jobs.
 //! The actor and the simulator both call them, so both run the steps in the same order.
-//!
-//! `RUST_LOG=trace` logs the measurements, from which `tests/cluster/core_inputs/` checks that they arrive.
 
 use std::time::Duration;
 
@@ -71,15 +69,6 @@ impl NodeCore {
             unconfirmed: raft.quorum_wait,
             round_trip: raft.round_trip,
         };
-        if is_tracing() {
-            verbose!(
-                "node {}: tick with workers: {}, jobs_accepted: {}, {:?}, {raft:?}",
-                self.member.node,
-                measurements.workers,
-                measurements.jobs_accepted,
-                jobs.report
-            );
-        }
         self.election.record_quorum_ack_age(raft.quorum_ack_age);
         let effects = self.tick(now, measurements);
         self.on_load_report(now, self.member, jobs.report);
@@ -88,9 +77,6 @@ impl NodeCore {
 
     /// Handles Raft's current state. `overwritten` counts the log entries that leaders have replaced.
     pub fn on_raft_state(&mut self, now: MonotonicTime, view: RaftView, overwritten: u64) -> Vec<NodeCoreEffect> {
-        if is_tracing() {
-            verbose!("node {}: {view:?}, overwritten: {overwritten}", self.member.node);
-        }
         self.recovery.record_log(view.last_log.length, overwritten);
         self.on_raft_change(now, view)
     }
@@ -106,9 +92,6 @@ impl NodeCore {
             return Vec::new();
         }
         let member = heartbeat.member;
-        if is_tracing() {
-            verbose!("node {}: heartbeat from node {}: {heartbeat:?}, {details:?}", self.member.node, member.node);
-        }
         let effects = self.on_heartbeat(now, heartbeat);
         if let Some(report) = details.report {
             self.on_load_report(now, member, report);
@@ -191,9 +174,4 @@ impl NodeCore {
         self.dispatch(now, ElectionInput::Own { load, state: self.recovery.state_for_elections() }, &mut effects);
         effects
     }
-}
-
-/// Whether to log events that are too frequent for the debug log. `log::trace!` is compiled out of every build.
-fn is_tracing() -> bool {
-    log::max_level() == log::LevelFilter::Trace
 }
