@@ -139,13 +139,15 @@ pub async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
     })
     .await;
     assert_can_seal(&cluster, other).await;
-    // A Failed node keeps its connections open, so only its missing heartbeats reveal the failure.
+    // A Failed node keeps its connections open, so only a timeout reveals the failure. Its heartbeats and its appends
+    // end together, and either timeout can expire first.
     let mut events = Vec::new();
     for id in (1..=3).filter(|id| *id != failed) {
         events.extend(cluster.events(id).await.into_iter().map(|event| event.what));
     }
-    let suspicion = NodeEventKind::Suspected { coordinator: first, why: ElectionCause::Silence.to_string() };
-    assert!(events.contains(&suspicion), "{events:?}");
+    let timeouts = [ElectionCause::Silence, ElectionCause::RaftSilence];
+    let suspicions = timeouts.map(|cause| NodeEventKind::Suspected { coordinator: first, why: cause.to_string() });
+    assert!(events.iter().any(|event| suspicions.contains(event)), "{events:?}");
     assert!(events.contains(&NodeEventKind::CoordinatorKnown { coordinator: second }), "{events:?}");
     assert_eq!(
         cluster.wait_until_stable_after(first.term.0).await,
