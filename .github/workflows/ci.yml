@@ -50,6 +50,9 @@ jobs:
         os: [macos-15, windows-2025]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
+    env:
+      # What a new user installs. These jobs run no lints.
+      RUSTUP_TOOLCHAIN: stable
     steps:
       - uses: actions/checkout@v5
       - name: Install Rust
