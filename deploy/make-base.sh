@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # Makes a base image for the Dockerfile from Debian's packages, where no image can be pulled. Usage: deploy/make-base.sh [SUITE]
+# Environment: DEBIAN_MIRROR replaces debootstrap's default mirror. DEBIAN_ARCHIVE is the fallback, for a suite that has
+# left the regular mirrors.
 set -euo pipefail
 
 suite=${1:-bookworm}
 image=local/debian:$suite
+archive=${DEBIAN_ARCHIVE:-http://archive.debian.org/debian}
 
 if ! docker version >/dev/null 2>&1; then
     echo "error: cannot connect to the Docker daemon" >&2
@@ -29,11 +32,21 @@ fi
 
 root=$(mktemp -d)
 trap '"${as_root[@]}" rm -rf "$root"' EXIT
+
+# Usage: bootstrap [MIRROR]. Discards what an earlier attempt left.
+bootstrap() {
+    "${as_root[@]}" find "$root" -xdev -mindepth 1 -delete &&
+        "${as_root[@]}" debootstrap --variant=minbase "$suite" "$root" "$@" >>"$root.log" 2>&1
+}
+
 echo "Building $image (this takes a minute or two)"
-"${as_root[@]}" debootstrap --variant=minbase "$suite" "$root" >"$root.log" 2>&1 || {
+bootstrap ${DEBIAN_MIRROR:+"$DEBIAN_MIRROR"} || {
+    echo "warning: cannot install $suite from the regular mirror; trying $archive" >&2
+    bootstrap "$archive"
+} || {
     tail -n 20 "$root.log" >&2
     echo "error: debootstrap failed" >&2
-    echo "hint: see the full output in $root.log" >&2
+    echo "hint: see the full output in $root.log, or set DEBIAN_MIRROR to a mirror that has $suite" >&2
     exit 1
 }
 rm "$root.log"
