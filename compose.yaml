@@ -1,4 +1,4 @@
-# Five nodes and a controller container for running `client`. See docs/containers.md.
+# Five nodes and a controller container for running `client`, and the demo on request. See docs/containers.md.
 
 x-node: &node
   image: ${IMAGE_NAME:-image-cloud}
@@ -22,10 +22,10 @@ services:
   # Generates the secrets on first start.
   secrets:
     image: ${IMAGE_NAME:-image-cloud}
-    build:
+    build: &build
       context: .
       target: ${IMAGE_TARGET:-built}
-      args:
+      args: &build-args
         IMAGE_BASE: ${IMAGE_BASE:-debian:bookworm-slim}
         IMAGE_RUST: ${IMAGE_RUST:-rust:1-bookworm}
         IMAGE_TARGET: ${IMAGE_TARGET:-built}
@@ -59,12 +59,30 @@ services:
     pull_policy: never
     command: sleep infinity
     init: true
-    environment: {CLOUD_ADMIN_TOKEN_FILE: /secrets/operator/admin.token}
+    environment:
+      CLOUD_ADMIN_TOKEN_FILE: /secrets/operator/admin.token
+      CLOUD_CA: /secrets/operator/ca.pem
     working_dir: /home/cloud
     volumes: [secrets:/secrets, operator:/secrets/operator, home:/home/cloud]
     depends_on:
       secrets: {condition: service_completed_successfully}
     restart: unless-stopped
+
+  # `docker compose run --rm --build demo [OPTIONS]`. The demo starts its own nodes, inside this container.
+  demo:
+    profiles: [demo] # excludes it from `docker compose up`
+    image: ${IMAGE_NAME:-image-cloud}-demo
+    pull_policy: never
+    build:
+      <<: *build
+      args:
+        <<: *build-args
+        CARGO_OPTIONS: --profile ${DEMO_PROFILE:-dev} --bin demo
+    entrypoint: [/opt/image-cloud/demo-entrypoint.sh]
+    user: root # the entry point switches to the checkout's owner
+    init: true
+    working_dir: /checkout
+    volumes: [".:/checkout"] # relative paths are the same as on the host
 
 volumes:
   secrets:
