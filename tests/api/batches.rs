@@ -16,7 +16,10 @@ use testkit::program::CommandOutcome;
 use testkit::{SharingFixture, test_png, wait_for};
 
 async fn start_with_photos(paths: &[&str]) -> SharingFixture {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    with_photos(SharingFixture::start(&["alice", "bob"]).await, paths)
+}
+
+fn with_photos(fixture: SharingFixture, paths: &[&str]) -> SharingFixture {
     for (seed, path) in (10..).zip(paths) {
         let path = fixture.path(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -203,7 +206,9 @@ async fn unfinished_view_and_lease_resume_without_paying_twice() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_encrypt_resumes_and_keeps_its_inputs() {
-    let fixture = start_with_photos(&["trip/a.png", "trip/b.png", "trip/c.png", "trip/locked_a.png"]).await;
+    // With this many workers, the batch has room for all five inputs at once.
+    let fixture = SharingFixture::start_with_config(&["alice", "bob"], "[jobs]\nworkers = 8\n").await;
+    let fixture = with_photos(fixture, &["trip/a.png", "trip/b.png", "trip/c.png", "trip/locked_a.png"]);
     let namesake = fixture.read("trip/locked_a.png");
     let arguments = fixture.expand_args("encrypt @trip - --owner alice --to bob=1 -o @trip --force --json");
     // The last input never arrives, so the batch cannot finish.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use image_cloud_base::diagnostic;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::batch::{Turn, run_in_order};
+use image_cloud_client::sharing::batch::{Turn, run_in_order_with_pipes};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 
@@ -38,6 +38,8 @@ pub struct Batch {
     verb: &'static str,
     noun: &'static str,
     total: usize,
+    /// The indexes of the items that read a pipe.
+    pub pipes: BTreeSet<usize>,
     counting: Counting,
     is_json: bool,
     /// The command's `--user`, which is added to the commands that hints suggest.
@@ -76,6 +78,7 @@ impl Batch {
             verb,
             noun,
             total,
+            pipes: BTreeSet::new(),
             counting: Counting::PerItem,
             is_json: target.is_json,
             user: target.user.clone(),
@@ -106,9 +109,10 @@ impl Batch {
         mut show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
     ) {
         show_count(&self.bar, 0, items.len());
-        let all_items = run_in_order(
+        let all_items = run_in_order_with_pipes(
             items.len(),
             transfer_client,
+            |index| self.pipes.contains(&index),
             // Starts an item.
             |index, turn| {
                 self.tally.lock().in_progress.push_back(label(&items[index]));

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, Turn};
+use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, Turn, is_pipe};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -55,7 +55,8 @@ impl<'a> Planner<'a> {
         // still processed, and the command fails afterwards.
         let catalog_error = scan.take_catalog_error();
         let (inputs, failed_inputs) = BatchInputs::plan(scan);
-        let runner = Batch::new(self.verb, "images", inputs.total(), self.target);
+        let mut runner = Batch::new(self.verb, "images", inputs.total(), self.target);
+        runner.pipes = (0..inputs.images.len()).filter(|index| is_pipe(&inputs.images[*index].path)).collect();
         if let Some(error) = catalog_error {
             runner.defer_error(error.into());
         }

@@ -31,5 +31,5 @@ pub use outputs::BatchOutputs;
 pub(crate) use plan::{Entry, EntryKind, plan};
 pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};
 pub(crate) use record::{BatchRecord, SavedFile};
-pub use runner::{Turn, run_in_order};
+pub use runner::{Turn, run_in_order, run_in_order_with_pipes};
 pub use scan::{Scan, ScanOptions, as_id_prefix, other_copies};

@@ -27,6 +27,20 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub async fn run_in_order<F: Future, B>(
     count: usize,
     cluster: Option<&Cluster>,
+    work: impl FnMut(usize, Turn) -> F,
+    report: impl FnMut(usize, F::Output) -> ControlFlow<B>,
+) -> ControlFlow<B> {
+    run_in_order_with_pipes(count, cluster, |_| false, work, report).await
+}
+
+/// Like [`run_in_order`], where some items begin by reading a pipe.
+///
+/// All items share one thread, which such a read blocks for any length of time. It therefore happens while no other
+/// item runs: the earlier ones have been reported, and the timeouts of the later ones have not started.
+pub async fn run_in_order_with_pipes<F: Future, B>(
+    count: usize,
+    cluster: Option<&Cluster>,
+    reads_pipe: impl Fn(usize) -> bool,
     mut work: impl FnMut(usize, Turn) -> F,
     mut report: impl FnMut(usize, F::Output) -> ControlFlow<B>,
 ) -> ControlFlow<B> {
@@ -37,8 +51,9 @@ pub async fn run_in_order<F: Future, B>(
     while reported_count < count {
         let next_index = reported_count + running.len();
         let have_all_started = next_index >= count;
+        let is_pipe_waiting = !have_all_started && !running.is_empty() && reads_pipe(next_index);
         // `None` means that the oldest item has not finished yet.
-        let oldest_result = if have_all_started {
+        let oldest_result = if have_all_started || is_pipe_waiting {
             // No item can start, so wait for the oldest one.
             running.next().await
         } else if running.is_empty() || has_capacity(cluster, running.len()) {
@@ -125,5 +140,27 @@ mod tests {
             assert_eq!(reported.into_inner(), Vec::from_iter(0..count), "seed {seed}");
         }
         assert_eq!(most_ahead.get(), 4);
+    }
+
+    #[tokio::test]
+    async fn no_other_item_runs_while_a_pipe_is_read() {
+        for seed in 0..100 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let is_pipe: Vec<bool> = (0..20).map(|_| rng.random_bool(0.3)).collect();
+            let delays: Vec<u32> = (0..20).map(|_| rng.random_range(0..5)).collect();
+            let unreported = Cell::new(0);
+            let work = async |index: usize, _| {
+                assert!(!is_pipe[index] || unreported.get() == 0, "seed {seed}, item {index}");
+                unreported.set(unreported.get() + 1);
+                for _ in 0..delays[index] {
+                    yield_now().await;
+                }
+            };
+            let report = |_, ()| {
+                unreported.set(unreported.get() - 1);
+                ControlFlow::<()>::Continue(())
+            };
+            assert!(run_in_order_with_pipes(20, None, |index| is_pipe[index], work, report).await.is_continue());
+        }
     }
 }
