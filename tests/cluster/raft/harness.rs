@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ struct FaultyTransport {
     peer_pool: PeerPool,
     snapshot_chunks: Arc<AtomicU64>,
     drop_appends: Arc<AtomicBool>,
-    vote_budget: Arc<AtomicU64>,
+    vote_budget: Arc<AtomicI64>,
     dropped_votes: Arc<AtomicU64>,
 }
 
@@ -67,10 +67,7 @@ impl RaftTransport for FaultyTransport {
         if lane == RaftConnectionKind::Snapshot {
             self.snapshot_chunks.fetch_add(1, Ordering::Relaxed);
         }
-        let decrement = |remaining: u64| remaining.checked_sub(1);
-        if lane == RaftConnectionKind::Vote
-            && self.vote_budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err()
-        {
+        if lane == RaftConnectionKind::Vote && self.vote_budget.fetch_sub(1, Ordering::Relaxed) <= 0 {
             self.dropped_votes.fetch_add(1, Ordering::Relaxed);
             return Box::pin(async { Err(TransportError::Unreachable("vote dropped by test".into())) });
         }
@@ -227,7 +224,7 @@ pub struct RaftTestCluster {
     /// While set, all appends are dropped. Heartbeats are still delivered.
     pub drop_appends: Arc<AtomicBool>,
     /// Number of vote and transfer requests still to be delivered. Later ones are dropped.
-    pub vote_budget: Arc<AtomicU64>,
+    pub vote_budget: Arc<AtomicI64>,
     /// Number of vote and transfer requests dropped so far.
     pub dropped_votes: Arc<AtomicU64>,
 }
@@ -245,7 +242,7 @@ impl RaftTestCluster {
             keep_after_snapshot: 1_000,
             snapshot_chunks: Arc::default(),
             drop_appends: Arc::default(),
-            vote_budget: Arc::new(AtomicU64::new(u64::MAX)),
+            vote_budget: Arc::new(AtomicI64::new(i64::MAX)),
             dropped_votes: Arc::default(),
         };
         for node in (1..=count).map(NodeId) {

@@ -256,7 +256,7 @@ fn pre_vote_recovers_from_lost_transfer() {
     eventually("both transfer messages are dropped", || {
         (cluster.dropped_votes.load(Ordering::Relaxed) >= 2).then_some(())
     });
-    cluster.vote_budget.store(u64::MAX, Ordering::Relaxed);
+    cluster.vote_budget.store(i64::MAX, Ordering::Relaxed);
     let new_term = campaign_until_elected(&cluster, 3, CampaignKind::PreVote, None);
     assert_eq!((cluster.wait_for_leader(3), new_term), (new_term, Term(term.0 + 1)));
     cluster.commit(3, 3);

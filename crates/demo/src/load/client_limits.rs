@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::sleep_precisely_until;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::load_shape::LoadShape;
@@ -36,7 +37,7 @@ pub struct SharedClientLimits {
     /// Number of open-loop requests that found no free slot.
     delayed: AtomicU64,
     /// Number of responses selected for verification, if a timed run verifies a sample.
-    sampled: AtomicU64,
+    sampled: Mutex<u64>,
 }
 
 impl SharedClientLimits {
@@ -52,7 +53,7 @@ impl SharedClientLimits {
             is_warm_up: false,
             slots: Arc::new(Semaphore::new(max_in_flight)),
             delayed: AtomicU64::new(0),
-            sampled: AtomicU64::new(0),
+            sampled: Mutex::new(0),
         })
     }
 
@@ -66,7 +67,7 @@ impl SharedClientLimits {
             is_warm_up: true,
             slots: self.slots.clone(),
             delayed: AtomicU64::new(0),
-            sampled: AtomicU64::new(0),
+            sampled: Mutex::new(0),
         })
     }
 
@@ -150,7 +151,11 @@ impl SharedClientLimits {
 
     /// Counts one more sampled response. Returns `false` instead if the sample already has `limit` responses.
     fn try_add_to_sample(&self, limit: u64) -> bool {
-        let increment = |sampled: u64| if sampled < limit { Some(sampled + 1) } else { None };
-        self.sampled.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).is_ok()
+        let mut sampled = self.sampled.lock();
+        if *sampled >= limit {
+            return false;
+        }
+        *sampled += 1;
+        true
     }
 }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{io, thread};
@@ -37,7 +36,7 @@ const IDLE_DELAY: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct DiskSpace {
     /// Free space above the reserve.
-    spare_bytes: AtomicU64,
+    spare_bytes: Mutex<u64>,
     peers: Mutex<PeerDiskHeadroom>,
     /// The thread that measures the local disk.
     sampler: OnceLock<thread::Thread>,
@@ -71,7 +70,7 @@ impl DiskSpace {
     /// Returns how much the log can grow on this node. The next snapshot, of about `ledger_bytes`, is written before
     /// the previous one is deleted, so it needs space of its own.
     pub fn headroom(&self, ledger_bytes: u64) -> u64 {
-        self.spare_bytes.load(Ordering::Relaxed).saturating_sub(ledger_bytes)
+        self.spare_bytes.lock().saturating_sub(ledger_bytes)
     }
 
     /// Records the headroom from a member's heartbeat.
@@ -83,20 +82,22 @@ impl DiskSpace {
     /// much headroom. If only the other voters lack it, the bytes stay deducted here until the next measurement.
     pub fn try_reserve(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
         self.request_measurement();
-        let deducted = self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spare| {
-            let headroom = spare.saturating_sub(ledger_bytes);
-            if headroom > bytes { Some(spare - bytes) } else { None }
-        });
-        if deducted.is_err() {
+        let mut spare_bytes = self.spare_bytes.lock();
+        let headroom = spare_bytes.saturating_sub(ledger_bytes);
+        if headroom <= bytes {
             return false;
         }
+        *spare_bytes -= bytes;
+        drop(spare_bytes);
         self.peers.lock().admit(now(), voters, bytes)
     }
 }
 
 fn sample_until_dropped(space: &Weak<DiskSpace>, directory: &Path) {
     while let Some(space) = space.upgrade() {
-        space.spare_bytes.store(measure_spare_bytes(directory), Ordering::Relaxed);
+        // A measurement can stall, so it must not hold the lock.
+        let measured = measure_spare_bytes(directory);
+        *space.spare_bytes.lock() = measured;
         thread::sleep(SAMPLE_INTERVAL);
         thread::park_timeout(IDLE_DELAY);
     }
