@@ -40,7 +40,7 @@ async fn main() {
 
 /// Measures the cost of an open dashboard on an idle three-node cluster.
 async fn bench_idle_cluster(duration: Duration) {
-    let cluster = TestCluster::start(3, "").await;
+    let cluster = TestCluster::start(3, testkit::config::ONE_WORKER_PER_CORE).await;
     let dashboard = cluster.client_command("dashboard --port 0").spawn();
     let address = dashboard.stdout_line("http://").await;
     let cpu_per_node = || cluster.pids().into_iter().map(cpu_seconds).sum::<f64>() / 3.0;

@@ -58,7 +58,7 @@ fn main() {
     println!("{}; {NODES} nodes, {IN_FLIGHT} seals in flight", describe_machine());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut cluster = TestCluster::configure(NODES, "");
+        let mut cluster = TestCluster::configure(NODES, testkit::config::ONE_WORKER_PER_CORE);
         cluster.binary = arg_or("--program", cluster.binary.clone());
         (1..=NODES).for_each(|node| cluster.spawn(node));
         cluster.wait_until_stable().await;

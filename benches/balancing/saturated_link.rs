@@ -34,8 +34,11 @@ pub async fn run((name, mbit, bytes): (&str, u32, usize)) {
         "  {:>8}{:>8}{:>10}{:>8}{:>8}{:>17}",
         "clients", "req/s", "link use", "failed", "unsent", "uploads/request"
     );
-    let cluster =
-        NetworkNamespaceCluster::start(Duration::from_millis(1), Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
+    let cluster = NetworkNamespaceCluster::start(
+        Duration::from_millis(1),
+        Path::new(env!("CARGO_BIN_EXE_cloud-node")),
+        testkit::config::ONE_WORKER_PER_CORE,
+    );
     cluster.wait_until_stable().await;
     cluster.limit_control_link(mbit);
     let (image, mut rates, mut max_uploads) = (photo(bytes), Vec::new(), 0.0_f64);

@@ -7,6 +7,8 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
+use testkit::TestCluster;
+use testkit::nemesis::clock_skew::ClockSkewInjector;
 use testkit::program::{Program, quote};
 use testkit::wait::eventually;
 
@@ -28,7 +30,7 @@ fn program_inherits_neither_variables_nor_input() {
     let home = tempfile::tempdir().unwrap();
     let variables = Program::at("env", &home).env("OWN", "1").run().expect_success();
     let names = variables.lines().map(|line| line.split_once('=').unwrap().0);
-    let names: Vec<&str> = names.filter(|name| *name != "TMPDIR").collect();
+    let names: Vec<&str> = names.filter(|name| !["TMPDIR", "LD_PRELOAD"].contains(name)).collect();
     assert_eq!(names, ["HOME", "OWN", "PATH"]);
     assert_eq!(Program::at("cat", &home).run().expect_success(), "");
     assert_eq!(Program::at("cat", &home).input("y\n").run().expect_success(), "y\n");
@@ -46,5 +48,19 @@ fn stuck_program_fails_with_its_command_and_output() {
     let message = failure.downcast_ref::<String>().unwrap();
     for expected in ["shell --nodes", "did not exit", "frobnicate"] {
         assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+async fn default_is_one_worker_for_each_core_that_the_test_sees() {
+    let mut cluster = TestCluster::configure(2, testkit::config::ONE_WORKER_PER_CORE);
+    cluster.spawn(1);
+    // A test's own libraries must not replace the one that emulates cores.
+    let with_libraries = ClockSkewInjector::new(&cluster).node_command(&cluster, 2);
+    cluster.spawn_with_command(2, with_libraries);
+    let cores = std::thread::available_parallelism().unwrap().get();
+    for id in [1, 2] {
+        assert_eq!(cluster.wait_for_status(id).await.workers as usize, cores, "node {id}");
     }
 }

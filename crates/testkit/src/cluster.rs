@@ -22,6 +22,7 @@ use image_cloud_base::time::now;
 use image_cloud_client::node_runner::{find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_client::{ClientError, Cluster};
 
+use crate::config::with_test_defaults;
 use crate::program::{CommandOutcome, Process, Program};
 use crate::signals::Signal;
 use crate::wait::{WAIT_TIMEOUT, wait_for};
@@ -59,18 +60,6 @@ fn free_ports_with_default_offset() -> (u16, u16) {
     (addresses.http.port(), addresses.peer.port())
 }
 
-/// Lets nodes store images however full the computer's disk is, unless `config` sets a reserve itself.
-fn without_disk_reserve(config: &str) -> String {
-    const NO_RESERVE: &str = "[limits]\nkept_free_mib = 0\n";
-    if config.contains("kept_free_mib") {
-        config.to_owned()
-    } else if config.contains("[limits]\n") {
-        config.replace("[limits]\n", NO_RESERVE)
-    } else {
-        format!("{NO_RESERVE}{config}")
-    }
-}
-
 impl TestCluster {
     /// Configures nodes that run without a configuration file, so each peer port is the HTTP port + 1000. Does not
     /// start them.
@@ -93,7 +82,7 @@ impl TestCluster {
             ports.insert(id, (http, peer));
             text += &format!("[[nodes]]\nid = {id}\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n");
         }
-        fs::write(directory.path().join("cluster.toml"), text + &without_disk_reserve(extra_config)).unwrap();
+        fs::write(directory.path().join("cluster.toml"), text + &with_test_defaults(extra_config)).unwrap();
         let http =
             crate::http::builder().user_agent("image-cloud-tests").timeout(Duration::from_secs(10)).build().unwrap();
         let binary = crate::binary_paths::binary("cloud-node");

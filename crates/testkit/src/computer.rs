@@ -23,7 +23,8 @@ impl Computer {
     /// Creates a computer whose nodes use TLS on loopback, with `extra_config` as the rest of their configuration.
     pub fn on_loopback(extra_config: &str) -> Computer {
         let computer = Computer { home: tempfile::tempdir().unwrap(), machine: None, node: None };
-        fs::write(computer.path("cluster.toml"), format!("[http]\ntls = \"always\"\n{extra_config}")).unwrap();
+        let config = format!("[http]\ntls = \"always\"\n{extra_config}");
+        fs::write(computer.path("cluster.toml"), crate::config::with_test_defaults(&config)).unwrap();
         computer
     }
 

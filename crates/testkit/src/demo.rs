@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
+use crate::config::WORKERS;
 use crate::program::Program;
 use crate::test_png;
 use crate::wait::eventually_within;
@@ -56,6 +57,7 @@ impl DemoSandbox {
             .args(arguments)
             .arg("--out")
             .arg(self.output_dir())
+            .env("CLOUD_WORKERS", WORKERS.to_string())
             .env(if cfg!(windows) { "TMP" } else { "TMPDIR" }, self.directory.path().join("tmp"))
     }
 

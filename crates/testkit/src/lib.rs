@@ -9,6 +9,7 @@ pub mod binary_paths;
 mod cli_fixture;
 mod cluster;
 pub mod computer;
+pub mod config;
 pub mod demo;
 pub mod files;
 pub mod http;

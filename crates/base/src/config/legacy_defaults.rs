@@ -152,7 +152,7 @@ mod tests {
         assert_eq!((corrected.election.raft_election_max_ms, corrected.origins.warning()), (300, None));
         assert!(parse("[recovery]\nanswer_limit_ms = 200\n").unwrap().origins.warning().is_some());
         // Nothing is replaced if the legacy value is still the default.
-        for text in ["", "[election]\nheartbeat_ms = 20\n", include_str!("../../../../config/cluster.toml")] {
+        for text in ["", "[election]\nheartbeat_ms = 20\n"] {
             assert_eq!(parse(text).unwrap().origins.warning(), None);
         }
     }

@@ -20,14 +20,14 @@ fn empty_file_yields_defaults() {
 }
 
 #[test]
-fn example_file_matches_defaults() {
-    let file: ClusterConfig = toml::from_str(include_str!("../../../../config/cluster.toml")).unwrap();
-    let mut expected = ClusterConfig::default();
-    // In a user's copy, `cloud-node ports` may have moved the nodes to five-digit ports.
-    if file.nodes.iter().all(|node| node.http.port() >= 10_000) {
-        expected.nodes = file.nodes.clone();
-    }
-    assert_eq!(file, expected);
+#[ignore = "users may edit the file, so only `.ci/run test` checks it"]
+fn shipped_config_lists_the_defaults() {
+    let text = std::fs::read_to_string(Path::new("../..").join(DEFAULT_CONFIG)).unwrap();
+    assert_eq!(toml::from_str(&text), Ok(ClusterConfig::default()));
+    assert_eq!(parse(&text).unwrap().origins.warning(), None);
+
+    let with_address = parse(&text.replace("# address = ", "address = ")).unwrap();
+    assert_eq!(with_address.links.address.as_deref(), Some("https://photos.example.org"));
 }
 
 #[test]
@@ -198,12 +198,6 @@ fn quotes_are_not_suggested_if_they_would_not_help() {
         let error = parse(text).unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("quoted"), "{text}: {error}");
     }
-}
-
-#[test]
-fn example_file_has_a_line_for_the_share_link_address() {
-    let text = include_str!("../../../../config/cluster.toml").replace("# address = ", "address = ");
-    assert_eq!(parse(&text).unwrap().links.address.as_deref(), Some("https://photos.example.org"));
 }
 
 #[test]

@@ -153,7 +153,7 @@ fn every_setting_takes_effect_or_gets_a_warning() {
     }
     let overrides = "--workers 7 --delay 7 --simulated-load 7 --election load --failures random --fail-for 7s";
     for mode in ["--nodes 2", "--repeat 1", "--down 1", overrides] {
-        let plain = configured(mode, include_str!("../../../../config/cluster.toml")).unwrap();
+        let plain = configured(mode, &toml::to_string(&NodeSettings::default()).unwrap()).unwrap();
         assert!(plain.warnings.is_empty(), "{mode}: {plain:?}");
         for setting in &settings {
             let Ok(changed) = configured(mode, setting) else { continue };

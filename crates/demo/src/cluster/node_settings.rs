@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn setting_takes_effect_or_is_named() {
-        assert_eq!(load(include_str!("../../../../config/cluster.toml"), ""), Ok((json!({}), vec![])));
+        let all_defaults = toml::to_string(&ClusterConfig::default()).unwrap();
+        assert_eq!(load(&all_defaults, ""), Ok((json!({}), vec![])));
         let (changed, warnings) = load("kept = 's3://photos'\nlimits.side = 99\nhttp.upload_s = 9", "raft").unwrap();
         assert_eq!(changed, json!({"election.strategy": "raft", "limits.side": 99}));
         assert_eq!(warnings, ["the demo's own nodes ignore http.upload_s"]);

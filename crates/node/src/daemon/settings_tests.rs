@@ -123,7 +123,7 @@ fn regular_ticks_coincide_with_heartbeats() {
     options.first_start = BootstrapMode::Never;
     options.config.election.heartbeat_ms = 41;
     let member = MemberId { node: options.id, ..MemberId::default() };
-    let mut core = build_core(&options, settings::core_settings(&options, member, &[]));
+    let mut core = build_core(MonotonicTime(0), &options, settings::core_settings(&options, member, &[]));
     assert_eq!(core.schedule_tick(MonotonicTime(0)), Some(MonotonicTime::from_millis(41)));
 }
 

@@ -287,15 +287,15 @@ fn start_actor(
         raft: raft.as_ref().clone(),
         workers: worker_count(config),
         tick: settings.liveness.tick,
-        cores: build_core(&process.options, settings),
+        cores: build_core(time::now(), &process.options, settings),
     };
     NodeActor::new(dependencies).start()
 }
 
-pub(super) fn build_core(options: &NodeOptions, settings: NodeCoreSettings) -> NodeCore {
+pub(super) fn build_core(now: time::MonotonicTime, options: &NodeOptions, settings: NodeCoreSettings) -> NodeCore {
     let heartbeat_interval = heartbeat_settings(&options.config).interval;
     let heartbeat_phase = Duration::ZERO;
-    NodeCore::new(time::now(), options.seed, settings).with_heartbeat_timer(heartbeat_interval, heartbeat_phase)
+    NodeCore::new(now, options.seed, settings).with_heartbeat_timer(heartbeat_interval, heartbeat_phase)
 }
 
 /// Builds the service for blobs, the stored image files. The configuration calls them `kept`.

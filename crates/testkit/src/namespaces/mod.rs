@@ -156,7 +156,7 @@ impl NetworkNamespaceCluster {
         for node in NODES {
             config += &format!("[[nodes]]\nid = {node}\nhttp = \"{}:8001\"\n", host(node));
         }
-        fs::write(home.path().join("cluster.toml"), config + extra_config).unwrap();
+        fs::write(home.path().join("cluster.toml"), config + &crate::config::with_test_defaults(extra_config)).unwrap();
         let cluster = NetworkNamespaceCluster { home, host, binary: binary.to_owned(), router, nodes: BTreeMap::new() };
         Program::at(binary, &cluster.home).words("init --out secrets --config cluster.toml").run().expect_success();
         cluster

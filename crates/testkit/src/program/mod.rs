@@ -32,6 +32,11 @@ const HOME_VARIABLES: &[&str] = if cfg!(windows) { &["USERPROFILE", "LOCALAPPDAT
 const INHERITED_VARIABLES: &[&str] =
     if cfg!(windows) { &["PATH", "TMP", "TEMP", "SystemRoot"] } else { &["PATH", "TMPDIR"] };
 
+/// Returns the library with which `.ci/test` emulates eight cores. Every program must load it, like the test itself.
+fn cores_library() -> Option<OsString> {
+    std::env::var_os("TEST_CORES_LIBRARY")
+}
+
 /// A command that is yet to be started. Its output is captured, unless the test redirects it.
 #[must_use]
 pub struct Program {
@@ -59,6 +64,9 @@ impl Program {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
             }
+        }
+        if let Some(library) = cores_library() {
+            command.env("LD_PRELOAD", library);
         }
         Program { command, input: None, timeout: DEFAULT_TIMEOUT }
     }
@@ -96,7 +104,8 @@ impl Program {
     /// Loads libraries from [`crate::ld_preload`] into the program and its children.
     pub fn preload(self, libraries: &[PathBuf]) -> Program {
         // The loader splits `LD_PRELOAD` at spaces, but not `LD_LIBRARY_PATH`.
-        let names = std::env::join_paths(libraries.iter().map(|path| path.file_name().unwrap()));
+        let names = libraries.iter().map(|path| path.file_name().unwrap().to_owned());
+        let names = std::env::join_paths(names.chain(cores_library()));
         let directories = std::env::join_paths(libraries.iter().map(|path| path.parent().unwrap()));
         self.env("LD_PRELOAD", names.unwrap()).env("LD_LIBRARY_PATH", directories.unwrap())
     }
