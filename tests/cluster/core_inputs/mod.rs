@@ -16,13 +16,16 @@ use testkit::{TestCluster, wait_for};
 
 /// Like `RELAXED_TIMINGS`, but heartbeats are frequent enough to have a sparse rate, and a disk can stall. Jobs never
 /// end, and their load does not move the leadership.
+///
+/// A transfer times out after half of `raft_election_min_ms`. With a sixth of a processor, it takes about 0.8 s.
 const CONFIG: &str = "
 [election]
 tick_ms = 50
 heartbeat_ms = 125
 suspicion_ms = 1500
-raft_election_min_ms = 2000
-raft_election_max_ms = 3000
+raft_election_min_ms = 4000
+raft_election_max_ms = 5000
+dead_man_ms = 6000
 round_timeout_ms = 600
 nominee_timeout_ms = 1500
 hand_over_hold_s = 600
@@ -61,6 +64,8 @@ async fn inputs_reach_the_core() {
 /// Starts a node whose clock, disk and packets the test controls.
 fn spawn(cluster: &mut TestCluster, id: u16) {
     let command = ClockSkewInjector::new(cluster).node_command(cluster, id);
+    // A stall of the real disk would move the leadership, and be recorded instead of the cause under test.
+    let command = command.env("SYNC_SKIP_DISK", "1");
     cluster.spawn_with_command(id, command.env("RUST_LOG", "trace"));
 }
 

@@ -1,5 +1,5 @@
 /* LD_PRELOAD library that delays fsync and fdatasync. SYNC_DELAY names a file whose first 4 bytes are the delay in milliseconds, in
- * native byte order. Changes apply to the next sync. */
+ * native byte order. Changes apply to the next sync. If SYNC_SKIP_DISK is set, a sync consists of the delay alone. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdint.h>
@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 static const volatile uint32_t *delay_ms;
+static int skips_disk;
 
 __attribute__((constructor)) static void map_control_file(void) {
     const char *path = getenv("SYNC_DELAY");
@@ -17,12 +18,13 @@ __attribute__((constructor)) static void map_control_file(void) {
     /* Abort, because a test without the delay would prove nothing. */
     if (mapping == MAP_FAILED) abort();
     delay_ms = mapping;
+    skips_disk = getenv("SYNC_SKIP_DISK") != NULL;
     close(file);
 }
 
 static int delayed(long call, int fd) {
     if (delay_ms && *delay_ms) usleep(1000 * *delay_ms);
-    return syscall(call, fd);
+    return skips_disk ? 0 : syscall(call, fd);
 }
 
 int fsync(int fd) { return delayed(SYS_fsync, fd); }
