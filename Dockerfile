@@ -8,7 +8,7 @@ RUN useradd --uid 8001 --create-home --shell /bin/bash cloud \
     && install -d -o cloud -g cloud -m 0700 /data /secrets /secrets/operator
 WORKDIR /opt/image-cloud
 ENV PATH=/opt/image-cloud:$PATH CLOUD_CONFIG=/opt/image-cloud/cluster.toml CLOUD_DATA=/data
-COPY deploy/cluster.toml deploy/demo-entrypoint.sh ./
+COPY --chown=cloud deploy/cluster.toml deploy/demo-entrypoint.sh ./
 # A checkout may have CRLF line endings, no executable bits, or files that only their owner can read.
 RUN sed -i 's/\r$//' demo-entrypoint.sh && chmod 755 demo-entrypoint.sh
 USER cloud
@@ -17,9 +17,9 @@ USER cloud
 FROM runtime AS prebuilt
 ARG PROGRAMS=target/release
 # As patterns, beside a file that there is, they may be missing: older builders pass through here on their way to the last stage.
-COPY deploy/cluster.toml ${PROGRAMS}/cloud-nod[e] ${PROGRAMS}/clien[t] ${PROGRAMS}/dem[o] ./
+COPY --chown=cloud deploy/cluster.toml ${PROGRAMS}/cloud-nod[e] ${PROGRAMS}/clien[t] ${PROGRAMS}/dem[o] ./
 ARG IMAGE_TARGET
-RUN [ "$IMAGE_TARGET" != prebuilt ] || cloud-node --version || demo --version \
+RUN [ "$IMAGE_TARGET" != prebuilt ] || cloud-node --version \
     || { echo "error: $PROGRAMS has no binaries that run in this image" >&2; \
          echo "hint: build the binaries, or set IMAGE_BASE to a compatible image" >&2; exit 1; }
 

@@ -78,6 +78,7 @@ services:
       args:
         <<: *build-args
         CARGO_OPTIONS: --profile ${DEMO_PROFILE:-dev} --bin demo
+        IMAGE_TARGET: "" # skips the check for cloud-node, which the demo does not need
     entrypoint: [/opt/image-cloud/demo-entrypoint.sh]
     user: root # the entry point switches to the checkout's owner
     init: true
