@@ -26,10 +26,12 @@ pub async fn killed_follower(cluster: &mut TestCluster) {
             peers.into_iter().find(|peer| peer.node.0 == killed)?.problem
         })
         .await;
+        // A restarted node would accept the probe.
+        let suspicion = format!("node {killed} is suspected to have failed");
+        wait_for(&suspicion, async || cluster.log(observer)[log_start..].contains(&suspicion).then_some(())).await;
         spawn(cluster, killed);
         cluster.wait_until_stable().await;
-        let suspicion = format!("node {killed} is suspected to have failed: {}", ElectionCause::ConnectionRefused);
-        cluster.log(observer)[log_start..].contains(&suspicion)
+        has_line(&cluster.log(observer)[log_start..], &[&suspicion, &ElectionCause::ConnectionRefused.to_string()])
     })
     .await;
 }
