@@ -227,7 +227,8 @@ pub enum MembershipChangeRejectedError {
     /// Only a node with an empty log can join. This one has a log from a different membership.
     #[error(
         "node {} at that address is not empty: its log has {entries} entries and its data directory ({member}) does \
-         not belong to a member; hint: start the node with an empty data directory and --join", .member.node
+         not belong to a member; hint: start the node with --join and a new, empty data directory, because the \
+         current one may belong to another cluster", .member.node
     )]
     NotEmpty { member: MemberId, entries: u64 },
     /// A removed incarnation cannot rejoin, because its data may lack votes that it has cast.

@@ -104,7 +104,7 @@ pub enum DataDirError {
     #[error(
         "{path} is damaged ({what}); hint: move the whole directory aside, start the node with an empty one, and run \
          `client members replace NODE ADDRESS` (do not restore a copy of the directory, because the cluster rejects \
-         stale data)"
+         stale data). If the other nodes cannot form a majority, keep the directory and see docs/backup.md instead"
     )]
     Corrupt { path: PathBuf, what: String },
     #[error("cannot {what} {path}: {error}")]

@@ -26,7 +26,7 @@ The endpoint and credentials come from AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_
 nodes may be running. Run the command again to resume.
 
 Afterwards, set `kept` to the bucket's URL and restart the nodes. Delete the directory only once `cloud-node ready` \
-succeeds.")]
+succeeds, and only if no other cluster uses it: its cluster-ID subdirectories are not copied.")]
 pub struct MigrateImagesArguments {
     /// Destination, as s3://BUCKET/PREFIX
     #[arg(value_name = "URL")]

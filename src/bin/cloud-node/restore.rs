@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::cli::print_warning;
+use image_cloud_base::cli::{ShellSyntax, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bundle};
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
@@ -227,13 +227,19 @@ impl<'a> ClusterRecoveryContext<'a> {
         }
 
         let others: Vec<NodeId> = addresses.keys().copied().filter(|id| *id != node).collect();
-        let mut text = "Next:\n".to_owned();
+        let mut reset_commands = String::new();
         // Without bundles, the other nodes may have old data on this machine, which must be deleted first.
         for &id in &others {
             if self.bundle.is_none() && self.config.node_directory(id).exists() {
-                let _ = writeln!(text, "  cloud-node reset {id} --yes{location_flags}");
+                let _ = writeln!(reset_commands, "  cloud-node reset {id} --yes{location_flags}");
             }
         }
+        let reset_note = if reset_commands.is_empty() {
+            ""
+        } else {
+            "`reset` permanently deletes a node's old data. To keep the data, move the node's directory aside instead.\n"
+        };
+        let mut text = format!("{reset_note}Next:\n{reset_commands}");
 
         let suggests_up_command = self.can_start_with_up(node, addresses);
         if suggests_up_command {
@@ -245,7 +251,7 @@ impl<'a> ClusterRecoveryContext<'a> {
 
         if self.bundle.is_some() && !others.is_empty() {
             text += "Then start the other nodes on their machines, each with an empty data directory (run `cloud-node \
-                 reset NODE --yes` to clear it):\n";
+                 reset NODE` with that node's --data and --config options to see what would be lost):\n";
         }
         for id in others {
             let is_started_by_up = suggests_up_command && self.can_start_with_up(id, addresses);
@@ -318,7 +324,7 @@ impl<'a> ClusterRecoveryContext<'a> {
 /// Returns " --NAME PATH", or an empty string if there is no path.
 fn path_flag(name: &str, path: Option<&Path>) -> String {
     match path {
-        Some(path) => format!(" --{name} {}", path.display()),
+        Some(path) => format!(" --{name} {}", ShellSyntax::NATIVE.quote(&path.to_string_lossy())),
         None => String::new(),
     }
 }

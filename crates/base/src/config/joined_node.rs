@@ -64,7 +64,8 @@ impl JoinedNode {
         let text = read_secret(&path).map_err(|error| invalid(error.to_string()))?;
         toml::from_str(&text).map(Some).map_err(|error| {
             invalid(format!(
-                "{}; hint: restore the file, or move {} away and run `cloud-node join --replace N`",
+                "{}; hint: restore the file, or move {} away and run `cloud-node join --replace N` (this needs a \
+                 majority without this node, so keep the old directory until it succeeds)",
                 error.message().escape_debug(),
                 config.data.display()
             ))

@@ -93,8 +93,9 @@ impl StaleData {
         let StaleData { has, had } = self;
         format!(
             "node {node} cannot join the cluster because its data is stale (log ends at {has}, but it had \
-             acknowledged {had}); hint: stop the node, delete its data with `cloud-node reset {node} --yes`, start it \
-             again, then run `client members replace {node} {address}`"
+             acknowledged {had}); hint: stop the node, delete its data with `cloud-node reset {node}` (in its working \
+             directory, with its --data and --config options), start it again, then run `client members replace \
+             {node} {address}`; hint: if the other nodes cannot form a majority, keep the data and see docs/backup.md"
         )
     }
 }

@@ -31,7 +31,7 @@ pub enum ViewLeaseError {
     Store(#[from] SecretsError),
     #[error(
         "the lease for image {image} is corrupt or belongs to different keys; hint: view the image online, or move \
-         leases/{image} out of the user's key directory and create a new lease"
+         leases/{image} out of the user's key directory (giving up its unused views) and create a new lease"
     )]
     Unreadable { image: ImageId },
     #[error(

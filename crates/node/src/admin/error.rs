@@ -58,8 +58,8 @@ pub enum NodeError {
     #[error("{address} is not an address of this machine{}; hint: correct the address passed to --home", format_lan_addresses(.found))]
     NotOfThisMachine { address: IpAddr, found: Vec<IpAddr> },
     #[error(
-        "this would permanently delete {path} ({}), including the log, snapshots and vote of node {id}; hint: add \
-         --yes to confirm",
+        "this would permanently delete {path} ({}), including the log, snapshots and vote of node {id}, and any \
+         users, permissions and stored values that no other node has; hint: add --yes to confirm",
         format_size(*.bytes)
     )]
     NotConfirmed { id: NodeId, path: PathBuf, bytes: u64 },
@@ -76,7 +76,7 @@ pub enum NodeError {
     NoAddress { address: HostAndPort, flag: &'static str, source: DnsLookupError },
     #[error(
         "node {node} stopped because it was removed from the cluster or replaced, so its data in {directory} is \
-         obsolete; hint: to rejoin, delete that directory, start the node with --join, and run `client members \
+         obsolete; hint: to rejoin, move that directory aside, start the node with --join, and run `client members \
          replace {node} ADDRESS` if `client members` lists node {node}, or otherwise `client members add {node} \
          ADDRESS`; hint: if it was set up with `cloud-node create` or `join`, run `cloud-node join --start-over` \
          with a new join code instead"

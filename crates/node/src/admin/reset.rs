@@ -76,7 +76,8 @@ fn describe_how_to_rejoin(config: &ClusterConfig, id: NodeId, address: &str) -> 
         format!(
             "To rejoin, start it while the other nodes are running, then run: client members replace {id} {address}\n\
              If it was removed from the cluster, start it with --join and run: client members add {id} {address}\n\
-             To create a new cluster, reset all nodes before starting any of them."
+             To create a new cluster, reset all nodes before starting any of them. This deletes all users, \
+             permissions and stored values."
         )
     }
 }

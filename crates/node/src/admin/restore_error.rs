@@ -21,19 +21,21 @@ pub enum DisasterRecoveryError {
     MissingKey { path: PathBuf, key: KeyId },
     #[error(
         "{path} is missing cluster key {key}, so its secrets are outdated or belong to another cluster; hint: move \
-         it aside, or pass an empty directory with --data"
+         it aside (keep it, because the images encrypted with its keys need it), or pass an empty directory with --data"
     )]
     ForeignSecrets { path: PathBuf, key: KeyId },
     #[error(
         "this machine has data for {nodes} that is at least as recent as the backup; hint: run `cloud-node up` \
          if a majority of the nodes still have their data, or otherwise `cloud-node rescue NODE` (to use the backup \
-         anyway, first delete that data with `cloud-node reset NODE`)"
+         anyway, first delete that data with `cloud-node reset NODE`, which loses all changes since the backup); \
+         hint: keep any --data and --config options"
     )]
     NewerThanBackup { nodes: String },
     /// The cluster has continued on node `heir`, which removed node `id`.
     #[error(
         "this cluster has already been recovered on node {heir} without node {id}; hint: start node {heir}, run \
-         `cloud-node reset {id} --yes`, start node {id}, and run `client members add {id} ADDRESS`"
+         `cloud-node reset {id}` (keep any --data and --config options) to delete node {id}'s data, including any \
+         changes that node {heir} lacks, then start node {id} and run `client members add {id} ADDRESS`"
     )]
     WentOn { heir: NodeId, id: NodeId },
     #[error(
@@ -50,8 +52,8 @@ pub enum DisasterRecoveryError {
     )]
     NewerHere { newer: NodeId, position: LogPosition, id: NodeId },
     #[error(
-        "{path} already contains data for node {id}; hint: run `cloud-node reset {id}` to see what would be lost, and \
-         add --yes to delete it"
+        "{path} already contains data for node {id}, which may be more recent than the backup; hint: run `cloud-node \
+         reset {id}` (keep any --data and --config options) to see what would be lost, and add --yes to delete it"
     )]
     HasData { path: PathBuf, id: NodeId },
     #[error(

@@ -124,9 +124,10 @@ fn is_on_other_computer(recorded: &MemberAddresses, advertised: &MemberAddresses
 /// Builds the error for a node that was started on a copy of a running node's data directory.
 pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
     let hint = if original.http.is_loopback() {
-        "stop the original, or for a separate, empty cluster, run `cloud-node reset all` here"
+        "stop the original, or for a separate, empty cluster, delete this copy's data and keys with `cloud-node reset \
+         all` (keep any --data and --config options)"
     } else {
-        "delete the copy, and add this computer as a new node"
+        "move the copy aside, and add this computer as a new node"
     };
     NodeError::Config(ConfigError::Contradiction(format!(
         "node {node} is already running at {}, so this data directory is a copy; hint: {hint}",

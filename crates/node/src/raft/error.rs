@@ -16,7 +16,8 @@ pub enum RaftError {
     #[error(
         "node {node}: {path} is corrupt ({error}); hint: move the node's directory aside, start the node with an \
          empty one, and run `client members replace {} ADDRESS` (do not restore a copy of the directory: the cluster \
-         rejects stale data)", .node.node
+         rejects stale data). If the other nodes cannot form a majority, keep the directory and see docs/backup.md \
+         instead", .node.node
     )]
     Corrupt { node: MemberId, path: PathBuf, error: String },
     #[error("node {node}: invalid Raft timing settings: {error}")]

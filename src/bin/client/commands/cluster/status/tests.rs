@@ -233,7 +233,7 @@ fn footer_lists_recovery_steps_for_stale_data() {
     let table = render(&ClusterOverview::from_reports(&[reachable_report(1, 40, (4, 1), Vec::new()), report]), None);
     assert!(table.contains("\nnode 2 cannot join the cluster because its data is stale (log ends at 4-30"), "{table}");
     let commands =
-        ["\nhint: stop the node", "cloud-node reset 2 --yes", "start it", "client members replace 2 127.0.0.1:8002"];
+        ["\nhint: stop the node", "`cloud-node reset 2`", "start it", "client members replace 2 127.0.0.1:8002"];
     let positions: Vec<_> = commands.iter().map(|command| table.find(command).expect(command)).collect();
     assert!(positions.is_sorted(), "{table}");
 }
