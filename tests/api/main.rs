@@ -23,6 +23,7 @@ mod openapi;
 mod output;
 mod permission_scope;
 mod privacy;
+mod restored_access;
 mod settings;
 mod share_link_editor;
 mod share_links;

@@ -142,10 +142,10 @@ impl Scan {
         change: PermissionChange,
     ) -> Result<Grantee, ClientError> {
         let mut grantee = Grantee::new(user);
-        if change == PermissionChange::Revokes {
+        if change != PermissionChange::SetsViews {
             match links_named(owner, name).await {
-                Ok(links) => self.include_namesakes(owner, &links, name, &mut grantee).await,
-                // The user's access must be revoked in any case.
+                Ok(links) => self.include_namesakes(owner, &links, name, change, &mut grantee).await,
+                // The user's access must end in any case.
                 Err(error) => grantee.warnings.push(format!("cannot check for a share link named {name}: {error}")),
             }
         }

@@ -28,7 +28,7 @@ pub(crate) use files::{canonical, list_folder, read_intact, read_native_header};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
 pub use inputs::{BatchInputs, FromFile};
 pub use outputs::BatchOutputs;
-pub(crate) use plan::{Entry, EntryKind, plan};
+pub(crate) use plan::{Entry, EntryKind, id_prefix, plan};
 pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};
 pub(crate) use record::{BatchRecord, SavedFile};
 pub use runner::{Turn, run_in_order, run_in_order_with_pipes};

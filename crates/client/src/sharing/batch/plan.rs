@@ -402,7 +402,7 @@ fn planned_image(key: ImageKey, routes: &[(Route, PathBuf)]) -> PlannedImage {
     PlannedImage { path: best_path, id, files, original: None }
 }
 
-pub(super) fn id_prefix(image: ImageId) -> String {
+pub(crate) fn id_prefix(image: ImageId) -> String {
     image.to_string()[..ID_PREFIX_DIGITS].to_owned()
 }
 

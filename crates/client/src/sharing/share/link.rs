@@ -3,14 +3,19 @@
 //! A *draft* is a link that is not committed yet. A *link copy* is the version of an image that links serve, usually a
 //! screen-sized JPEG.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::has_sealed_prefix;
 
+use super::earlier_access::EarlierAccess;
 use super::request::SourceContents;
+use super::restored_access::{Holder, PhotoAccess, RestoredImage, Restriction};
 use super::{ImageSource, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
+use crate::sharing::names::fold_name;
 use crate::sharing::{ShareLinkEditor, ShareLinkImageCopy, ShareLinkOptions};
 
 /// A new or changed link that is not committed yet.
@@ -18,6 +23,15 @@ pub struct LinkDraft<'a> {
     pub editor: ShareLinkEditor<'a>,
     pub recipient: LinkRecipient,
     pub until: UnixMillis,
+}
+
+/// A photo that was added to every draft.
+struct UploadedPhoto {
+    label: String,
+    /// The ID of each link's copy, in the order of the drafts.
+    copies: Vec<ImageId>,
+    earlier_access: PhotoAccess,
+    warnings: Vec<ShareWarning>,
 }
 
 impl<'a> Sharer<'a> {
@@ -66,43 +80,53 @@ impl<'a> Sharer<'a> {
         &self,
         drafts: Vec<LinkDraft<'a>>,
         images: &[ImageSource],
+        earlier: &EarlierAccess<'_>,
     ) -> Result<(), ShareError> {
         if drafts.is_empty() {
             return Ok(());
         }
-        let upload = async |source: &ImageSource| self.upload_to_all(&drafts, source).await;
+        let upload = async |source: &ImageSource| self.upload_to_all(&drafts, source, earlier).await;
         let results = self.for_each(images, upload).await?;
-        let mut warnings = Vec::new();
+        let mut photos = Vec::new();
         for (source, result) in images.iter().zip(results) {
             match result {
-                Ok(image_warnings) => warnings.extend(image_warnings),
+                Ok(photo) => photos.push(photo),
                 Err(error) => self.fail(Some(source.label()), error),
             }
         }
 
-        for draft in drafts {
+        let warnings: Vec<ShareWarning> = photos.iter().flat_map(|photo| photo.warnings.clone()).collect();
+        for (draft_index, draft) in drafts.into_iter().enumerate() {
             let all_images_failed = !images.is_empty() && draft.editor.images().is_empty();
             if all_images_failed {
                 // The failures reported above explain why there is no link.
                 continue;
             }
-            let link = self.commit_link(draft, warnings.clone()).await?;
+            let mut link = self.commit_link(draft, warnings.clone()).await?;
+            for (restriction, restored) in restored_images(&photos, draft_index, &link.recipient) {
+                let warning = restriction.link_warning(&link, &restored, self.session.identity.name());
+                link.warnings.push(warning);
+            }
             self.report_link(link);
         }
         Ok(())
     }
 
-    /// Adds one image to every link, and returns the warnings about the image.
+    /// Adds one image to every link.
     async fn upload_to_all(
         &self,
         drafts: &[LinkDraft<'a>],
         source: &ImageSource,
-    ) -> Result<Vec<ShareWarning>, ShareError> {
+        earlier: &EarlierAccess<'_>,
+    ) -> Result<UploadedPhoto, ShareError> {
         let copy = self.link_copy(source).await?;
+        let earlier_access = earlier.of_original(&copy.original_hash).await?;
+        let mut copies = Vec::new();
         for draft in drafts {
-            self.upload(draft, &copy).await?;
+            copies.push(self.upload(draft, &copy).await?);
         }
-        Ok(self.report_image_warnings(&copy))
+        let warnings = self.report_image_warnings(&copy);
+        Ok(UploadedPhoto { label: source.label(), copies, earlier_access, warnings })
     }
 
     /// Reads an original, and returns the version of it that links serve.
@@ -161,4 +185,21 @@ impl<'a> Sharer<'a> {
             warnings,
         })
     }
+}
+
+/// Returns the images of one link that its recipient had lost access to.
+fn restored_images(
+    photos: &[UploadedPhoto],
+    draft_index: usize,
+    recipient: &str,
+) -> BTreeMap<Restriction, Vec<RestoredImage>> {
+    let holder = Holder::Link(fold_name(recipient));
+    let mut restored: BTreeMap<Restriction, Vec<RestoredImage>> = BTreeMap::new();
+    for photo in photos {
+        let image = photo.copies[draft_index];
+        if let Some(restriction) = photo.earlier_access.lifted_restriction(image, &holder, recipient) {
+            restored.entry(restriction).or_default().push(RestoredImage { image, label: photo.label.clone() });
+        }
+    }
+    restored
 }

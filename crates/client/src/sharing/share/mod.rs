@@ -1,11 +1,13 @@
 //! Shares images with users and through share links. The CLI and the gallery call [`UserSession::share`], and albums
 //! run the same steps through [`Sharer`].
 
+mod earlier_access;
 mod error;
 mod link;
 mod offer;
 mod outcome;
 mod request;
+mod restored_access;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -19,6 +21,7 @@ use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
+use earlier_access::EarlierAccess;
 pub use error::ShareError;
 pub(super) use error::quote;
 pub(super) use link::LinkDraft;
@@ -36,6 +39,7 @@ use super::{SharingError, UserSession};
 impl UserSession {
     /// Shares images: creates the requested links, then encrypts each image locally and offers it to the recipients.
     /// If the request has only links, no encrypted file is written. An image that was shared before is reused.
+    /// If the share gives back access that the owner had taken away, [`ShareOutcome::warnings`] says so.
     ///
     /// An image that cannot be shared does not affect the others. It is listed in [`ShareOutcome::failures`].
     ///
@@ -57,10 +61,13 @@ impl UserSession {
         let recipients = sharer.validate_recipients().await?;
         let links = sharer.draft_links(images.len()).await?;
 
-        let mut result = sharer.create_links(links, &images).await;
+        let catalog = self.identity.readable_catalog_entries();
+        let earlier = EarlierAccess::new(self, &catalog.readable, &request.limits);
+
+        let mut result = sharer.create_links(links, &images, &earlier).await;
         let has_only_links = !request.links.is_empty() && recipients.is_empty();
         if result.is_ok() && !has_only_links {
-            result = sharer.seal_and_offer(&images, &recipients).await;
+            result = sharer.seal_and_offer(&images, &recipients, catalog, &earlier).await;
         }
         Ok(sharer.finish(result))
     }

@@ -15,11 +15,13 @@ use image_cloud_base::time::{now, unix_millis};
 use image_cloud_image::{ImageFileFormat, detect_corruption};
 use parking_lot::Mutex;
 
+use super::earlier_access::EarlierAccess;
 use super::error::quote;
+use super::restored_access::{Holder, PhotoAccess};
 use super::{
     ClusterStorage, ImageSource, SentOffer, ShareError, ShareWarning, SharedImage, Sharer, blocking, is_rejection,
 };
-use crate::keystore::{CatalogEntry, OriginalImageHash};
+use crate::keystore::{CatalogEntry, OriginalImageHash, Records};
 use crate::sharing::output_file::{OutputDestination, with_portable_name};
 use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError};
 
@@ -75,12 +77,15 @@ impl Sharer<'_> {
         &self,
         images: &[ImageSource],
         recipients: &[(User, u64)],
+        catalog: Records<CatalogEntry>,
+        earlier: &EarlierAccess<'_>,
     ) -> Result<(), ShareError> {
-        let index = SealedImageIndex::new(self.session.identity.catalog_entries()?);
+        let index = SealedImageIndex::new(catalog.all()?);
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
         let reused: Mutex<Vec<ImageId>> = Mutex::default();
-        let share =
-            async |source: &ImageSource| self.seal_and_offer_one(source, recipients, &quotas, &index, &reused).await;
+        let share = async |source: &ImageSource| {
+            self.seal_and_offer_one(source, recipients, &quotas, &index, earlier, &reused).await
+        };
         let on_result = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
             Ok(report) => self.report_image(report),
             Err(error) => self.fail(Some(source.label()), error),
@@ -102,15 +107,24 @@ impl Sharer<'_> {
         recipients: &[(User, u64)],
         quotas: &BTreeMap<UserId, u64>,
         index: &SealedImageIndex,
+        earlier: &EarlierAccess<'_>,
         reused: &Mutex<Vec<ImageId>>,
     ) -> Result<SharedImage, ShareError> {
         // Images with the same output path are saved one at a time, so they are numbered in order.
         let output_path_guard = self.lock_output_path(source).await;
         let contents = source.read(&self.request.limits).await?;
+        // A new file grants its views as soon as it exists, so this lookup, which may fail, comes first.
+        let mut photo = earlier.of_original(&OriginalImageHash::from_bytes(&contents)).await?;
         let mut sealed = self.seal_or_reuse(source, contents, quotas, index).await?;
         drop(output_path_guard);
 
         let is_reused = sealed.report.encryption.is_none();
+        if is_reused {
+            // The input may be the sealed file, whose hash is not that of the original.
+            photo = earlier.of_sealed(sealed.file.image).await?;
+        }
+        // Warn first, because the views may be set even if the share then fails or is interrupted.
+        self.warn_about_restored_access(&photo, recipients, &mut sealed.report);
         if is_reused {
             reused.lock().push(sealed.file.image);
             self.session.set_quotas(&sealed.file, quotas).await?;
@@ -118,6 +132,17 @@ impl Sharer<'_> {
         match self.offer(&mut sealed, recipients).await {
             Ok(()) => Ok(sealed.report),
             Err(error) => Err(self.not_offered_error(sealed.report, recipients, error)),
+        }
+    }
+
+    fn warn_about_restored_access(&self, photo: &PhotoAccess, recipients: &[(User, u64)], report: &mut SharedImage) {
+        let owner = self.session.identity.name();
+        for (user, _) in recipients.iter().filter(|(_, views)| *views > 0) {
+            if let Some(restriction) = photo.lifted_restriction(report.image, &Holder::User(user.id), &user.name) {
+                let warning = restriction.user_warning(&user.name, report.image, &report.input, owner);
+                self.warn(warning.clone());
+                report.warnings.push(warning);
+            }
         }
     }
 

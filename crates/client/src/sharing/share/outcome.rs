@@ -147,7 +147,8 @@ pub enum ShareWarning {
     AlbumIncomplete { reason: String },
     /// The cluster differed from the album before the edit, e.g. after a restore.
     AlbumDiffered { difference: String },
-    /// The owner had revoked access to some images, and the edit did not restore it.
+    /// The owner had revoked access to some images, and the album edit did not restore it. A share does restore it:
+    /// its `reason` names the images and the recipient, and has the command that revokes the access again.
     StillRevoked { reason: String },
     /// An album's image expires at `at`, but its new version or its copy for a link does not inherit that expiry.
     ExpiryNotInherited { image: String, at: UnixMillis },

@@ -73,7 +73,11 @@ pub async fn seal_and_offer(
             response.file = display_name(&file);
             response.warnings.push(format!("the offer failed ({source}); hint: to retry, drop the image here again"));
         }
-        Some(error) => return Err(api_error(error)),
+        // Access may have been restored before the failure, so the error includes the warnings.
+        Some(error) => {
+            response.warnings.insert(0, error.to_string());
+            return Err(api_error(response.warnings.join("; ")));
+        }
         None => {}
     }
     if !response.warnings.is_empty() {

@@ -8,6 +8,8 @@
 //! | Several namesakes | The photo fails as ambiguous |
 //!
 //! A revoked permission still counts as held, so a repeated command does the same as its first run.
+//!
+//! A quota of zero applies only to the user, and warns about every namesake that holds the photo.
 
 use std::collections::BTreeSet;
 
@@ -15,26 +17,29 @@ use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::ImageId;
 use image_cloud_base::units::format::pluralize;
 
-use super::{Grantee, copies_of, may_hold, sealed_input};
+use super::{Grantee, PermissionChange, copies_of, may_hold, sealed_input};
 use crate::sharing::batch::error::BatchError;
 use crate::sharing::batch::plan::{Entry, EntryKind, id_prefix};
 use crate::sharing::batch::scan::{Scan, other_copies};
 use crate::sharing::{DecryptedShareLink, UserSession};
 
 impl Scan {
-    /// Selects the images that only one of `links` holds, and warns about the links that stay open.
+    /// Warns about the `links` that stay open. A revocation first selects the images that only one of them holds.
     pub(super) async fn include_namesakes(
         &mut self,
         owner: &UserSession,
         links: &[DecryptedShareLink],
         name: &str,
+        change: PermissionChange,
         grantee: &mut Grantee,
     ) {
         if links.is_empty() {
             return;
         }
         let scanned: BTreeSet<ImageId> = self.entries.iter().flat_map(images_of).collect();
-        self.select_link_only_images(owner, links, name, grantee).await;
+        if change == PermissionChange::Revokes {
+            self.select_link_only_images(owner, links, name, grantee).await;
+        }
 
         // A sealed input does not lead to a link's copy of the same photo, but the catalog relates the two.
         let related = other_copies(&owner.identity, &scanned);
