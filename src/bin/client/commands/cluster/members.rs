@@ -152,8 +152,9 @@ fn leftover_secret_warnings(before: &MemberList, after: &MemberList) -> impl Ite
         format!(
             "the computer of the former node {node} at {address} still has the admin token, and replacing the token \
              does not revoke its certificate, the CA key or the cluster key, with which it can impersonate a node; \
-             hint: delete its secrets (data/cluster, or its bundle), and run `cloud-node key new-token` on a remaining \
-             server"
+             hint: run `cloud-node key new-token` on a remaining server; hint: delete that computer's secrets \
+             (data/cluster, or its bundle) only if it runs no other node and the keys have a copy elsewhere, \
+             because images cannot be decrypted without the cluster key"
         )
     })
 }
