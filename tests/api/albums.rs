@@ -309,4 +309,25 @@ async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one()
         assert!(!output.contains("offered to bob"), "{output}");
         assert_eq!(link_views(&link).await, [1, 1]);
     }
+
+    // An older client drops the names. The next update warns about new images, and records the names again.
+    let mut record: Value = serde_json::from_slice(&fs::read(album_file(&fixture, "Trip")).unwrap()).unwrap();
+    record["state"].as_object_mut().unwrap().remove("names").unwrap();
+    fs::write(album_file(&fixture, "Trip"), record.to_string()).unwrap();
+    for (name, seed) in [("c", 1), ("day/d", 1), ("e", 1), ("new", 3)] {
+        write_image(&fixture, &format!("trip/{name}.png"), &test_png(seed));
+    }
+    let output = fixture.run_ok("album Trip @trip --recursive --user alice").await;
+    assert_eq!(output.matches("is a duplicate of").count(), 4, "{output}");
+    assert!(output.contains("bob gets new.png"), "{output}");
+
+    // Two skipped duplicates are edited differently, in a folder that was moved.
+    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
+    write_image(&fixture, "moved/c.png", &test_png(4));
+    write_image(&fixture, "moved/day/d.png", &test_png(5));
+    let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
+    assert!(!output.contains("offered to bob"), "{output}");
+
+    let output = fixture.run_ok("album Trip --remove e.png --user alice").await;
+    assert!(output.contains("e.png also removes") && output.contains("b.png, because"), "{output}");
 }

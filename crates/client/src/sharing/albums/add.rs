@@ -4,15 +4,16 @@
 //! sealed files. It has the hash of each original, so an unchanged original is not sealed twice.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use image_cloud_base::id::ImageId;
 use tokio::sync::Mutex;
 
 use super::observe::AlbumContext;
+use super::originals::name_next_to;
 use super::plan::Changes;
+use super::plan::names::{Input, Namesake, revoked_without_names};
+use super::record::{NamesByImage, OriginalName};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::normalize_name;
 use crate::sharing::share::{SealedImageIndex, Sharer};
@@ -28,24 +29,17 @@ pub struct AddedImage<'a> {
 
 /// The result of sealing one input.
 struct SealOutcome<'a> {
-    image: ImageId,
+    input: Input,
     /// `None` if the album already has the image with an intact file, or an earlier input added it.
     added: Option<AddedImage<'a>>,
-    replaced: Vec<ReplacedImage>,
-}
-
-struct ReplacedImage {
-    image: ImageId,
-    /// What the report calls the old image: "version" if the original was edited, or "copy" if it was sealed again.
-    noun: &'static str,
 }
 
 /// Indexes of the images that were sealed before this edit.
 struct KnownImages<'a> {
     in_album: SealedImageIndex,
     in_catalog: SealedImageIndex,
-    /// The album's images by normalized name.
-    by_name: BTreeMap<String, Vec<&'a CatalogEntry>>,
+    /// The album's images and their names, by normalized file name.
+    by_name: BTreeMap<String, Vec<(&'a CatalogEntry, OriginalName)>>,
 }
 
 /// The image that this edit has sealed from each content. An input locks its entry while it is being sealed, so that an
@@ -64,44 +58,105 @@ impl AlbumContext<'_> {
         // The edit's expiry applies to links only, so the images are sealed by a `Sharer` whose request has none.
         let request = ShareRequest { expires_in: None, ..self.sharer.request.clone() };
         let sharer_without_expiry = Sharer::new(self.sharer.session, &request, &|_event| ());
-        let known = self.known_images();
+        let names: NamesByImage = self.record.images().map(|image| (image, self.names_of(image))).collect();
+        let known = self.known_images(&names);
         let sources = ImageSource::distinct(sources);
         let new_images = Mutex::default();
         let seal_source =
             async |source: &&'s ImageSource| self.seal_image(source, &sharer_without_expiry, &known, &new_images).await;
         let results = self.sharer.for_each(&sources, seal_source).await?;
-        // Add all successful images first, because `record_replacements` needs the complete set.
-        let successes = results.iter().flatten();
-        changes.add_images.extend(successes.map(|outcome| outcome.image));
 
+        let mut inputs = Vec::new();
+        let mut descriptions = BTreeMap::new();
         let mut added = BTreeMap::new();
         for (source, result) in sources.iter().zip(results) {
-            let outcome = match result {
+            let SealOutcome { input, added: details } = match result {
                 Ok(outcome) => outcome,
                 Err(error) => {
                     self.sharer.fail(Some(source.label()), error);
                     continue;
                 }
             };
-            record_replacements(source, &outcome, changes, removals);
-            if let Some(details) = outcome.added {
-                added.insert(outcome.image, details);
+            if let Some(entry) = self.sharer.session.identity.catalog_entry(input.image)? {
+                self.catalog.insert(input.image, entry);
             }
-            if let Some(entry) = self.sharer.session.identity.catalog_entry(outcome.image)? {
-                self.catalog.insert(outcome.image, entry);
+            match details {
+                Some(details) => _ = added.insert(input.image, details),
+                None => self.announce_duplicate(source, &input),
+            }
+            for old in input.namesakes.iter().filter(|namesake| namesake.is_edited) {
+                descriptions.insert(old.image, format!("the previous version of {}", source.name));
+            }
+            if let Some(lost) = input.lost_copy {
+                descriptions.insert(lost, format!("the previous copy of {}", source.name));
+            }
+            inputs.push(input);
+        }
+
+        changes.add_inputs(&inputs, &names, |name| name.path().exists());
+        for image in changes.superseded_images() {
+            if let Some(selector) = descriptions.remove(&image) {
+                removals.push(AlbumRemoval::Image { selector, image });
             }
         }
         Ok(added)
     }
 
-    fn known_images(&self) -> KnownImages<'_> {
+    /// Says that an input was skipped, unless the album already knows its image under that name.
+    fn announce_duplicate(&self, source: &ImageSource, input: &Input) {
+        if input.namesakes.iter().any(|namesake| namesake.image == input.image) {
+            return;
+        }
+        let image = self.image_name(input.image);
+        self.announce(&format!("skipped {}: it is a duplicate of the album's image {image}", source.label()));
+    }
+
+    /// Warns if a new image could be an edit of a revoked one, under a name that the album has no record of.
+    pub fn announce_possible_edits(&self, changes: &Changes) {
+        let unrelated = changes.unrelated_images(&self.record);
+        if unrelated.is_empty() {
+            return;
+        }
+        let new = self.image_names(&unrelated);
+        for (holder, images) in revoked_without_names(&self.record, &self.current) {
+            let holder = self.holder_name(&holder);
+            let revoked = self.image_names(&images);
+            self.announce(&format!(
+                "{holder} gets {new}, and an older client left no record of the duplicates of {revoked}, which you \
+                 revoked; hint: if a new image is an edit of such a duplicate, revoke it too"
+            ));
+        }
+    }
+
+    fn known_images(&self, names: &NamesByImage) -> KnownImages<'_> {
         let in_album = SealedImageIndex::new(self.album_catalog_entries().into_iter().cloned());
         let in_catalog = SealedImageIndex::new(self.catalog.values().cloned());
-        let mut by_name: BTreeMap<String, Vec<&CatalogEntry>> = BTreeMap::new();
+        let mut by_name: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for entry in self.album_catalog_entries() {
-            by_name.entry(normalize_name(&entry.name)).or_default().push(entry);
+            for name in names.get(&entry.image).into_iter().flatten() {
+                by_name.entry(normalize_name(&name.file_name)).or_default().push((entry, name.clone()));
+            }
         }
         KnownImages { in_album, in_catalog, by_name }
+    }
+
+    /// Finds the album images that were added from the same file as `source`, whose contents now have this hash.
+    async fn find_namesakes(
+        &self,
+        source: &ImageSource,
+        hash: &OriginalImageHash,
+        known: &KnownImages<'_>,
+    ) -> Vec<Namesake> {
+        let Some(path) = source.path() else { return Vec::new() };
+        let Some(candidates) = known.by_name.get(&normalize_name(&source.name)) else { return Vec::new() };
+        let mut namesakes = Vec::new();
+        for (entry, name) in candidates {
+            if self.is_same_folder(entry, name, path).await {
+                let is_edited = entry.original.as_ref().is_some_and(|original| original != hash);
+                namesakes.push(Namesake { image: entry.image, name: name.clone(), is_edited });
+            }
+        }
+        namesakes
     }
 
     /// Seals one input, unless the album or an earlier input has the same contents.
@@ -123,30 +178,29 @@ impl AlbumContext<'_> {
         drop(new_images);
         let is_original = !image_cloud_image::has_sealed_prefix(&contents);
 
-        // An edited original replaces the images that were sealed from its earlier versions.
-        let mut replaced = Vec::new();
-        if is_original && let Some(same_name) = known.by_name.get(&normalize_name(&source.name)) {
-            for entry in same_name {
-                let is_edited = entry.original.as_ref().is_some_and(|original| *original != hash);
-                if is_edited && was_sealed_from(self.sharer, entry, source).await {
-                    replaced.push(ReplacedImage { image: entry.image, noun: "version" });
-                }
-            }
-        }
+        let name = source.path().filter(|_| is_original).map(|path| name_next_to(path, &source.name));
+        let namesakes = if is_original { self.find_namesakes(source, &hash, known).await } else { Vec::new() };
 
-        // Reuse an album image with the same contents. Those that also have the same name sort first.
+        // Reuse an album image with the same contents. Prefer one from the same file, and then one with the same name.
         let mut same_contents = known.in_album.get(&hash).to_vec();
-        same_contents.sort_by_key(|entry| entry.name != source.name);
+        same_contents.sort_by_key(|entry| {
+            let is_namesake = namesakes.iter().any(|namesake| namesake.image == entry.image);
+            (!is_namesake, entry.name != source.name)
+        });
         for entry in &same_contents {
-            if file_holds_image(self.sharer, entry, entry.file.as_deref()).await {
-                return Ok(SealOutcome { image: entry.image, added: None, replaced });
+            if let Some(path) = &entry.file
+                && self.file_holds_image(path, entry.image).await
+            {
+                let input = Input { image: entry.image, name, namesakes, lost_copy: None };
+                return Ok(SealOutcome { input, added: None });
             }
         }
 
         // An album that already has duplicates keeps them, so each of those needs its own file again.
         let has_duplicates = same_contents.len() > 1;
         if !has_duplicates && let Some(image) = *new_image {
-            return Ok(SealOutcome { image, added: None, replaced });
+            let input = Input { image, name, namesakes, lost_copy: None };
+            return Ok(SealOutcome { input, added: None });
         }
 
         let no_quotas = BTreeMap::new();
@@ -163,60 +217,9 @@ impl AlbumContext<'_> {
         let is_new_to_album = !album.pictures.contains(&image);
         // A new image replaces an album image with the same contents. That one has lost its sealed file, or it would
         // have been reused above.
-        if is_new_to_album && let Some(entry) = same_contents.first() {
-            replaced.push(ReplacedImage { image: entry.image, noun: "copy" });
-        }
+        let lost_copy = same_contents.first().filter(|_| is_new_to_album).map(|entry| entry.image);
         *new_image = Some(image);
         let added = AddedImage { report: sealed.report, original: is_original.then_some(source) };
-        Ok(SealOutcome { image, added: Some(added), replaced })
+        Ok(SealOutcome { input: Input { image, name, namesakes, lost_copy }, added: Some(added) })
     }
-}
-
-/// Records the images that `source` replaces. If several inputs replace the same image, the first one wins.
-fn record_replacements(
-    source: &ImageSource,
-    outcome: &SealOutcome<'_>,
-    changes: &mut Changes,
-    removals: &mut Vec<AlbumRemoval>,
-) {
-    for old in &outcome.replaced {
-        // If this edit also adds the old image, its original still exists under another name. It stays in the album,
-        // but a new version must still inherit its restrictions.
-        let stays = changes.add_images.contains(&old.image);
-        if stays && outcome.added.is_none() {
-            continue;
-        }
-        let Entry::Vacant(entry) = changes.replace_images.entry(old.image) else { continue };
-        entry.insert(outcome.image);
-        if !stays {
-            let selector = format!("the previous {} of {}", old.noun, source.name);
-            removals.push(AlbumRemoval::Image { selector, image: old.image });
-        }
-    }
-}
-
-/// Whether `entry` was sealed from `source`, and not from a file with the same name in another folder. A sealed file
-/// is saved next to its original, so this checks whether the two are in the same folder.
-async fn was_sealed_from(sharer: &Sharer<'_>, entry: &CatalogEntry, source: &ImageSource) -> bool {
-    let Some(source_path) = source.path() else { return false };
-    let Some(sealed_path) = &entry.file else { return false };
-    if let Some(directory) = canonical_parent(source_path)
-        && canonical_parent(sealed_path) == Some(directory)
-    {
-        return true;
-    }
-    // If the folder was moved, the recorded path is gone, but the sealed file is still next to the original.
-    let moved_path = sealed_path.file_name().map(|name| source_path.with_file_name(name));
-    !sealed_path.exists() && file_holds_image(sharer, entry, moved_path.as_deref()).await
-}
-
-fn canonical_parent(path: &Path) -> Option<PathBuf> {
-    let absolute = std::path::absolute(path).ok()?;
-    absolute.parent()?.canonicalize().ok()
-}
-
-/// Whether the file at `path` holds the sealed image of `entry`.
-async fn file_holds_image(sharer: &Sharer<'_>, entry: &CatalogEntry, path: Option<&Path>) -> bool {
-    let Some(path) = path else { return false };
-    sharer.read_sealed(path).await.is_some_and(|file| file.image == entry.image)
 }

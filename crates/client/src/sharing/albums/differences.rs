@@ -99,7 +99,7 @@ impl AlbumContext<'_> {
         lines
     }
 
-    fn holder_name(&self, holder: &Holder) -> String {
+    pub fn holder_name(&self, holder: &Holder) -> String {
         match holder {
             Holder::User(name) => name.clone(),
             Holder::Link(id) => self.link_name(*id),
@@ -117,7 +117,7 @@ impl AlbumContext<'_> {
         let mut names = Vec::new();
         for &image in images.iter().take(MAX_NAMED_IMAGES) {
             // Use the name of the owner's file, because a link's copy of it may have another extension.
-            let original = self.original_of_copy(image).unwrap_or(image);
+            let original = self.record.original_of_copy(image).unwrap_or(image);
             names.push(self.image_name(original).replace(char::is_control, "?"));
         }
         names.sort();
@@ -126,13 +126,6 @@ impl AlbumContext<'_> {
             names.push(pluralize(unnamed_count as u64, "other image", "other images"));
         }
         format_list(names)
-    }
-
-    /// If `image` is a link's copy of an album image, returns that album image.
-    fn original_of_copy(&self, image: ImageId) -> Option<ImageId> {
-        let mut copies = self.record.state.links.values().flat_map(|link| &link.copies);
-        let (original, _) = copies.find(|(_, copy)| **copy == image)?;
-        Some(*original)
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::User;
+use image_cloud_base::units::format::format_list;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
 
 use super::deliver::AlbumDelivery;
@@ -72,6 +73,18 @@ impl UserSession {
         edit: &AlbumEdit,
         on_event: &ShareEventFn<'_>,
     ) -> Result<ShareOutcome, ShareError> {
+        self.edit_album_with_notices(name, edit, on_event, &|_notice| ()).await
+    }
+
+    /// Like [`Self::edit_album`], and passes text about skipped and removed duplicates to `on_notice`.
+    #[doc(hidden)]
+    pub async fn edit_album_with_notices(
+        &self,
+        name: &str,
+        edit: &AlbumEdit,
+        on_event: &ShareEventFn<'_>,
+        on_notice: &(dyn Fn(&str) + Sync),
+    ) -> Result<ShareOutcome, ShareError> {
         let deletion = AlbumEdit { delete: true, limits: edit.limits.clone(), ..AlbumEdit::default() };
         let edit = if edit.delete { &deletion } else { edit };
         let _lock = self.identity.lock_albums()?;
@@ -94,7 +107,8 @@ impl UserSession {
         };
         let sharer = Sharer::new(self, &request, on_event);
         let recipients = sharer.validate_recipients().await?;
-        let context = AlbumContext::load(&sharer, stored).await?;
+        let mut context = AlbumContext::load(&sharer, stored).await?;
+        context.on_notice = on_notice;
         // A damaged local record must not prevent revoking access. `run` reports the damage after the removals.
         if !edit.has_removals()
             && let Some(error) = context.local_read_error
@@ -188,8 +202,15 @@ impl AlbumContext<'_> {
         selector: &str,
         hash: Option<&OriginalImageHash>,
     ) -> Result<Option<ImageId>, ShareError> {
-        let entries: Vec<CatalogEntry> =
-            self.record.album.pictures.iter().map(|image| self.entry_or_placeholder(*image)).collect();
+        let mut entries = Vec::new();
+        for image in &self.record.album.pictures {
+            let entry = self.entry_or_placeholder(*image);
+            entries.push(entry.clone());
+            // Each name selects the image, so it gets an entry of its own.
+            for name in self.record.state.names.get(image).into_iter().flatten() {
+                entries.push(CatalogEntry { name: name.file_name.clone(), file: Some(name.path()), ..entry.clone() });
+            }
+        }
         let candidates: Vec<&CatalogEntry> = entries.iter().collect();
         select_image(selector, hash, &candidates)
     }
@@ -244,6 +265,17 @@ impl AlbumContext<'_> {
         Ok(())
     }
 
+    fn announce_removed_duplicates(&self, removals: &Removals) {
+        for removal in &removals.reports {
+            let AlbumRemoval::Image { selector, image } = removal else { continue };
+            let others = self.other_duplicates(*image, selector);
+            if !others.is_empty() {
+                let others = format_list(others);
+                self.announce(&format!("removing {selector} also removes {others}, because they are the same image"));
+            }
+        }
+    }
+
     /// Runs the removals and then the rest of the edit.
     async fn run(
         mut self,
@@ -252,6 +284,7 @@ impl AlbumContext<'_> {
         removals: Removals,
         album_existed: bool,
     ) -> Result<(), ShareError> {
+        self.announce_removed_duplicates(&removals);
         let removal_plan = plan(&self.record, &self.current, &removals.changes);
         // `restrict` also saves the album, so repairing an album that does not exist would create it.
         let has_repairs = album_existed && removal_plan.restricts();
@@ -308,6 +341,7 @@ impl AlbumContext<'_> {
             return Err(error.into());
         }
 
+        self.announce_possible_edits(&changes);
         let sharing_plan = plan(&self.record, &self.current, &changes);
         self.inherit_expiries(&sharing_plan, &just_sealed).await?;
         self.restrict(&sharing_plan).await?;

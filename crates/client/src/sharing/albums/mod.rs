@@ -16,6 +16,7 @@ mod deliver;
 mod differences;
 mod edit;
 mod observe;
+mod originals;
 mod permission;
 mod plan;
 mod record;

@@ -28,6 +28,8 @@ use crate::sharing::{DecryptedShareLink, ShareError, SharingError};
 /// An album, and the latest observation of everything around it.
 pub struct AlbumContext<'a> {
     pub sharer: &'a Sharer<'a>,
+    /// Receives the notices about duplicates.
+    pub on_notice: &'a (dyn Fn(&str) + Sync),
     pub record: AlbumRecord,
     pub catalog: BTreeMap<ImageId, CatalogEntry>,
     /// The current and former recipients. Users who no longer exist, e.g. after a restore, are omitted.
@@ -59,6 +61,7 @@ impl<'a> AlbumContext<'a> {
         let other_albums = stored.others.readable;
         let mut context = AlbumContext {
             sharer,
+            on_notice: &|_notice| (),
             record: stored.record,
             catalog: catalog.readable.into_iter().map(|entry| (entry.image, entry)).collect(),
             users: BTreeMap::new(),
@@ -71,6 +74,10 @@ impl<'a> AlbumContext<'a> {
         let just_sealed = BTreeSet::new();
         context.observe(&Changes::default(), &just_sealed).await?;
         Ok(context)
+    }
+
+    pub fn announce(&self, notice: &str) {
+        (self.on_notice)(&notice.replace(char::is_control, "?"));
     }
 
     pub fn album_catalog_entries(&self) -> Vec<&CatalogEntry> {
@@ -225,7 +232,7 @@ impl<'a> AlbumContext<'a> {
         // The cluster lists an image only after its first use, so each remaining image needs its own query. Without
         // users there are no permissions to read, and only replaced images are queried, for their expiry.
         if self.users.is_empty() {
-            unlisted.retain(|image| changes.replace_images.contains_key(image));
+            unlisted.retain(|image| changes.replaces(*image));
         }
         let unlisted_entries = unlisted.iter().filter_map(|image| self.catalog.get(image));
         wanted_reports.extend(session.unopened_images(unlisted_entries, &self.sharer.request.limits).await?);

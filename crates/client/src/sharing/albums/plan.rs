@@ -24,6 +24,7 @@
 //! The replacement of an expired image counts as revoked, so that a new version does not bring back expired access.
 
 mod links;
+pub mod names;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ use image_cloud_image::PreviewKind;
 
 pub use self::links::{CurrentLink, LinkUpdate};
 use super::permission::{Allowance, Permission};
-use super::record::{Access, AlbumRecord};
+use super::record::{Access, AlbumRecord, NamesByImage};
 use crate::sharing::LinkRecipient;
 
 /// An edit whose names and paths are resolved.
@@ -42,9 +43,11 @@ use crate::sharing::LinkRecipient;
 pub struct Changes {
     pub add_images: BTreeSet<ImageId>,
     pub remove_images: BTreeSet<ImageId>,
-    /// Maps images to the added images that replace them and inherit their remaining views. An old image leaves the
-    /// album, unless it is also in `add_images`.
-    pub replace_images: BTreeMap<ImageId, ImageId>,
+    /// Pairs of an old image and an added one that inherits its restrictions. The old image leaves the album, unless it
+    /// is also in `add_images`. It has several replacements if its duplicates were edited differently.
+    pub replace_images: BTreeSet<(ImageId, ImageId)>,
+    /// All names of the images that the edit's inputs concern.
+    pub names: NamesByImage,
     /// Sets the views of new or existing recipients.
     pub set_recipients: BTreeMap<String, u64>,
     pub remove_recipients: BTreeSet<String>,
@@ -58,7 +61,20 @@ pub struct Changes {
 impl Changes {
     /// Returns the old images that `image` replaces.
     fn old_versions_of(&self, image: ImageId) -> impl Iterator<Item = ImageId> {
-        self.replace_images.iter().filter(move |(_, new)| **new == image).map(|(old, _)| *old)
+        self.replace_images.iter().filter(move |(_, new)| *new == image).map(|(old, _)| *old)
+    }
+
+    fn replacements_of(&self, image: ImageId) -> impl Iterator<Item = ImageId> {
+        self.replace_images.iter().filter(move |(old, _)| *old == image).map(|(_, new)| *new)
+    }
+
+    pub fn replaces(&self, image: ImageId) -> bool {
+        self.replacements_of(image).next().is_some()
+    }
+
+    /// Returns the replaced images that leave the album.
+    pub fn superseded_images(&self) -> BTreeSet<ImageId> {
+        self.replace_images.iter().map(|(old, _)| *old).filter(|old| !self.add_images.contains(old)).collect()
     }
 }
 
@@ -223,14 +239,15 @@ impl Plan {
         album.readers.extend(changes.set_recipients.clone());
         state.removed_recipients.retain(|recipient| !changes.set_recipients.contains_key(recipient));
         state.removed_images.extend(&changes.remove_images);
-        state.removed_images.extend(changes.replace_images.keys().filter(|old| !changes.add_images.contains(old)));
+        state.removed_images.extend(changes.superseded_images());
+        state.names.extend(changes.names.clone());
         state.removed_recipients.extend(changes.remove_recipients.iter().cloned());
         album.preview = changes.preview.or(album.preview);
     }
 
     /// Gives each replacement the earliest expiry of the images that it replaces, if that shortens its life.
     fn inherit_expiries(&mut self, current: &CurrentRights, changes: &Changes) {
-        for new in changes.replace_images.values() {
+        for (_, new) in &changes.replace_images {
             let old_expiries = changes.old_versions_of(*new).filter_map(|old| current.expiries.get(&old));
             let Some(inherited) = old_expiries.min() else { continue };
             if current.expiries.get(new).is_none_or(|own| inherited < own) {

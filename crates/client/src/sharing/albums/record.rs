@@ -7,6 +7,7 @@
 //! user, so a link's ID is a [`UserId`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -17,6 +18,22 @@ use super::{Album, AlbumLink};
 
 /// A recipient's name and an image.
 pub type Access = (String, ImageId);
+
+/// The file from which an image was added. The parts are text, because JSON cannot hold every path.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OriginalName {
+    pub directory: String,
+    pub file_name: String,
+}
+
+impl OriginalName {
+    pub fn path(&self) -> PathBuf {
+        Path::new(&self.directory).join(&self.file_name)
+    }
+}
+
+/// The names of each image. An image has several if the album skipped duplicates of it.
+pub type NamesByImage = BTreeMap<ImageId, BTreeSet<OriginalName>>;
 
 /// The contents of an album's file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,6 +62,8 @@ pub struct AlbumState {
     pub former_link_names: BTreeSet<String>,
     /// The links that expired or were withdrawn, by folded name. A new link with that name inherits the revocations.
     pub ended_links: BTreeMap<String, LinkState>,
+    /// Older clients drop this field, so each edit records the names of its inputs again (`plan/names.rs`).
+    pub names: NamesByImage,
 }
 
 /// What the owner intends one of the album's share links to allow.
@@ -85,6 +104,13 @@ impl AlbumRecord {
         self.album.pictures.difference(&self.state.removed_images).copied()
     }
 
+    /// If `image` is a link's copy of an album image, returns that album image.
+    pub fn original_of_copy(&self, image: ImageId) -> Option<ImageId> {
+        let mut copies = self.state.links.values().flat_map(|link| &link.copies);
+        let (original, _) = copies.find(|(_, copy)| **copy == image)?;
+        Some(*original)
+    }
+
     /// Drops the removed images and recipients, and returns whether there were any. Call this once their views are
     /// revoked.
     pub fn finish_removals(&mut self) -> bool {
@@ -92,6 +118,7 @@ impl AlbumRecord {
         let has_removals = !state.removed_images.is_empty() || !state.removed_recipients.is_empty();
         album.pictures.retain(|image| !state.removed_images.contains(image));
         album.readers.retain(|recipient, _| !state.removed_recipients.contains(recipient));
+        state.names.retain(|image, _| album.pictures.contains(image));
         state.former_images.append(&mut state.removed_images);
         state.former_recipients.append(&mut state.removed_recipients);
         has_removals

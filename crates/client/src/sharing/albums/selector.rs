@@ -16,7 +16,7 @@ const SHOWN_ID_DIGITS: usize = 12;
 
 /// The ways in which a selector can match an image, most specific first.
 const RULES: [fn(&Query<'_>, &CatalogEntry) -> bool; 7] = [
-    |query, entry| query.matches_sealed_file(entry),
+    |query, entry| query.matches_file(entry),
     |query, entry| query.matches_file_name(entry) && query.matches_directory(entry) && query.matches_contents(entry),
     |query, entry| query.matches_file_name(entry) && query.matches_contents(entry),
     |query, entry| query.matches_file_name(entry) && query.matches_directory(entry),
@@ -44,7 +44,9 @@ pub fn select_image(
         content_hash,
     };
     for rule in RULES {
-        let matches: Vec<&CatalogEntry> = images.iter().copied().filter(|entry| rule(&query, entry)).collect();
+        let mut matches: Vec<&CatalogEntry> = images.iter().copied().filter(|entry| rule(&query, entry)).collect();
+        // An image with several names has consecutive entries.
+        matches.dedup_by_key(|entry| entry.image);
         match matches[..] {
             [] => {}
             [entry] => return Ok(Some(entry.image)),
@@ -70,10 +72,10 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    /// Whether the selector is the path of the image's encrypted file.
-    fn matches_sealed_file(&self, entry: &CatalogEntry) -> bool {
-        let Some(sealed_file) = &entry.file else { return false };
-        self.file.is_some() && canonical(sealed_file) == self.file
+    /// Whether the selector is the path of the entry's file.
+    fn matches_file(&self, entry: &CatalogEntry) -> bool {
+        let Some(file) = &entry.file else { return false };
+        self.file.is_some() && canonical(file) == self.file
     }
 
     /// Whether the selector is a path in the same directory as the image's encrypted file.

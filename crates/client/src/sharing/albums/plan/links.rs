@@ -146,7 +146,7 @@ impl Plan {
             // An ended link remembers no allowances other than revocations.
             let revoked_images = ended.allowances.keys();
             ended.allowances = revoked_images
-                .flat_map(|image| [*image, latest_version(*image, changes)])
+                .flat_map(|image| changes.replacements_of(*image).chain([*image]))
                 .filter(|image| images.contains(image))
                 .map(|image| (image, Allowance::Revoked))
                 .collect();
@@ -284,7 +284,7 @@ impl Plan {
             }
 
             let is_intact = link.copies.contains(copy) && !is_lost(id, *copy, current);
-            if is_intact && !changes.replace_images.contains_key(image) {
+            if is_intact && !changes.replaces(*image) {
                 // The copy stays. An entry in `allowances` is obsolete once the copy has a permission of its own.
                 if intended.is_some() {
                     state.allowances.remove(image);
@@ -299,7 +299,12 @@ impl Plan {
                 state.allowances.insert(*image, Allowance::Revoked);
             } else if let Some(intended) = intended {
                 state.allowances.insert(*image, intended);
-                self.plan_expiry_warning(link, *copy, latest_version(*image, changes), current);
+                for replacement in changes.replacements_of(*image) {
+                    self.plan_expiry_warning(link, *copy, replacement, current);
+                }
+                if !is_intact {
+                    self.plan_expiry_warning(link, *copy, *image, current);
+                }
             }
         }
     }
@@ -431,7 +436,7 @@ fn sets_only_expiry(request: &LinkRecipient, changes: &Changes) -> bool {
 
 /// Gives each replacement that has no copy yet the lowest allowance of the images that it replaces.
 fn inherit_allowances(state: &mut LinkState, current: &CurrentRights, changes: &Changes) {
-    for new in changes.replace_images.values() {
+    for (_, new) in &changes.replace_images {
         if state.copies.contains_key(new) {
             continue;
         }
@@ -447,11 +452,6 @@ fn inherit_allowances(state: &mut LinkState, current: &CurrentRights, changes: &
 /// Whether the owner set an earlier expiry than the cluster has, and that time has passed.
 fn should_have_expired(link: &CurrentLink, state: &LinkState, now: UnixMillis) -> bool {
     state.until.is_some_and(|until| until < link.until && until <= now)
-}
-
-/// Returns the replacement of `image`, or `image` itself if the edit does not replace it.
-fn latest_version(image: ImageId, changes: &Changes) -> ImageId {
-    changes.replace_images.get(&image).copied().unwrap_or(image)
 }
 
 fn copy_key(id: LinkId, copy: ImageId) -> PermissionKey {

@@ -1,6 +1,7 @@
 //! Runs seeded random edit sequences against a simulated cluster. Edits are interrupted at any step and repeated, and
 //! are mixed with views, direct shares, manual revocations, edited images, restores, lost blobs and damaged records.
 
+mod duplicates;
 mod replacements;
 mod rules;
 mod world;
@@ -90,12 +91,14 @@ fn random_changes(random: &mut StdRng, world: &mut World, album: usize) -> Chang
             2 => changes.remove_links.extend(record.state.links.keys().take(1)),
             3 | 4 => _ = changes.set_recipients.insert(user, random.random_range(1..4)),
             5 => changes.set_links.push(LinkRecipient { name, views }),
-            6 if is_member => _ = changes.replace_images.insert(image, ImageId(world.next_id())),
+            6 if is_member => _ = changes.replace_images.insert((image, ImageId(world.next_id()))),
             _ => _ = changes.add_images.insert(image),
         }
     }
-    changes.add_images.retain(|image| !changes.replace_images.contains_key(image));
-    changes.add_images.extend(changes.replace_images.values());
+    for (old, new) in &changes.replace_images {
+        changes.add_images.remove(old);
+        changes.add_images.insert(*new);
+    }
     changes
 }
 

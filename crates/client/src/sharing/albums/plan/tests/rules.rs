@@ -42,7 +42,7 @@ impl Intent {
         self.closed_links.extend(&changes.remove_links);
         for link in before.state.links.keys().chain(&before.state.former_links).map(|id| Holder::Link(*id)) {
             for (old, new) in &changes.replace_images {
-                if self.closed.contains(&(link.clone(), *old)) {
+                if !before.album.pictures.contains(new) && self.closed.contains(&(link.clone(), *old)) {
                     self.closed.insert((link.clone(), *new));
                 }
             }
@@ -97,7 +97,8 @@ impl World {
         let (record, current) = (&self.albums[album], self.current(album, &Changes::default()));
         let is_due = |key: &PermissionKey| !missing.contains(&key.1) && !self.intent.closed.contains(key);
         assert!(changes.add_images.is_subset(&record.album.pictures));
-        let mut removed = changes.remove_images.difference(&changes.add_images).chain(changes.replace_images.keys());
+        let superseded = changes.superseded_images();
+        let mut removed = changes.remove_images.difference(&changes.add_images).chain(&superseded);
         assert!(removed.all(|image| !record.album.pictures.contains(image)));
         for (id, link) in &current.links {
             assert_eq!(current.links.values().filter(|other| other.name == link.name).count(), 1, "a duplicate link");
@@ -154,7 +155,9 @@ impl World {
                 Holder::User(name) => changes.set_recipients.contains_key(name),
                 Holder::Link(id) => changes.set_links.iter().any(|link| link.name == self.ledger.links[id].name),
             };
-            let old = changes.old_versions_of(image).next().unwrap_or(image);
+            let views_before = |image: &ImageId| before.get(&(holder.clone(), *image));
+            let strictest = changes.old_versions_of(image).min_by_key(views_before);
+            let old = strictest.filter(|_| views_before(&image).is_none()).unwrap_or(image);
             if !is_named && !changes.remove_images.contains(&old) {
                 assert!(before.get(&(holder, old)).is_none_or(|before| *before == left), "changed unnamed views");
             }

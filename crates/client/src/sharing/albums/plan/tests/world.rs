@@ -109,7 +109,7 @@ impl World {
         if self.is_damaged {
             return None;
         }
-        rest.replace_images.retain(|old, _| self.albums[album].album.pictures.contains(old));
+        rest.replace_images.retain(|(old, _)| self.albums[album].album.pictures.contains(old));
         let plan = self.restrict(album, &rest)?;
         self.deliver(album, plan)
     }
