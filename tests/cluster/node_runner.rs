@@ -52,7 +52,51 @@ fn up_fails_in_a_copy_of_a_running_cluster() {
     // The exit code is ignored, because `cp` may skip the socket, or a file that the node has just renamed.
     Program::at("cp", cluster.directory()).words("-a data copy").output();
     let (code, output) = cloud_node(&cluster, &format!("up --data {}", quote(cluster.directory().join("copy"))));
-    assert!(code == 1 && output.contains("is a copy"), "{output}");
+    assert!(code == 1 && output.contains("is a copy") && !output.contains("reset"), "{output}");
+
+    // With another incarnation, the directory is that of a replaced node.
+    let identity = "format = 9\nnode = 1\nincarnation = \"0000000000000001\"\n";
+    fs::write(cluster.directory().join("copy/node-1/node.toml"), identity).unwrap();
+    let (_, output) = cloud_node(&cluster, &format!("up --data {}", quote(cluster.directory().join("copy"))));
+    assert!(output.contains("node 1 is already running") && !output.contains("is a copy"), "{output}");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs sh, and binaries without a signature")]
+fn printed_commands_replace_an_old_build() {
+    let cluster = TestCluster::configure(1, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    let shell = |script: &str| {
+        let outcome = Program::at("sh", cluster.directory()).args(["-ec", script]).run();
+        assert_eq!(outcome.code, Some(0));
+        outcome.stderr
+    };
+    assert!(!cloud_node(&cluster, "up --detach --failures").1.contains("another build"));
+    // The first build has another path than the runner. The second replaces the first.
+    for (edit, expected_step) in [("first", "up --detach --failures"), ("second", "restart 1")] {
+        shell(&format!("rm -f 'my node'; cp {} 'my node'; echo {edit} >>'my node'", quote(&cluster.binary)));
+        let output = shell("'./my node' up");
+        assert!(output.contains("node 1 still runs another build") && output.contains(expected_step), "{output}");
+        let steps: Vec<&str> = output.lines().filter(|line| line.starts_with("  ")).collect();
+        shell(&steps.join("\n"));
+        assert!(!shell("'./my node' up").contains("another build"));
+    }
+    assert!(cloud_node(&cluster, "restart all").1.contains("another build"));
+}
+
+#[test]
+fn generated_cluster_names_the_settings_that_it_ignores() {
+    let cluster = TestCluster::configure(2, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    let stderr_of = |arguments: &str| Program::new("cloud-node", cluster.directory()).words(arguments).run().stderr;
+    assert!(!stderr_of("up --detach -n 1").contains("differs"));
+    let own = cluster.directory().join("cluster.toml");
+    fs::write(&own, fs::read_to_string(&own).unwrap() + "[failures]\nprobability = 0.5\n").unwrap();
+    for arguments in ["up --detach", "restart all --yes --config cluster.toml", "config"] {
+        assert!(stderr_of(arguments).contains("failures.probability"), "{arguments}");
+    }
+    stderr_of("down");
+    assert!(stderr_of("up --detach").contains("failures.probability"));
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use tokio::runtime;
 use crate::local_cluster::{
     ClusterPathArguments, EXIT_FAILED, NodeSelector, RunnerReply, cluster_with_runtime, node_ids, send_to_runner,
 };
+use crate::unused_changes::warn_about_runner;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -92,12 +93,16 @@ fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<
 }
 
 fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequest) -> Result<u8, NodeRunnerError> {
-    let directory = paths.select_cluster()?.directory();
+    let selected = paths.select_cluster()?;
+    let directory = selected.directory();
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let reply = send_to_runner(&directory, request).await?;
         if reply == RunnerReply::NoRunner {
             return Ok(report_missing_runner(request));
+        }
+        if let RunnerControlRequest::Restart(nodes) = request {
+            warn_about_runner(&selected, paths, nodes.as_deref()).await;
         }
         let stops_all_nodes = *request == RunnerControlRequest::Stop(None);
         if stops_all_nodes {

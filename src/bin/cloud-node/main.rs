@@ -17,6 +17,7 @@ mod ready;
 mod restore;
 mod run_node;
 mod show_config;
+mod unused_changes;
 mod up;
 
 use std::ffi::OsString;

@@ -8,7 +8,9 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::init_command_logging;
 
 use crate::env_args::ArgsWithEnv;
+use crate::local_cluster::ClusterPathArguments;
 use crate::node_args::NodeArguments;
+use crate::unused_changes::warn_about_settings;
 use crate::{NodeCli, run_node};
 
 #[derive(clap::Args)]
@@ -50,6 +52,10 @@ pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> R
     };
     if let Some(warning) = config.origins.warning() {
         log::warn!("{warning}");
+    }
+    let paths = ClusterPathArguments { config: merged.arguments.config, data: merged.arguments.data };
+    if let Ok(selected) = paths.select_cluster() {
+        warn_about_settings(&selected, &paths);
     }
     let settings = config.settings()?;
     match arguments.output {

@@ -45,6 +45,13 @@ impl ShellSyntax {
         }
     }
 
+    /// Quotes the path of the program that starts a suggested command.
+    pub fn quote_program(self, path: &str) -> String {
+        let quoted = self.quote(path);
+        // Without its call operator, PowerShell takes a quoted path for a string.
+        if self == ShellSyntax::Windows && quoted != path { format!("& {quoted}") } else { quoted.into_owned() }
+    }
+
     /// Returns the command that sets an environment variable. On Windows, the command is for PowerShell.
     pub fn set_variable(self, name: &str, value: &str) -> String {
         match self {

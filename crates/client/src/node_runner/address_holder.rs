@@ -1,7 +1,8 @@
 //! Finds out who is listening on the addresses of a node that the runner is about to start.
 //!
 //! A response does not prove that a node runs from this directory, because a copy of the directory has the same secrets.
-//! The lock that a running node holds on its data does.
+//! The lock that a running node holds on its data does. Without that lock, the incarnation tells a copy of the data from
+//! the data of a node that has been replaced.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::protocol::address::HostAndPort;
 
-use super::node_data::{has_data, is_data_locked};
+use super::node_data::{has_incarnation, is_data_locked};
 use crate::Cluster;
 
 /// Enough for a connection on this computer or its local network.
@@ -19,9 +20,9 @@ pub(super) enum AddressHolder {
     Nobody,
     /// The node runs from this data directory, e.g. in another terminal.
     OwnNode,
-    /// The node runs on another computer, or from another directory and has no data in this one.
+    /// The node runs on another computer, or from data that is unrelated to this directory's.
     NodeElsewhere,
-    /// The node runs on this computer from another directory, although it has data in this one.
+    /// The node runs on this computer from another directory, which has the same incarnation as this one.
     Original,
     /// The listener does not respond as this node. `reason` is a message for the user.
     Unknown {
@@ -34,12 +35,15 @@ impl AddressHolder {
         let addresses = [node.http.clone(), node.peer_address()];
         let Some(address) = addresses.into_iter().find(is_listening) else { return AddressHolder::Nobody };
         let reports = client.status().await;
-        let responds = reports.iter().any(|report| report.node == Some(node.id) && report.result.is_ok());
+        let mut own_reports = reports.iter().filter(|report| report.node == Some(node.id));
+        let status = own_reports.find_map(|report| report.result.as_ref().ok());
+        let responds = status.is_some();
+        let has_same_data = status.is_some_and(|status| has_incarnation(config, node.id, status.incarnation));
         let runs_here = is_data_locked(config, node.id);
 
         let reason = match (responds, runs_here) {
             (true, true) => return AddressHolder::OwnNode,
-            (true, false) if address.is_loopback() && has_data(config, node.id) => return AddressHolder::Original,
+            (true, false) if address.is_loopback() && has_same_data => return AddressHolder::Original,
             (true, false) => return AddressHolder::NodeElsewhere,
             (false, false) if address.is_loopback() => format!(
                 "address {address} is in use; hint: run `cloud-node ports` to move this directory's nodes to free \

@@ -1,6 +1,7 @@
 //! The control socket of the runner, the process that supervises local nodes. Each connection carries one request, and
 //! the response is a stream of text lines followed by a success flag.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc::channel;
 
-use super::{NodeRunner, ProgressSender};
+use super::{BuildComparison, NodeRunner, ProgressSender};
 
 const SOCKET_FILE: &str = "runner.sock";
 const LOCK_FILE: &str = "runner.lock";
@@ -52,6 +53,16 @@ pub enum RunnerControlRequest {
     Kill(NodeId),
     /// Reports the state of each node.
     Status,
+}
+
+/// Every request that a runner understands. [`RunnerControlRequest`] is public, so it cannot get more variants.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Request {
+    /// Compares the nodes with the binary at this path. The response is a [`BuildComparison`] as one line of JSON.
+    CompareBuild(OsString),
+    #[serde(untagged)]
+    Control(RunnerControlRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -145,7 +156,8 @@ async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<Node
     let runner = &runner;
     let execute = async move {
         let success = match serde_json::from_str(&request_json) {
-            Ok(request) => dispatch(runner, &request, &progress).await,
+            Ok(Request::CompareBuild(program)) => send_comparison(runner, program.into(), &progress).await.is_ok(),
+            Ok(Request::Control(request)) => dispatch(runner, &request, &progress).await,
             Err(error) => {
                 let message = format!(
                     "the runner cannot parse the request ({error}); hint: use the release that started the runner"
@@ -184,6 +196,12 @@ async fn dispatch(runner: &NodeRunner, request: &RunnerControlRequest, progress:
     }
 }
 
+async fn send_comparison(runner: &NodeRunner, program: PathBuf, progress: &ProgressSender) -> io::Result<()> {
+    let builds = runner.builds();
+    let comparison = spawn_blocking(move || builds.compare_with(&program)).await.map_err(io::Error::other)??;
+    progress.send(serde_json::to_string(&comparison)?).await.map_err(io::Error::other)
+}
+
 async fn write_response(writer: &mut (impl AsyncWriteExt + Unpin), response: &RunnerControlResponse) -> io::Result<()> {
     let mut line = serde_json::to_vec(response)?;
     line.push(b'\n');
@@ -204,8 +222,21 @@ async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Op
 pub async fn send_request(
     directory: &Path,
     request: &RunnerControlRequest,
-    mut on_line: impl FnMut(&str),
+    on_line: impl FnMut(&str),
 ) -> io::Result<Option<bool>> {
+    exchange(directory, &Request::Control(request.clone()), on_line).await
+}
+
+/// Compares the nodes of the runner of `directory` with the binary at `program`. Returns `None` if there is no runner,
+/// or if it cannot tell, as in older releases.
+pub async fn compare_build(directory: &Path, program: &Path) -> Option<BuildComparison> {
+    let mut comparison = None;
+    let request = Request::CompareBuild(program.into());
+    exchange(directory, &request, |line| comparison = serde_json::from_str(line).ok()).await.ok()?;
+    comparison
+}
+
+async fn exchange(directory: &Path, request: &Request, mut on_line: impl FnMut(&str)) -> io::Result<Option<bool>> {
     let stream = match connect_local(&directory.join(SOCKET_FILE)).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
         Err(error) => return Err(error),
@@ -236,5 +267,18 @@ pub async fn wait_for_exit(directory: &Path) {
             return;
         }
         tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_requests_keep_their_format() {
+        for json in [r#"{"start":[1]}"#, r#"{"stop":null}"#, r#"{"restart":[2,3]}"#, r#"{"kill":2}"#, r#""status""#] {
+            let request: Request = serde_json::from_str(json).unwrap();
+            assert_eq!(serde_json::to_string(&request).unwrap(), json);
+        }
     }
 }

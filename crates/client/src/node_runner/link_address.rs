@@ -142,7 +142,7 @@ impl LinkAddress {
         }
         let parsed = match fs::read_to_string(&path) {
             Ok(text) => text.trim().parse(),
-            Err(error) => Err(format!("{error}; hint: fix or delete the file")),
+            Err(error) => Err(format!("{error}; hint: fix the file, or delete it and pass --link-address again")),
         };
         let address = parsed.map_err(|reason| ConfigError::Invalid { path, reason })?;
         Ok(Some(address))

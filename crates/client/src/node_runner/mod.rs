@@ -14,6 +14,7 @@
 //! cleanly.
 
 mod address_holder;
+mod builds;
 mod caddyfile;
 mod combined_log;
 pub mod control_socket;
@@ -31,13 +32,14 @@ use std::path::{Path, PathBuf};
 
 pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
 pub use address_holder::is_listening;
+pub use builds::BuildComparison;
 pub use caddyfile::{CaddyfileUpdate, caddyfile_path, update_caddyfile};
 pub use free_ports::{find_free_addresses, find_free_addresses_with_offset};
 pub use link_address::LinkAddress;
 pub use move_ports::{MovePortsError, MovedCluster, move_ports};
 pub(crate) use node_data::has_formed_cluster;
 pub use processes::{NodeProcesses, StdinHandles};
-pub use select_cluster::{SelectedCluster, discard_unused_config};
+pub use select_cluster::{SelectedCluster, discard_unused_config, generated_config, unused_settings_warning};
 pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender};
 
 use image_cloud_base::config::ConfigError;
@@ -59,7 +61,8 @@ pub enum NodeRunnerError {
     File { path: PathBuf, source: std::io::Error },
     #[error(
         "{} belongs to a cluster with {known} nodes; hint: add nodes to it (see docs/membership.md), or delete it with \
-         `cloud-node reset all`, which makes all of its encrypted images unreadable",
+         `cloud-node reset all` and the same --config and --data, which loses its users and values and \
+         makes its encrypted images unreadable",
         .data.display()
     )]
     FewerNodes { data: PathBuf, known: usize },

@@ -16,6 +16,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::copy_permissions;
 
 use super::free_ports::find_free_block;
+use super::generated_config;
 use super::{NodeRunnerError, SelectedCluster, discard_unused_config};
 
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +83,7 @@ pub fn move_ports(explicit_path: Option<&Path>, data: Option<&Path>) -> Result<M
     discard_unused_config(&selected)?;
 
     let main_file = config_path(explicit_path);
-    let generated_file = selected.generated_file();
+    let generated_file = generated_config(&selected);
     let mut files = vec![main_file];
     let mut nodes = selected.config.nodes;
     if generated_file.exists() {

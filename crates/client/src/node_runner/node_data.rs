@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{Incarnation, NodeId};
 
 /// Whether any node has voted. Other files can be the remains of a node that waited in vain for its peers.
 pub(crate) fn has_formed_cluster(config: &ClusterConfig) -> bool {
@@ -18,6 +18,12 @@ pub(crate) fn has_formed_cluster(config: &ClusterConfig) -> bool {
 pub(super) fn has_data(config: &ClusterConfig, node: NodeId) -> bool {
     let directory = config.node_directory(node);
     directory.join("node.toml").exists() || directory.join("raft").exists()
+}
+
+/// Whether the node's identity file is readable, and names `incarnation`.
+pub(super) fn has_incarnation(config: &ClusterConfig, node: NodeId, incarnation: Incarnation) -> bool {
+    let identity = std::fs::read_to_string(config.node_directory(node).join("node.toml"));
+    identity.is_ok_and(|text| text.contains(&format!("incarnation = \"{incarnation}\"")))
 }
 
 /// Whether a process has locked the node's data. A lock that cannot be tested counts as held, so that live data is never

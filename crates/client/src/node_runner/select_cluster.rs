@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::config::node_ports::config_path;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
+use image_cloud_base::units::format::format_list;
 
 use super::NodeRunnerError;
 use super::node_data::{has_formed_cluster, is_data_locked};
@@ -28,7 +30,7 @@ impl SelectedCluster {
     /// [`with_nodes`](Self::with_nodes) that has run, and falls back to the default configuration.
     pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
         let selected = Self::load_file(config_path, data)?;
-        let generated_file = selected.generated_file();
+        let generated_file = generated_config(&selected);
         if config_path.is_none() && generated_file.exists() && selected.has_run()? {
             Self::load_file(Some(&generated_file), data)
         } else {
@@ -106,10 +108,6 @@ impl SelectedCluster {
         self.config.data.join(RUN_DIRECTORY)
     }
 
-    pub(super) fn generated_file(&self) -> PathBuf {
-        self.directory().join(GENERATED_CONFIG_FILE)
-    }
-
     /// Whether any node may have a Raft log. A node's directory alone can be the remains of a failed start.
     fn has_run(&self) -> Result<bool, NodeRunnerError> {
         let io_error = |source| NodeRunnerError::File { path: self.config.data.clone(), source };
@@ -118,13 +116,38 @@ impl SelectedCluster {
     }
 }
 
+/// Returns the path at which `cloud-node up -n` writes its configuration.
+pub fn generated_config(selected: &SelectedCluster) -> PathBuf {
+    selected.directory().join(GENERATED_CONFIG_FILE)
+}
+
+/// Returns a warning if the `generated` configuration has other settings than the user's own, apart from the nodes.
+pub fn unused_settings_warning(generated: &Path, own: Option<&Path>) -> Option<String> {
+    let own = config_path(own);
+    let settings_of = |path: &Path| ClusterConfig::load(Some(path)).and_then(|config| config.settings()).ok();
+    let applied = settings_of(generated)?;
+    let mut differing = settings_of(own)?;
+    differing.retain(|key, _| !key.starts_with("nodes."));
+    differing.retain(|key, setting| applied.get(key).is_none_or(|applied| applied.value != setting.value));
+    if differing.is_empty() {
+        return None;
+    }
+    let keys = format_list(differing.keys());
+    let own = own.display();
+    let generated = generated.display();
+    Some(format!(
+        "the nodes from `cloud-node up -n` read {generated}, which differs from {own} in {keys}; hint: edit \
+         {generated}, then restart the nodes"
+    ))
+}
+
 /// Deletes the generated configuration if no node has run. It would otherwise override the configuration of the next
 /// cluster in this data directory.
 ///
 /// # Errors
 /// Fails on an I/O error.
 pub fn discard_unused_config(selected: &SelectedCluster) -> Result<(), NodeRunnerError> {
-    let path = selected.generated_file();
+    let path = generated_config(selected);
     if !path.exists() || selected.has_run()? {
         return Ok(());
     }
@@ -163,5 +186,30 @@ mod tests {
         SelectedCluster::with_nodes(None, Some(&data), 5).unwrap();
         fs::create_dir_all(data.join("node-1/raft")).unwrap();
         assert_eq!(SelectedCluster::load(Some(&config_path), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
+    }
+
+    #[test]
+    fn warning_names_exactly_the_settings_that_differ() {
+        let root = tempfile::tempdir().unwrap();
+        let own = root.path().join("own.toml");
+        let settings = [("jobs.workers", "7"), ("log_level", "'debug'"), ("election.prefer", "[2]")];
+        // Each bit of a subset selects one setting.
+        let write = |subset: usize| {
+            let chosen = settings.iter().enumerate().filter(|(bit, _)| subset & (1 << bit) != 0);
+            let lines: Vec<String> = chosen.map(|(_, (key, value))| format!("{key} = {value}")).collect();
+            fs::write(&own, lines.join("\n")).unwrap();
+        };
+        for before in 0..8 {
+            write(before);
+            let generated = SelectedCluster::generate(root.path(), Some(&own), 5).unwrap().file.unwrap();
+            for after in 0..8 {
+                write(after);
+                let warning = unused_settings_warning(&generated, Some(&own)).unwrap_or_default();
+                assert_eq!(warning.is_empty(), before == after, "{warning}");
+                for (bit, (key, _)) in settings.iter().enumerate() {
+                    assert_eq!(warning.contains(key), (before ^ after) & (1 << bit) != 0, "{warning}");
+                }
+            }
+        }
     }
 }

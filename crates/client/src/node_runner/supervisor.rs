@@ -18,6 +18,7 @@ use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{sleep, timeout};
 
 use super::address_holder::{AddressHolder, is_listening};
+use super::builds::{Build, RunnerBuilds};
 use super::node_data::{has_data, has_formed_cluster};
 use super::restart_policy::{REMOVED_EXIT_CODE, RestartDecision, RestartPolicy};
 use super::{CombinedNodeLog, NodeProcesses, NodeRunnerError};
@@ -137,6 +138,8 @@ struct SupervisedNode {
     is_removed: bool,
     /// Whether the node has been ready with data on disk.
     had_data: bool,
+    /// The binary from which the node was last spawned, if it could be opened.
+    build: Option<Build>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -297,6 +300,7 @@ impl NodeRunner {
         // Merge stdout (e.g. election results) and stderr into one log.
         let (reader, writer) = std::io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
+        let build = Build::open(command.get_program().as_ref());
         let result = state.processes.start(node, &mut command);
         // The command holds the pipe's write end. Drop it, or the log reader would never see EOF.
         drop(command);
@@ -307,6 +311,7 @@ impl NodeRunner {
             return Err(error);
         }
         supervised.phase = NodeProcessPhase::Starting;
+        supervised.build = build;
         let no_separate_file = None;
         self.options.log.follow(node, reader, no_separate_file)
     }
@@ -358,11 +363,12 @@ impl NodeRunner {
         let is_new_cluster = !has_formed_cluster(config);
         let has_no_local_node = !nodes.is_empty() && plan.to_spawn.is_empty() && plan.running_here.is_empty();
         if plan.is_copy {
-            // A node that started here would join the original cluster.
+            // A node that started here would join the original cluster. Nothing shows which of the two directories
+            // the user wants to keep, so the hint deletes neither.
             plan.to_spawn.clear();
             plan.errors.push(format!(
                 "{data} is a copy of a cluster that is running from another directory; hint: stop the nodes there, or \
-                 for a separate, empty cluster, run `cloud-node reset all` and `cloud-node ports` here"
+                 for a separate, empty cluster, rename {data} and run `cloud-node ports` here"
             ));
         } else if is_new_cluster && !plan.errors.is_empty() {
             // A new cluster needs all of its nodes, so the others would wait forever.
@@ -415,7 +421,11 @@ impl NodeRunner {
             return Ok(());
         }
 
-        let note = format!("node {node} is already running on {} (not started by this runner)", node_config.http);
+        let note = format!(
+            "node {node} is already running on {} (not started by this runner; it keeps its build and settings until \
+             you restart it)",
+            node_config.http
+        );
         match AddressHolder::find(node_config, &self.options.config, &self.client).await {
             AddressHolder::Nobody => plan.to_spawn.push(node),
             AddressHolder::OwnNode => {
@@ -497,7 +507,8 @@ impl NodeRunner {
             NodeProcessPhase::Down if self.state().is_removed(node) => {
                 let line = format!(
                     "node {node} was not started because it was removed from the cluster or replaced; hint: delete it \
-                     from the configuration, or run `cloud-node reset {node}` to prepare it for joining again"
+                     from the configuration, or prepare it for joining again with `cloud-node reset {node}` and the same \
+                     --config and --data, which deletes its copy of the ledger"
                 );
                 StartupOutcome::Succeeded(line)
             }
@@ -671,6 +682,16 @@ impl NodeRunner {
             }
         }
         true
+    }
+
+    pub(super) fn builds(&self) -> RunnerBuilds {
+        let state = self.state();
+        let build_of = |node: NodeId| Some((node, state.nodes.get(&node)?.build.clone()?));
+        RunnerBuilds {
+            running: state.processes.running().into_iter().filter_map(build_of).collect(),
+            node_command: (self.options.command)(NodeId::default()),
+            restarts: self.options.restarts,
+        }
     }
 
     /// Returns the state and process ID of each node.

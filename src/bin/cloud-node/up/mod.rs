@@ -26,6 +26,7 @@ use crate::link_address::{self, LinkAddressArgument};
 use crate::local_cluster::{
     ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, RunnerReply, node_ids, send_to_runner,
 };
+use crate::unused_changes::{warn_about_runner, warn_about_settings};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -146,9 +147,11 @@ async fn start_nodes(
     let start = RunnerControlRequest::Start(nodes.clone());
     let reply = send_to_runner(&selected.directory(), &start).await?;
     if reply != RunnerReply::NoRunner {
+        warn_about_runner(&selected, &arguments.paths, Some(&nodes)).await;
         return Ok(finish_delegated_start(arguments, &selected, home_addresses, reply));
     }
 
+    warn_about_settings(&selected, &arguments.paths);
     if arguments.detach {
         detach(arguments, &selected, nodes, home_addresses).await
     } else {

@@ -1,0 +1,85 @@
+//! Warns when the nodes do not use the user's latest build or settings.
+
+use std::path::Path;
+
+use image_cloud_base::cli::{ShellSyntax, print_warning};
+use image_cloud_base::diagnostic;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::units::format::format_list;
+use image_cloud_client::node_runner::control_socket::compare_build;
+use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config, unused_settings_warning};
+
+use crate::local_cluster::ClusterPathArguments;
+
+/// Warns if `selected` has a generated configuration that differs from the user's.
+pub fn warn_about_settings(selected: &SelectedCluster, paths: &ClusterPathArguments) {
+    let generated = generated_config(selected);
+    if selected.file.as_ref() == Some(&generated)
+        && let Some(warning) = unused_settings_warning(&generated, paths.config.as_deref())
+    {
+        print_warning(warning);
+    }
+}
+
+/// Warns about the settings and builds of an existing runner's `nodes`, or of all its nodes.
+pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathArguments, nodes: Option<&[NodeId]>) {
+    let program = std::env::current_exe().unwrap_or_default();
+    let mut comparison = compare_build(&selected.directory(), &program).await.unwrap_or_default();
+
+    // A runner keeps the generated file, even if this command names another.
+    let mut running = selected.clone();
+    let generated = generated_config(selected);
+    if comparison.node_arguments.iter().any(|argument| *argument == generated) {
+        running.file = Some(generated);
+    }
+    warn_about_settings(&running, paths);
+
+    if let Some(nodes) = nodes {
+        comparison.outdated.retain(|node| nodes.contains(node));
+    }
+    let subject = match &comparison.outdated[..] {
+        [] => return,
+        [node] => format!("node {node} still runs"),
+        nodes => format!("nodes {} still run", format_list(nodes)),
+    };
+    print_warning(format!("{subject} another build than this command; hint: to start this build, run:"));
+    let paths = ClusterPathArguments { config: paths.config.clone().and(running.file), data: paths.data.clone() };
+    for arguments in steps_to_this_build(&comparison, selected.config.nodes.len()) {
+        diagnostic!("  {}", command_line(&program, arguments, &paths));
+    }
+}
+
+/// Returns the arguments of each `cloud-node` command that the user must run.
+fn steps_to_this_build(comparison: &BuildComparison, configured_count: usize) -> Vec<Vec<String>> {
+    let id_list = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
+    if !comparison.starts_other_build {
+        return vec![vec!["restart".to_owned(), id_list(&comparison.outdated)]];
+    }
+
+    // The runner itself must be replaced, by one with the same nodes and options.
+    let mut up = vec!["up".to_owned(), "--detach".to_owned()];
+    if comparison.running.len() != configured_count {
+        up.push(format!("--nodes={}", id_list(&comparison.running)));
+    }
+    for argument in comparison.node_arguments.iter().filter_map(|argument| argument.to_str()) {
+        if argument == "--failures" || argument.starts_with("--home") {
+            up.push(argument.to_owned());
+        }
+    }
+    if !comparison.restarts {
+        up.push("--no-auto-restart".to_owned());
+    }
+    vec![vec!["down".to_owned()], up]
+}
+
+/// Names the program by its path, because `cloud-node` alone may be the other build.
+fn command_line(program: &Path, mut arguments: Vec<String>, paths: &ClusterPathArguments) -> String {
+    for (flag, path) in [("--config", &paths.config), ("--data", &paths.data)] {
+        if let Some(path) = path {
+            arguments.extend([flag.to_owned(), path.display().to_string()]);
+        }
+    }
+    let mut words = vec![ShellSyntax::NATIVE.quote_program(&program.to_string_lossy())];
+    words.extend(arguments.iter().map(|argument| ShellSyntax::NATIVE.quote(argument).into_owned()));
+    words.join(" ")
+}
