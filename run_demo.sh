@@ -4,6 +4,7 @@
 # Environment, as for run_nodes.sh: PROFILE=release for benchmarks, PROGRAMS=DIR to use prebuilt binaries.
 set -euo pipefail
 cd "$(dirname "$0")"
+[ . -ef "${OLDPWD:-}" ] || echo "note: running in $PWD; relative paths start there" >&2
 
 if [ -z "${PROGRAMS:-}" ]; then
     profile=${PROFILE:-dev}

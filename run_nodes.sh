@@ -2,6 +2,7 @@
 # Builds the programs and lets `cloud-node` start the nodes of this directory in the background, and stop them.
 set -euo pipefail
 cd "$(dirname "$0")"
+[ . -ef "${OLDPWD:-}" ] || echo "note: running in $PWD; relative paths start there" >&2
 
 usage() {
     cat <<'TEXT'

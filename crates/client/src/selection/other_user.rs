@@ -5,6 +5,7 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
+use std::sync::LazyLock;
 
 use image_cloud_base::config::secrets::CA_CERT_FILE;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
@@ -22,6 +23,9 @@ const HIGH_SERVICE_USER_IDS: RangeInclusive<u32> = 61184..=65534;
 const OWN_CLUSTER_ADVICE: &str =
     "to use your own cluster, change to its directory, or run `cloud-node ports` and then `cloud-node up`";
 
+/// Read once per process, because the kernel needs longer to list its sockets than a line of `client shell` takes.
+static LISTENERS: LazyLock<Vec<Listener>> = LazyLock::new(listeners::of_other_users);
+
 /// Another ordinary user, who listens on a configured address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OtherUser {
@@ -35,7 +39,7 @@ impl OtherUser {
         if names_cluster(options) || has_own_cluster(config) {
             return None;
         }
-        OtherUser::among(&listeners::of_other_users(), &loopback_addresses(config))
+        OtherUser::among(&LISTENERS, &loopback_addresses(config))
     }
 
     fn among(listeners: &[Listener], addresses: &[SocketAddr]) -> Option<OtherUser> {
