@@ -312,7 +312,9 @@ async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one()
 
     // An older client drops the names. The next update warns about new images, and records the names again.
     let mut record: Value = serde_json::from_slice(&fs::read(album_file(&fixture, "Trip")).unwrap()).unwrap();
-    record["state"].as_object_mut().unwrap().remove("names").unwrap();
+    for field in ["names", "fully_named"] {
+        record["state"].as_object_mut().unwrap().remove(field).unwrap();
+    }
     fs::write(album_file(&fixture, "Trip"), record.to_string()).unwrap();
     for (name, seed) in [("c", 1), ("day/d", 1), ("e", 1), ("new", 3)] {
         write_image(&fixture, &format!("trip/{name}.png"), &test_png(seed));
@@ -325,6 +327,13 @@ async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one()
     fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
     write_image(&fixture, "moved/c.png", &test_png(4));
     write_image(&fixture, "moved/day/d.png", &test_png(5));
+    write_image(&fixture, "moved/old/f.png", &test_png(1));
+    let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
+    assert!(!output.contains("offered to bob"), "{output}");
+
+    // Only the folder of a duplicate is renamed.
+    fs::rename(fixture.path("moved/old"), fixture.path("moved/renamed")).unwrap();
+    write_image(&fixture, "moved/renamed/f.png", &test_png(6));
     let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
     assert!(!output.contains("offered to bob"), "{output}");
 

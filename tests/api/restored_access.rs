@@ -168,3 +168,24 @@ async fn warnings_concern_only_access_that_the_owner_ended() {
         assert_eq!(remaining_views(&link.status().await.unwrap()).iter().sum::<u64>(), 0);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn albums_and_shares_announce_each_others_revocations() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let run = async |command: String| fixture.run_ok(&format!("{command} --user alice")).await;
+    for (seed, flag, name) in [(10, "--to", "bob"), (20, "--link", "Grandma")] {
+        let photo = format!("{name}.png");
+        fs::write(fixture.path(&photo), test_png(seed)).unwrap();
+        run(format!("share @{photo} {flag} {name}=3")).await;
+        run(format!("revoke @{photo} {name}")).await;
+        let output = run(format!("album {name} @{photo} {flag} {name}=3")).await;
+        assert!(output.contains("to undo"), "{output}");
+
+        run(format!("revoke @{photo} {name}")).await;
+        fs::write(fixture.path(&photo), test_png(seed + 1)).unwrap();
+        let output = run(format!("album {name} @{photo}")).await;
+        assert!(!output.contains("to undo"), "{output}");
+        let output = run(format!("share @{photo} {flag} {name}=3")).await;
+        assert!(output.contains("to undo"), "{output}");
+    }
+}

@@ -25,6 +25,7 @@ use super::add::AddedImage;
 use super::observe::AlbumContext;
 use super::plan::{Changes, Holder, PermissionKey, Plan};
 use super::record::AlbumRecord;
+use super::restored::AccessByImage;
 use crate::api::new_request_id;
 use crate::sharing::share::{SealedImage, Sharer};
 use crate::sharing::{
@@ -40,6 +41,7 @@ pub struct AlbumDelivery<'a> {
     pub sharer: &'a Sharer<'a>,
     pub added: BTreeMap<ImageId, AddedImage<'a>>,
     pub changes: Changes,
+    pub earlier: AccessByImage,
 }
 
 struct PendingOffer {

@@ -73,18 +73,6 @@ impl UserSession {
         edit: &AlbumEdit,
         on_event: &ShareEventFn<'_>,
     ) -> Result<ShareOutcome, ShareError> {
-        self.edit_album_with_notices(name, edit, on_event, &|_notice| ()).await
-    }
-
-    /// Like [`Self::edit_album`], and passes text about skipped and removed duplicates to `on_notice`.
-    #[doc(hidden)]
-    pub async fn edit_album_with_notices(
-        &self,
-        name: &str,
-        edit: &AlbumEdit,
-        on_event: &ShareEventFn<'_>,
-        on_notice: &(dyn Fn(&str) + Sync),
-    ) -> Result<ShareOutcome, ShareError> {
         let deletion = AlbumEdit { delete: true, limits: edit.limits.clone(), ..AlbumEdit::default() };
         let edit = if edit.delete { &deletion } else { edit };
         let _lock = self.identity.lock_albums()?;
@@ -107,8 +95,7 @@ impl UserSession {
         };
         let sharer = Sharer::new(self, &request, on_event);
         let recipients = sharer.validate_recipients().await?;
-        let mut context = AlbumContext::load(&sharer, stored).await?;
-        context.on_notice = on_notice;
+        let context = AlbumContext::load(&sharer, stored).await?;
         // A damaged local record must not prevent revoking access. `run` reports the damage after the removals.
         if !edit.has_removals()
             && let Some(error) = context.local_read_error
@@ -205,7 +192,7 @@ impl AlbumContext<'_> {
         let mut entries = Vec::new();
         for image in &self.record.album.pictures {
             let entry = self.entry_or_placeholder(*image);
-            entries.push(entry.clone());
+            entries.push(CatalogEntry { name: self.image_name(*image), ..entry.clone() });
             // Each name selects the image, so it gets an entry of its own.
             for name in self.record.state.names.get(image).into_iter().flatten() {
                 entries.push(CatalogEntry { name: name.file_name.clone(), file: Some(name.path()), ..entry.clone() });
@@ -343,6 +330,8 @@ impl AlbumContext<'_> {
 
         self.announce_possible_edits(&changes);
         let sharing_plan = plan(&self.record, &self.current, &changes);
+        let earlier = self.earlier_access(&sharing_plan, &just_sealed).await?;
+        self.announce_restored_grants(&sharing_plan, &earlier);
         self.inherit_expiries(&sharing_plan, &just_sealed).await?;
         self.restrict(&sharing_plan).await?;
         for removal in replaced {
@@ -353,7 +342,7 @@ impl AlbumContext<'_> {
         for reason in revocations {
             sharer.warn(ShareWarning::StillRevoked { reason });
         }
-        AlbumDelivery { context: self, sharer, added, changes }.deliver(&sharing_plan).await
+        AlbumDelivery { context: self, sharer, added, changes, earlier }.deliver(&sharing_plan).await
     }
 }
 

@@ -20,6 +20,7 @@ mod originals;
 mod permission;
 mod plan;
 mod record;
+mod restored;
 mod revoke;
 mod selector;
 mod store;

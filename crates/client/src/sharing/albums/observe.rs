@@ -23,13 +23,11 @@ use super::store::StoredAlbum;
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::share::Sharer;
-use crate::sharing::{DecryptedShareLink, ShareError, SharingError};
+use crate::sharing::{DecryptedShareLink, ShareError, ShareWarning, SharingError};
 
 /// An album, and the latest observation of everything around it.
 pub struct AlbumContext<'a> {
     pub sharer: &'a Sharer<'a>,
-    /// Receives the notices about duplicates.
-    pub on_notice: &'a (dyn Fn(&str) + Sync),
     pub record: AlbumRecord,
     pub catalog: BTreeMap<ImageId, CatalogEntry>,
     /// The current and former recipients. Users who no longer exist, e.g. after a restore, are omitted.
@@ -61,7 +59,6 @@ impl<'a> AlbumContext<'a> {
         let other_albums = stored.others.readable;
         let mut context = AlbumContext {
             sharer,
-            on_notice: &|_notice| (),
             record: stored.record,
             catalog: catalog.readable.into_iter().map(|entry| (entry.image, entry)).collect(),
             users: BTreeMap::new(),
@@ -77,7 +74,8 @@ impl<'a> AlbumContext<'a> {
     }
 
     pub fn announce(&self, notice: &str) {
-        (self.on_notice)(&notice.replace(char::is_control, "?"));
+        let message = notice.replace(char::is_control, "?");
+        self.sharer.warn(ShareWarning::AlbumDuplicate { message });
     }
 
     pub fn album_catalog_entries(&self) -> Vec<&CatalogEntry> {
@@ -86,7 +84,10 @@ impl<'a> AlbumContext<'a> {
 
     pub fn image_name(&self, image: ImageId) -> String {
         if let Some(entry) = self.catalog.get(&image) {
-            return entry.name.clone();
+            // The name under which the image was encrypted may belong to an edited version by now.
+            let names = self.record.state.names.get(&image).into_iter().flatten();
+            let current = names.map(|name| &name.file_name).min_by_key(|name| **name != entry.name);
+            return current.unwrap_or(&entry.name).clone();
         }
         match self.sharer.session.identity.current_or_retired_entry(image) {
             Some(entry) => entry.name,

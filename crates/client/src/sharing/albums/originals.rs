@@ -54,6 +54,11 @@ impl AlbumContext<'_> {
             return false;
         }
 
+        // A folder of skipped duplicates has no encrypted file. Once it is gone, the file name alone must do.
+        if sealed_path.exists() && self.names_of(entry.image).len() > 1 {
+            return true;
+        }
+
         // A moved folder is recognized by the encrypted file. For a duplicate, that can be in a neighboring folder.
         let next_to_input = input_directory.join(sealed_name);
         let to_neighbor = relative_path(&known_directory, &directory_of(sealed_path));

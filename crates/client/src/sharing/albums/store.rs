@@ -3,7 +3,7 @@
 //! An [`AlbumRecord`] is an album plus the bookkeeping of its edits. A *direct share* is access that the owner gave
 //! outside any album. Share links are identified by a [`UserId`], because the cluster treats them like users.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 use image_cloud_base::config::secrets::SecretsError;
@@ -11,6 +11,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use serde::Deserialize;
 
 use super::Album;
+use super::permission::Allowance;
 use super::record::{Access, AlbumRecord, AlbumState};
 use crate::keystore::{Records, UserIdentity, is_hex_name, read_record};
 use crate::sharing::names::fold_name;
@@ -52,6 +53,19 @@ impl UserIdentity {
     pub fn readable_albums(&self) -> Records<Album> {
         let Records { readable, error } = self.album_records();
         Records { readable: readable.into_iter().map(|record| record.album).collect(), error }
+    }
+
+    /// Returns the folded names of the links that each album image is revoked from.
+    pub(in crate::sharing) fn revoked_album_links(&self) -> BTreeMap<ImageId, BTreeSet<String>> {
+        let mut names: BTreeMap<ImageId, BTreeSet<String>> = BTreeMap::new();
+        for AlbumRecord { state, .. } in self.album_records().readable {
+            for link in state.links.values().chain(state.ended_links.values()) {
+                for (image, _) in link.allowances.iter().filter(|(_, allowance)| **allowance == Allowance::Revoked) {
+                    names.entry(*image).or_default().insert(link.name.clone());
+                }
+            }
+        }
+        names
     }
 
     fn album_records(&self) -> Records<AlbumRecord> {

@@ -26,6 +26,7 @@ pub struct EarlierAccess<'a> {
     copies_by_original: BTreeMap<OriginalImageHash, Vec<CatalogEntry>>,
     /// The owner's local notes of changed permissions, by image and holder.
     notes: BTreeMap<ImageId, BTreeMap<UserId, ViewBalance>>,
+    revoked_album_links: BTreeMap<ImageId, BTreeSet<String>>,
     active_links: OnceCell<BTreeSet<UserId>>,
     /// The first result for each copy. If two inputs have the same contents, the second must not see the first's grant.
     results: Mutex<BTreeMap<ImageId, CopyAccess>>,
@@ -48,8 +49,17 @@ impl<'a> EarlierAccess<'a> {
                 copies_by_original.entry(original).or_default().push(entry);
             }
         }
+        let revoked_album_links = session.identity.revoked_album_links();
         let results = Mutex::default();
-        EarlierAccess { session, limits, copies_by_original, notes, active_links: OnceCell::new(), results }
+        EarlierAccess {
+            session,
+            limits,
+            copies_by_original,
+            notes,
+            revoked_album_links,
+            active_links: OnceCell::new(),
+            results,
+        }
     }
 
     pub async fn of_original(&self, original: &OriginalImageHash) -> Result<PhotoAccess, SharingError> {
@@ -86,7 +96,12 @@ impl<'a> EarlierAccess<'a> {
         let notes = self.notes.get(&entry.image).cloned().unwrap_or_default();
         // Only the notes remain of a copy that can never open again.
         let unusable = (CopyAccess { is_expired: true, ..CopyAccess::default() }, notes.clone());
-        let (mut copy, balances) = self.query_cluster(entry).await?.unwrap_or(unusable);
+        let (mut copy, mut balances) = self.query_cluster(entry).await?.unwrap_or(unusable);
+        // A revocation that an edited photo inherited in an album is recorded only on this computer.
+        for (id, note) in notes.iter().filter(|(_, note)| note.is_revoked) {
+            balances.entry(*id).or_insert(*note);
+        }
+        copy.revoked_names = self.revoked_album_links.get(&entry.image).cloned().unwrap_or_default();
 
         for (id, balance) in balances {
             let link_name = entry.link.as_ref().filter(|(link, _)| *link == id).map(|(_, name)| fold_name(name));

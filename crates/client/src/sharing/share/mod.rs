@@ -7,7 +7,7 @@ mod link;
 mod offer;
 mod outcome;
 mod request;
-mod restored_access;
+pub(super) mod restored_access;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -21,7 +21,7 @@ use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use earlier_access::EarlierAccess;
+pub(super) use earlier_access::EarlierAccess;
 pub use error::ShareError;
 pub(super) use error::quote;
 pub(super) use link::LinkDraft;

@@ -147,13 +147,16 @@ pub enum ShareWarning {
     AlbumIncomplete { reason: String },
     /// The cluster differed from the album before the edit, e.g. after a restore.
     AlbumDiffered { difference: String },
-    /// The owner had revoked access to some images, and the album edit did not restore it. A share does restore it:
-    /// its `reason` names the images and the recipient, and has the command that revokes the access again.
+    /// The owner had revoked access to some images, and the album edit did not restore it.
     StillRevoked { reason: String },
     /// An album's image expires at `at`, but its new version or its copy for a link does not inherit that expiry.
     ExpiryNotInherited { image: String, at: UnixMillis },
     /// Removed images no longer open, but the link's image list still has their names.
     LinkListNotUpdated { link: u64, reason: String },
+    /// A share gave back access that the owner had taken away. `message` includes the command that undoes it.
+    AccessRestored { message: String },
+    /// An album edit skipped or removed a duplicate, or may have added an edit of one.
+    AlbumDuplicate { message: String },
 }
 
 impl ShareWarning {
@@ -223,6 +226,9 @@ impl fmt::Display for ShareWarning {
                 quote(image)
             ),
             ShareWarning::StillRevoked { reason } => formatter.write_str(reason),
+            ShareWarning::AccessRestored { message } | ShareWarning::AlbumDuplicate { message } => {
+                formatter.write_str(message)
+            }
             ShareWarning::LinkListNotUpdated { link, reason } => {
                 write!(formatter, "removed images no longer open, but link {link} still has their names: {reason}")
             }

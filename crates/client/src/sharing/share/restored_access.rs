@@ -105,11 +105,11 @@ impl Restriction {
             Restriction::Revoked => "revoked",
             Restriction::Closed => "closed with an expiry",
         };
-        let reason = format!(
+        let message = format!(
             "this share gives {recipient} access to {photos}, which you had {earlier_action}; hint: to undo this, run \
              `client {undo} --user {}`",
             quote(owner)
         );
-        ShareWarning::StillRevoked { reason }
+        ShareWarning::AccessRestored { message }
     }
 }

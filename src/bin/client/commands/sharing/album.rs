@@ -123,11 +123,8 @@ pub async fn run(
     let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner);
     show_count(&batch.runner.bar, 0, edit.add.len());
 
-    let print_notice = |notice: &str| batch.runner.bar.suspend(|| warn(notice));
     // The edit runs with two wrappers: one prints a summary if it is interrupted, and one shows the transferred bytes.
-    let editing = Box::pin(async {
-        session.edit_album_with_notices(&name, &edit, &|event| printer.print(event), &print_notice).await
-    });
+    let editing = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
     let editing = printer.runner.with_interrupt_summary(editing);
     let outcome = with_transfers(&batch.runner.bar, &session.cluster, editing).await?;
 

@@ -185,8 +185,10 @@ impl AlbumDelivery<'_> {
         self.save(record)?;
 
         let images: Vec<ImageId> = copies.keys().copied().collect();
+        let copy_ids = copies.iter().map(|(image, copy)| (*image, copy.id)).collect();
         let warnings = copies.into_values().flat_map(|copy| copy.warnings).collect();
         let link = self.sharer.commit_link(draft, warnings).await?;
+        self.context.announce_restored_copies(&link, &copy_ids, &self.earlier);
 
         // Try every copy before returning the first error.
         let mut results = Vec::new();

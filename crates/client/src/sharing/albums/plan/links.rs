@@ -443,7 +443,9 @@ fn inherit_allowances(state: &mut LinkState, current: &CurrentRights, changes: &
         let old_allowances = changes.old_versions_of(*new).filter_map(|old| {
             if current.has_expired(old) { Some(Allowance::Revoked) } else { state.allowances.get(&old).copied() }
         });
-        if let Some(lowest) = old_allowances.min() {
+        // The replacement may be in the album already, with a restriction of its own.
+        let own_allowance = state.allowances.get(new).copied();
+        if let Some(lowest) = old_allowances.chain(own_allowance).min() {
             state.allowances.insert(*new, lowest);
         }
     }

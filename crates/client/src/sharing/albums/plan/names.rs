@@ -108,7 +108,7 @@ pub fn revoked_without_names(record: &AlbumRecord, current: &CurrentRights) -> B
         }
         for image in images {
             let image = record.original_of_copy(image).unwrap_or(image);
-            if !record.state.names.contains_key(&image) {
+            if !record.state.fully_named.contains(&image) {
                 revoked.entry(holder.clone()).or_default().insert(image);
             }
         }

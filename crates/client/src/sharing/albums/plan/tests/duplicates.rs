@@ -71,7 +71,9 @@ impl Folder {
         run_edit(&mut self.world, 0, &changes, writes);
         let repeated = self.changes_for(files);
         run_edit(&mut self.world, 0, &repeated, usize::MAX);
-        self.are_names_dropped = false;
+        if *files == self.files {
+            self.are_names_dropped = false;
+        }
     }
 
     fn remove(&mut self, contents: Contents) {
@@ -110,12 +112,13 @@ impl Folder {
             7 => _ = self.files.remove(&name),
             8 => self.remove(contents),
             9 => {
-                // An older client edits the album. The manual then asks for an update with the whole folder.
+                // An older client edits the album.
                 self.world.albums[0].state.names.clear();
+                self.world.albums[0].state.fully_named.clear();
                 self.are_names_dropped = true;
             }
             10 | 11 => self.change_permission(random),
-            12 | 13 if !self.are_names_dropped => self.update(&[(name, contents)].into(), writes),
+            12 | 13 => self.update(&[(name, contents)].into(), writes),
             _ => self.update(&self.files.clone(), writes),
         }
     }
@@ -124,6 +127,9 @@ impl Folder {
         for key in self.world.ledger.views.keys().filter(|key| self.world.left(key) > 0) {
             let (holder, image) = self.world.original(key);
             assert!(!self.revoked.contains(&(holder, self.catalog[&image].1)), "a revoked photo or its edit opens");
+        }
+        if self.are_names_dropped {
+            return;
         }
         let images = self.album_images();
         for contents in self.files.keys().filter_map(|name| self.added.get(name)) {
