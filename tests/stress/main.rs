@@ -1,8 +1,8 @@
 //! Slow tests: browsers, network namespaces and long fault scenarios. Run with `cargo test --test stress`; plain
 //! `cargo test` skips this suite.
 //!
-//! Requires Linux, Chromium, chromedriver, pdftotext, Caddy, iproute2, util-linux, and either root or user namespaces.
-//! Tests fail if a tool is missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
+//! Requires Linux, Chromium, chromedriver, pdftotext, rsvg-convert, Caddy, iproute2, util-linux, and either root or
+//! user namespaces. Tests fail if a tool is missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
@@ -12,6 +12,7 @@ mod blob_nemesis;
 mod blob_operations;
 mod blob_repair;
 mod browser;
+mod chart_files;
 mod client_timeouts;
 mod clock_skew;
 mod demo_experiments;

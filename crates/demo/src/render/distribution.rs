@@ -3,7 +3,7 @@
 use crate::analyze::statistics::LatencyDistribution;
 use crate::format::{format_count, format_significant};
 use crate::record::metrics::LatencyPercentilesMs;
-use crate::render::chart::{Canvas, Panel, Scale, Stroke, format_tick};
+use crate::render::chart::{Canvas, Fill, Panel, Scale, Stroke, format_tick};
 use crate::render::page;
 use crate::render::svg::node_color;
 
@@ -52,13 +52,13 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
     let mut canvas = Canvas::new(HEIGHT, "Histogram of request latency");
     canvas.grid(&panel, "Requests");
 
-    let fill = format!("fill=\"{}\" class=\"bar\"", node_color(COLOR_INDEX));
+    let fill = Fill::Color { color: node_color(COLOR_INDEX), class: "bar" };
     for (bar, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
         let left = bar as f64 / BARS as f64;
         let right = (bar + 1) as f64 / BARS as f64;
         // y grows downward, so the smaller value gives the taller bar.
         let top = panel.y(count as f64).min(BOTTOM - MIN_BAR_HEIGHT);
-        canvas.rect([left, top, right, BOTTOM], &fill, &format_count(count, "request"));
+        canvas.rect([left, top, right, BOTTOM], fill, &format_count(count, "request"));
     }
 
     let markers = [("p50", summary.p50), ("p95", summary.p95), ("p99", summary.p99)];

@@ -14,7 +14,7 @@ use crate::analyze::columns::chart_columns;
 use crate::analyze::failure::NodeFailureReport;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_count;
-use crate::render::chart::{self, Canvas, Panel, Point, Scale, Stroke, format_tick, round_up};
+use crate::render::chart::{self, Canvas, Fill, Panel, Point, Scale, Stroke, format_tick, round_up};
 pub use crate::render::chart::{STYLE, escape};
 
 /// The chart starts with one lane per node: a horizontal strip that shows the node's state.
@@ -62,7 +62,7 @@ pub fn render_chart(report: &LoadTestReport) -> String {
     RunTimeline::new(&RunReport::from(report)).draw().into_element()
 }
 
-/// Renders the chart as a standalone file with an embedded stylesheet.
+/// Renders the chart as a standalone file, which needs no stylesheet.
 pub fn render_svg_file(report: &LoadTestReport) -> String {
     RunTimeline::new(&RunReport::from(report)).draw().into_file()
 }
@@ -194,7 +194,7 @@ impl<'a> RunTimeline<'a> {
             let until = failure.until_s.unwrap_or(self.end_s);
             let role = if failure.was_coordinator { ", the coordinator," } else { "" };
             let tooltip = format!("node {}{role} {} from {from:.2} s to {until:.2} s", failure.node, failure.verb());
-            canvas.rect([self.x(from), panel.top, self.x(until), panel.bottom], "class=\"band\"", &tooltip);
+            canvas.rect([self.x(from), panel.top, self.x(until), panel.bottom], Fill::Class("band"), &tooltip);
         }
     }
 
@@ -234,7 +234,7 @@ impl<'a> RunTimeline<'a> {
         let Some(last) = self.columns.last().filter(|last| last.until_s < self.end_s) else { return };
         let left = self.x(last.until_s);
         let tooltip = format!("the load ended at {:.2} s", last.until_s);
-        canvas.rect([left, panel.top, 1.0, panel.bottom], "class=\"ground\" opacity=\"0.8\"", &tooltip);
+        canvas.rect([left, panel.top, 1.0, panel.bottom], Fill::Class("faded"), &tooltip);
         if let Some(fit) = label_fit(1.0 - left, LABEL_WIDTH) {
             let center = (left.midpoint(1.0), panel.top.midpoint(panel.bottom));
             canvas.text(center, &fit.css_classes("tick middle"), "load ended");
@@ -242,7 +242,7 @@ impl<'a> RunTimeline<'a> {
     }
 
     /// Stacks the throughput of each node, with the failed requests on top.
-    fn draw_stacked_bar(&self, canvas: &mut Canvas, panel: &Panel, column: &Column, class: &str) {
+    fn draw_stacked_bar(&self, canvas: &mut Canvas, panel: &Panel, column: &Column, class: &'static str) {
         /// Keeps a single failed request visible.
         const MIN_FAILED_HEIGHT: f64 = 3.0;
 
@@ -253,9 +253,9 @@ impl<'a> RunTimeline<'a> {
         for (position, row) in self.report.nodes.iter().enumerate() {
             let rate = column.rate(column.by_node.get(&row.node).copied().unwrap_or(0));
             if rate > 0.0 {
-                let attributes = format!("fill=\"{}\" class=\"{class}\"", node_color(position));
+                let fill = Fill::Color { color: node_color(position), class };
                 let tooltip = format!("{start_s} s: node {}, {} req/s", row.node, format_tick(rate));
-                canvas.rect([left, panel.y(stacked + rate), right, panel.y(stacked)], &attributes, &tooltip);
+                canvas.rect([left, panel.y(stacked + rate), right, panel.y(stacked)], fill, &tooltip);
                 stacked += rate;
             }
         }
@@ -266,7 +266,7 @@ impl<'a> RunTimeline<'a> {
             // y grows downward, so the smaller value gives the taller bar.
             let top = panel.y(stacked + failed_rate).min(bottom - MIN_FAILED_HEIGHT);
             let tooltip = format!("{start_s} s: {} req/s failed", format_tick(failed_rate));
-            canvas.rect([left, top, right, bottom], "class=\"failed-requests\"", &tooltip);
+            canvas.rect([left, top, right, bottom], Fill::Class("failed-requests"), &tooltip);
         }
     }
 
@@ -287,7 +287,7 @@ impl<'a> RunTimeline<'a> {
             if x < MAX_X && !overlaps_previous {
                 let is_near_previous = previous_label_end.is_some_and(|end| x < end + NARROW_EXTRA_WIDTH);
                 let needs_wide_screen = is_near_previous || x > NARROW_MAX_X;
-                let class = if needs_wide_screen { "failure-label wide" } else { "failure-label" };
+                let class = if needs_wide_screen { "halo failure-label wide" } else { "halo failure-label" };
                 canvas.shifted_text((x, baseline), LABEL_INDENT, class, &format!("node {} failed", failure.node));
                 previous_label_end = Some(x + LABEL_WIDTH);
             }
@@ -321,11 +321,7 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_lanes(&self, canvas: &mut Canvas, lane_height: f64) {
-        canvas.add(format_args!(
-            "<defs><pattern id=\"hatch\" width=\"7\" height=\"7\" patternUnits=\"userSpaceOnUse\" \
-             patternTransform=\"rotate(45)\"><rect width=\"7\" height=\"7\" class=\"ground\"/><line x1=\"0\" \
-             y1=\"0\" x2=\"0\" y2=\"7\" class=\"failed-line\"/></pattern></defs>"
-        ));
+        canvas.define_hatch();
         canvas.title(LANES_TOP, "title wide", "Node states");
         let legend = [
             ("key-coordinator", "coordinator"),
@@ -340,9 +336,9 @@ impl<'a> RunTimeline<'a> {
             let bottom = top + lane_height - LANE_GAP;
             let baseline = (top + bottom) / 2.0 + BASELINE_OFFSET;
             canvas.shifted_text((0.0, baseline), -LANE_NAME_GAP, "end", &format!("node {node}"));
-            let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_color(position));
+            let fill = Fill::Color { color: node_color(position), class: "lane" };
             let tooltip = format!("node {node}: {}", format_count(row.answers, "response"));
-            canvas.rect([0.0, top, 1.0, bottom], &attributes, &tooltip);
+            canvas.rect([0.0, top, 1.0, bottom], fill, &tooltip);
 
             let lane = Lane { node, top, bottom, baseline };
             self.draw_lane_failures(canvas, &lane);
@@ -364,11 +360,11 @@ impl<'a> RunTimeline<'a> {
             let length = format!("{:.1} s", until - failure.from_s);
             canvas.rect(
                 [left, top, right, bottom],
-                "fill=\"url(#hatch)\"",
+                Fill::Class("hatched"),
                 &format!("node {node} failed for {length}"),
             );
             if let Some(fit) = label_fit(right - left, LABEL_WIDTH) {
-                canvas.text(((left + right) / 2.0, baseline), &fit.css_classes("failure-label middle"), &length);
+                canvas.text(((left + right) / 2.0, baseline), &fit.css_classes("halo failure-label middle"), &length);
             }
 
             // After its failure has ended, the node catches up before it is active again.
@@ -376,7 +372,7 @@ impl<'a> RunTimeline<'a> {
                 let active_again_s = failure.active_again_s.unwrap_or(self.end_s);
                 let tooltip = format!("node {node} recovered in {:.0} ms", (active_again_s - until) * 1000.0);
                 let recovery_right = self.x(active_again_s).max(right + MIN_RECOVERY_WIDTH);
-                canvas.rect([right, top, recovery_right, bottom], "class=\"recovering\"", &tooltip);
+                canvas.rect([right, top, recovery_right, bottom], Fill::Class("recovering"), &tooltip);
             }
         }
     }
@@ -390,7 +386,7 @@ impl<'a> RunTimeline<'a> {
             let left = self.x(from);
             let right = self.x(until);
             let tooltip = format!("node {node} is the coordinator");
-            canvas.rect([left, bottom - BAR_HEIGHT, right, bottom], "class=\"reign\"", &tooltip);
+            canvas.rect([left, bottom - BAR_HEIGHT, right, bottom], Fill::Class("reign"), &tooltip);
             if !self.has_compact_lanes()
                 && let Some(fit) = label_fit(right - left, LABEL_WIDTH)
             {
@@ -409,7 +405,7 @@ impl<'a> RunTimeline<'a> {
             let left = self.x(loss.from_s);
             let right = self.x(loss.until_s.unwrap_or(self.end_s));
             let tooltip = format!("no contact with node {node}");
-            canvas.rect([left, top, right, bottom], "class=\"ground\" opacity=\"0.8\"", &tooltip);
+            canvas.rect([left, top, right, bottom], Fill::Class("faded"), &tooltip);
             if let Some(fit) = label_fit(right - left, LABEL_WIDTH) {
                 canvas.text(((left + right) / 2.0, baseline), &fit.css_classes("middle"), "no contact");
             }
@@ -487,7 +483,7 @@ fn label_fit(available_width: f64, label_width: f64) -> Option<LabelFit> {
 }
 
 /// Draws a curve with a gap at each missing point.
-fn draw_curve_with_gaps(canvas: &mut Canvas, points: &[Option<Point>], stroke: Stroke<'_>) {
+fn draw_curve_with_gaps(canvas: &mut Canvas, points: &[Option<Point>], stroke: Stroke) {
     for segment in points.split(Option::is_none) {
         canvas.curve(&segment.iter().flatten().copied().collect::<Vec<_>>(), stroke);
     }
@@ -517,10 +513,6 @@ mod tests {
             assert_eq!(opened, closed + self_closing, "{element}");
         }
         assert!(!svg.contains("NaN") && !svg.contains("inf"));
-        assert!(
-            render_svg_file(&sample_report()).lines().nth(1) == Some("<style>"),
-            "the standalone file should embed its stylesheet"
-        );
     }
 
     #[test]

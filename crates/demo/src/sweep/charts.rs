@@ -11,7 +11,7 @@ use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
 use super::results::{CombinationSummary, Spread, SweepResults, group_along_axis};
 use super::text::format_range;
-use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
+use crate::render::chart::{self, Canvas, Fill, Panel, Scale, Stroke};
 use crate::render::svg::node_color;
 
 /// The color and marker of each series. The colors are indices into the node palette, ordered so that the first few
@@ -41,7 +41,7 @@ const BAR_LABEL_GAP: f64 = 5.0;
 /// How far the caps of a whisker extend to each side.
 const WHISKER_CAP: f64 = 0.006;
 /// Reference lines borrow the dashed style that other charts use for p99.
-const DASHED: Stroke<'static> = Stroke::Class("p99");
+const DASHED: Stroke = Stroke::Class("p99");
 
 /// Renders each chart of the groups as a card of the HTML report.
 pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<String> {
@@ -105,7 +105,7 @@ struct Series {
 }
 
 struct SeriesStyle {
-    stroke: Stroke<'static>,
+    stroke: Stroke,
     color: &'static str,
     marker: char,
 }
@@ -178,7 +178,10 @@ impl Plot<'_> {
         let scale_name = if is_logarithmic { ", log scale" } else { "" };
 
         let panel = Panel { top: top + TITLE_HEIGHT, bottom: top + TITLE_HEIGHT + PANEL_HEIGHT, scale };
-        canvas.grid(&panel, &format!("{} ({}{scale_name})", self.group.title, self.group.unit));
+        // The label of the tallest bar can be above the panel.
+        let content_top = if has_lines { panel.top } else { panel.top - BAR_LABEL_GAP };
+        canvas.title(content_top, "title", &format!("{} ({}{scale_name})", self.group.title, self.group.unit));
+        canvas.y_axis(&panel);
         if has_lines {
             self.draw_lines(canvas, &panel);
         } else {
@@ -192,7 +195,7 @@ impl Plot<'_> {
             let style = self.style(index);
             let medians: Vec<_> = series.points.iter().map(|(x, spread)| (*x, panel.y(spread.median))).collect();
             canvas.curve(&medians, style.stroke);
-            let marker_color = if series.is_reference { "var(--ink)" } else { style.color };
+            let marker_color = if series.is_reference { None } else { Some(style.color) };
             for &(x, spread) in &series.points {
                 canvas.marker((x, panel.y(spread.median)), style.marker, marker_color, &self.tooltip(spread));
                 draw_whisker(canvas, panel, x, spread);
@@ -212,12 +215,13 @@ impl Plot<'_> {
                 let x = tick_x + shift;
                 let y = panel.y(spread.median);
                 let edges = [x - width / 2.0, y, x + width / 2.0, panel.bottom];
-                canvas.rect(edges, &format!("fill=\"{color}\" class=\"bar\""), &self.tooltip(spread));
+                canvas.rect(edges, Fill::Color { color, class: "bar" }, &self.tooltip(spread));
                 draw_whisker(canvas, panel, x, spread);
 
                 let value = self.group.format(spread.median);
                 let label = if self.series.len() > 1 { format!("{marker} {value}") } else { value };
-                canvas.text((x, y - BAR_LABEL_GAP), "middle halo", &label);
+                // The label is above the whisker, which its halo would otherwise hide.
+                canvas.text((x, panel.y(spread.max) - BAR_LABEL_GAP), "middle halo", &label);
             }
         }
     }
@@ -233,7 +237,7 @@ impl Plot<'_> {
         format!("{} {} ({})", self.group.format(spread.median), self.group.unit, format_range(spread))
     }
 
-    fn legend(&self) -> Vec<(Stroke<'static>, String)> {
+    fn legend(&self) -> Vec<(Stroke, String)> {
         let mut entries = Vec::new();
         for (index, series) in self.series.iter().enumerate() {
             if !series.name.is_empty() {
@@ -289,7 +293,8 @@ impl XAxis {
         };
         let title = option.title.to_owned();
         let numbers: Result<Vec<f64>, _> = values.iter().map(|value| value.parse()).collect();
-        let Ok(numbers) = numbers else {
+        // The name of a compared directory can look like a number.
+        let Some(numbers) = numbers.ok().filter(|_| option.is_numeric()) else {
             return XAxis { option: Some(*option), title, ticks: evenly_spaced_ticks(values) };
         };
 
@@ -369,6 +374,7 @@ mod tests {
         assert_eq!(choose(&[(Axis::NODES, "1,3,5"), (Axis::RATE, "10,20")]), "Nodes: 1 3 5");
         assert_eq!(choose(&[(Axis::CLIENTS, "1,10,100,1000")]), "Clients, log scale: 1 10 100 1000");
         assert_eq!(choose(&[(Axis::PLACEMENT, "single,load")]), "Placement: single load");
+        assert_eq!(choose(&[(Axis::PLACEMENT, "2,1,nan")]), "Placement: 2 1 nan");
     }
 
     #[test]

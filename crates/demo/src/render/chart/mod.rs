@@ -1,19 +1,36 @@
-//! Drawing primitives for SVG charts that fit any width without scripts. An x coordinate is a fraction of the plot's
-//! width and a y coordinate is in pixels, so text keeps its size on a phone.
+//! Drawing primitives for SVG charts. A [`Canvas`] collects shapes, and then becomes one of two kinds of markup:
+//!
+//! - `figure.rs` is for a page. It fits any width without scripts, and follows the dark mode.
+//! - `file.rs` is for a document. It has a fixed size and needs no CSS.
+//!
+//! Both take their styles from `chart.css`. An x coordinate is a fraction of the plot's width and a y coordinate is in
+//! pixels, so text keeps its size on a phone.
 
-use std::fmt::Write;
+mod attributes;
+mod figure;
+mod file;
+mod shape;
 
+pub use self::attributes::STYLE;
+pub(crate) use self::figure::legend;
+use self::shape::Shape;
+pub use self::shape::escape;
+pub(crate) use self::shape::{Fill, Point, Stroke};
 use crate::format::format_thousands;
-
-/// The charts' stylesheet, with light and dark variants.
-pub const STYLE: &str = include_str!("chart.css");
 
 /// Space to the left of the plot, for tick labels. `report.css` reserves the same space.
 const LEFT_MARGIN: f64 = 48.0;
 /// Width of a standalone file.
 const FILE_WIDTH: f64 = 960.0;
+const FILE_PADDING: f64 = 12.0;
+const FILE_PLOT_LEFT: f64 = FILE_PADDING + LEFT_MARGIN;
+/// The right margin is twice the padding, because the last label of the x axis overhangs the plot.
+const FILE_PLOT_WIDTH: f64 = FILE_WIDTH - FILE_PLOT_LEFT - 2.0 * FILE_PADDING;
 /// Approximate width of a character in a label, in pixels.
 const CHARACTER_WIDTH: f64 = 6.2;
+/// The width of a legend entry's sample line, including the space before its name.
+const LEGEND_SAMPLE_WIDTH: f64 = 17.0;
+const LEGEND_ENTRY_GAP: f64 = 10.0;
 /// Text is vertically centered on a point if its baseline is this many pixels lower.
 const BASELINE_OFFSET: f64 = 4.0;
 /// A narrow screen has room for this many labels on the x axis.
@@ -23,25 +40,22 @@ const MAX_LINEAR_STEPS: f64 = 5.0;
 /// A logarithmic axis that spans a larger factor has ticks only at the powers of ten.
 const MAX_DETAILED_LOG_RANGE: f64 = 100.0;
 
-/// A fraction of the plot's width, and pixels from the top.
-pub(crate) type Point = (f64, f64);
-
-/// A chart under construction. Later elements are drawn on top of earlier ones.
+/// A chart under construction. Later shapes are drawn on top of earlier ones.
 pub(crate) struct Canvas {
     height: f64,
     description: String,
-    elements: String,
+    shapes: Vec<Shape>,
 }
 
 impl Canvas {
     /// Creates an empty chart. `description` is its text for screen readers.
     pub(crate) fn new(height: f64, description: &str) -> Canvas {
-        Canvas { height, description: escape(description), elements: String::new() }
+        Canvas { height, description: escape(description), shapes: Vec::new() }
     }
 
-    /// Appends markup. Writing to a `String` never fails.
-    pub(super) fn add(&mut self, markup: std::fmt::Arguments<'_>) {
-        let _ = writeln!(self.elements, "{markup}");
+    /// Defines the pattern that the classes `hatched` and `key-failed` paint with.
+    pub(super) fn define_hatch(&mut self) {
+        self.shapes.push(Shape::HatchPattern);
     }
 
     pub(crate) fn text(&mut self, at: Point, class: &str, text: &str) {
@@ -49,60 +63,35 @@ impl Canvas {
     }
 
     /// Draws text `shift` pixels to the right of a point.
-    pub(crate) fn shifted_text(&mut self, (x, y): Point, shift: f64, class: &str, text: &str) {
-        let x = percent(x);
-        let text = escape(text);
-        self.add(format_args!("<text x=\"{x}\" y=\"{y:.1}\" dx=\"{shift:.0}\" class=\"{class}\">{text}</text>"));
+    pub(crate) fn shifted_text(&mut self, at: Point, shift: f64, class: &str, text: &str) {
+        self.shapes.push(Shape::Text { at, shift, class: class.to_owned(), text: escape(text) });
     }
 
-    pub(crate) fn line(&mut self, (x1, y1): Point, (x2, y2): Point, stroke: Stroke<'_>) {
-        let x1 = percent(x1);
-        let x2 = percent(x2);
-        let style = stroke.attributes();
-        self.add(format_args!("<line x1=\"{x1}\" y1=\"{y1:.1}\" x2=\"{x2}\" y2=\"{y2:.1}\" {style}/>"));
+    pub(crate) fn line(&mut self, from: Point, to: Point, stroke: Stroke) {
+        self.shapes.push(Shape::Line { from, to, stroke });
     }
 
-    pub(crate) fn rect(&mut self, [left, top, right, bottom]: [f64; 4], attributes: &str, tooltip: &str) {
-        let x = percent(left);
-        let width = percent((right - left).max(0.0));
+    pub(crate) fn rect(&mut self, [left, top, right, bottom]: [f64; 4], fill: Fill, tooltip: &str) {
+        let width = (right - left).max(0.0);
         let height = (bottom - top).max(0.0);
-        self.add(format_args!(
-            "<rect x=\"{x}\" y=\"{top:.1}\" width=\"{width}\" height=\"{height:.1}\" {attributes}><title>{}</title></rect>",
-            escape(tooltip)
-        ));
+        self.shapes.push(Shape::Rect { top_left: (left, top), width, height, fill, tooltip: escape(tooltip) });
     }
 
-    pub(crate) fn dot(&mut self, (x, y): Point, color: &str, tooltip: &str) {
-        let x = percent(x);
-        let tooltip = escape(tooltip);
-        self.add(format_args!(
-            "<circle cx=\"{x}\" cy=\"{y:.1}\" r=\"3.5\" fill=\"{color}\"><title>{tooltip}</title></circle>"
-        ));
+    pub(crate) fn dot(&mut self, at: Point, color: &'static str, tooltip: &str) {
+        self.shapes.push(Shape::Dot { at, color, tooltip: escape(tooltip) });
     }
 
-    pub(crate) fn marker(&mut self, (x, y): Point, symbol: char, color: &str, tooltip: &str) {
-        let x = percent(x);
-        let tooltip = escape(tooltip);
-        self.add(format_args!(
-            "<text x=\"{x}\" y=\"{y:.1}\" dy=\"4\" class=\"middle\" style=\"fill: {color}\">\
-             {symbol}<title>{tooltip}</title></text>"
-        ));
+    /// Draws a symbol that is centered on a point. Without a `color`, it has the color of text.
+    pub(crate) fn marker(&mut self, (x, y): Point, symbol: char, color: Option<&'static str>, tooltip: &str) {
+        let at = (x, y + BASELINE_OFFSET);
+        self.shapes.push(Shape::Marker { at, symbol, color, tooltip: escape(tooltip) });
     }
 
     /// Connects the points. A single point is drawn as a dot.
-    pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke<'_>) {
-        let Some((first_x, first_y)) = points.first() else { return };
-        // Paths do not accept percentages, so use a nested coordinate system that is 1000 units wide, and stretch it.
-        let path: String = points.iter().map(|(x, y)| format!(" {:.1},{y:.1}", x * 1000.0)).collect();
-        let height = self.height;
-        // The path moves to the first point and then draws a line to every point, including the first. A single point
-        // thus becomes a line of length zero, which shows as a dot.
-        self.add(format_args!(
-            "<svg viewBox=\"0 0 1000 {height}\" height=\"{height}\" preserveAspectRatio=\"none\" overflow=\"visible\"><path \
-             d=\"M{:.1},{first_y:.1}L{path}\" {}/></svg>",
-            first_x * 1000.0,
-            stroke.attributes(),
-        ));
+    pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke) {
+        if !points.is_empty() {
+            self.shapes.push(Shape::Curve { points: points.to_vec(), stroke });
+        }
     }
 
     /// Draws a title above `top`.
@@ -112,8 +101,13 @@ impl Canvas {
 
     /// Draws a panel's title, grid lines and tick labels. The title needs 34 pixels above the panel.
     pub(crate) fn grid(&mut self, panel: &Panel, title: &str) {
-        const LABEL_GAP: f64 = 6.0;
         self.title(panel.top, "title", title);
+        self.y_axis(panel);
+    }
+
+    /// Draws a panel's grid lines and tick labels.
+    pub(crate) fn y_axis(&mut self, panel: &Panel) {
+        const LABEL_GAP: f64 = 6.0;
         for tick in panel.scale.ticks() {
             let y = panel.y(tick);
             self.line((0.0, y), (1.0, y), Stroke::Class("grid"));
@@ -141,76 +135,65 @@ impl Canvas {
     }
 
     /// Draws a right-aligned legend on one line, with its baseline at `y`.
-    pub(crate) fn legend(&mut self, y: f64, entries: &[(Stroke<'_>, &str)]) {
-        /// The width of an entry's sample line, including the space before its name.
-        const SAMPLE_WIDTH: f64 = 17.0;
-        const ENTRY_GAP: f64 = 10.0;
-
+    pub(crate) fn legend(&mut self, y: f64, entries: &[(Stroke, &str)]) {
         // Entries are placed from right to left. `shift` is the offset in pixels from the plot's right edge.
-        // Starting at `ENTRY_GAP` cancels the gap after the rightmost entry.
-        let mut shift = ENTRY_GAP;
+        // Its first value cancels the gap after the rightmost entry.
+        let mut shift = LEGEND_ENTRY_GAP;
         for (stroke, name) in entries.iter().rev() {
-            let name_width = CHARACTER_WIDTH * name.chars().count() as f64;
-            shift -= SAMPLE_WIDTH + ENTRY_GAP + name_width;
-            let style = stroke.attributes();
-            let middle = y - BASELINE_OFFSET;
-            self.add(format_args!(
-                "<svg x=\"100%\" overflow=\"visible\"><path d=\"M{shift:.0},{middle}h13\" {style}/></svg>"
-            ));
-            self.shifted_text((1.0, y), shift + SAMPLE_WIDTH, "tick", name);
+            shift -= legend_entry_width(name);
+            self.shapes.push(Shape::LegendSample { shift, y: y - BASELINE_OFFSET, stroke: *stroke });
+            self.shifted_text((1.0, y), shift + LEGEND_SAMPLE_WIDTH, "tick", name);
         }
     }
 
     /// Returns the chart as HTML that fills the available width. `print.css` scales it by its `--height`.
     pub(crate) fn into_figure(self) -> String {
-        let Canvas { height, description, elements } = self;
+        let Canvas { height, description, shapes } = self;
+        let elements = figure::render_shapes(&shapes, height);
         format!(
             "<figure style=\"--height: {height}\"><svg width=\"100%\" height=\"{height}\" \
              role=\"img\" aria-label=\"{description}\">\n{elements}</svg></figure>\n"
         )
     }
 
-    /// Returns the chart as an `<svg>` element with a fixed aspect ratio. It needs [`STYLE`].
+    /// Returns the chart as an `<svg>` element for a page, with the proportions of a file. It needs [`STYLE`].
     pub(super) fn into_element(self) -> String {
-        self.wrap("")
-    }
-
-    /// Returns the chart as a standalone SVG file.
-    pub(crate) fn into_file(self) -> String {
-        self.wrap(&format!("<style>\n{STYLE}</style>\n<rect width=\"100%\" height=\"100%\" class=\"ground\"/>\n"))
-    }
-
-    /// Puts the chart into a padded `<svg>` element of fixed proportions. `prefix` is markup that precedes the chart.
-    fn wrap(self, prefix: &str) -> String {
-        const PADDING: f64 = 12.0;
-        let Canvas { height, description, elements } = self;
-        let x = LEFT_MARGIN + PADDING;
-        let right_margin = 2.0 * PADDING;
-        let width = FILE_WIDTH - x - right_margin;
-        let outer_height = height + 2.0 * PADDING;
+        let root = self.root_attributes();
+        let height = self.height;
+        let elements = figure::render_shapes(&self.shapes, height);
         format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {FILE_WIDTH} {outer_height}\" role=\"img\" \
-             aria-label=\"{description}\">\n{prefix}<svg x=\"{x}\" y=\"{PADDING}\" width=\"{width}\" height=\"{height}\" \
-             overflow=\"visible\">\n{elements}</svg>\n</svg>\n"
+            "<svg {root}>\n<svg x=\"{FILE_PLOT_LEFT}\" y=\"{FILE_PADDING}\" width=\"{FILE_PLOT_WIDTH}\" \
+             height=\"{height}\" overflow=\"visible\">\n{elements}</svg>\n</svg>\n"
         )
     }
-}
 
-/// The style of a line.
-#[derive(Clone, Copy)]
-pub(crate) enum Stroke<'a> {
-    Color(&'a str),
-    /// A class from `chart.css`.
-    Class(&'a str),
-}
-
-impl Stroke<'_> {
-    fn attributes(self) -> String {
-        match self {
-            Stroke::Color(color) => format!("class=\"series\" stroke=\"{color}\""),
-            Stroke::Class(class) => format!("class=\"{class}\""),
-        }
+    /// Returns the chart as a standalone SVG file with a white background.
+    pub(crate) fn into_file(self) -> String {
+        let root = self.root_attributes();
+        let size = format!("width=\"{FILE_WIDTH}\" height=\"{}\"", self.padded_height());
+        let ground = attributes::for_element("rect", "ground");
+        let elements = file::render_shapes(&self.shapes, FILE_PLOT_WIDTH);
+        format!(
+            "<svg {root} {size}>\n<rect {size} {ground}/>\n\
+             <g transform=\"translate({FILE_PLOT_LEFT} {FILE_PADDING})\">\n{elements}</g>\n</svg>\n"
+        )
     }
+
+    fn root_attributes(&self) -> String {
+        format!(
+            "xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {FILE_WIDTH} {}\" role=\"img\" aria-label=\"{}\"",
+            self.padded_height(),
+            self.description
+        )
+    }
+
+    fn padded_height(&self) -> f64 {
+        self.height + 2.0 * FILE_PADDING
+    }
+}
+
+fn legend_entry_width(name: &str) -> f64 {
+    LEGEND_SAMPLE_WIDTH + CHARACTER_WIDTH * name.chars().count() as f64 + LEGEND_ENTRY_GAP
 }
 
 /// An axis that starts and ends at round values.
@@ -299,37 +282,6 @@ impl Panel {
     }
 }
 
-/// Renders an HTML legend, which wraps on a narrow screen.
-pub(crate) fn legend<'a>(entries: impl IntoIterator<Item = (Stroke<'a>, impl AsRef<str>)>) -> String {
-    let mut html = "<p class=\"legend\">".to_owned();
-    for (stroke, name) in entries {
-        let style = stroke.attributes();
-        let name = escape(name.as_ref());
-        html += &format!("<span><svg width=\"16\" height=\"10\"><path d=\"M2,5h12\" {style}/></svg> {name}</span> ");
-    }
-    html + "</p>\n"
-}
-
-fn percent(fraction: f64) -> String {
-    format!("{:.2}%", fraction * 100.0)
-}
-
-/// Escapes text for HTML and SVG, including attribute values.
-pub fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '&' => escaped.push_str("&amp;"),
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '"' => escaped.push_str("&quot;"),
-            '\'' => escaped.push_str("&#39;"),
-            other => escaped.push(other),
-        }
-    }
-    escaped
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -344,5 +296,31 @@ mod tests {
         assert_eq!(labels(Scale::log(3.0, 28_000.0)), "10 100 1,000 10,000");
         assert_eq!(labels(Scale::log(50.0, 50.0)), "50 100");
         assert_eq!(Scale::log(0.0, 0.0).fraction(0.0), 0.0);
+    }
+
+    #[test]
+    fn file_needs_no_css_for_any_shape_or_class() {
+        let mut canvas = Canvas::new(100.0, "every shape");
+        canvas.define_hatch();
+        canvas.dot((0.5, 1.0), "#123456", "dot");
+        canvas.marker((0.5, 1.0), '●', Some("#123456"), "marker");
+        canvas.marker((0.5, 1.0), '□', None, "marker");
+        for rule in STYLE.split("svg .").skip(1) {
+            let (class, _) = rule.split_once(' ').unwrap();
+            canvas.text((0.5, 1.0), class, "<svg \u{1b}");
+            canvas.rect([0.0, 0.0, 1.0, 1.0], Fill::Class(class), "<svg");
+            canvas.line((0.0, 0.0), (1.0, 1.0), Stroke::Class(class));
+            canvas.curve(&[(0.0, 0.0), (1.0, 1.0)], Stroke::Class(class));
+            canvas.legend(1.0, &[(Stroke::Class(class), class)]);
+        }
+        let file = canvas.into_file();
+        assert_eq!(file.matches("<svg").count(), 1);
+        for unportable in ["style", "var(", "rgba(", "%", " font=", " dx=", "paint-order", "vector-effect", "\u{1b}"] {
+            assert!(!file.contains(unportable), "{unportable:?} in\n{file}");
+        }
+        // XML forbids a repeated attribute.
+        for tag in file.split('<') {
+            assert!(tag.matches(" fill=").count() <= 1 && tag.matches(" stroke=").count() <= 1, "{tag}");
+        }
     }
 }
