@@ -305,7 +305,11 @@ async fn responses_match_openapi_document() {
     contract.check(membership::MEMBERS, change_members(removal).bearer_auth(token.secret()), 200).await;
     let status = contract.check(job::STATUS, get(job::STATUS), 200).await;
     let reported: Value = serde_json::from_slice(status.headers["x-node-settings"].as_bytes()).unwrap();
-    assert_eq!(reported, json!({"simulated_delay_ms": 1, "waiting_per_worker": 40, "strategy": "bully"}));
+    let build = if cfg!(debug_assertions) { "debug" } else { "release" };
+    let expected = json!({
+        "simulated_delay_ms": 1, "waiting_per_worker": 40, "strategy": "bully", "build": build, "random_failures": false,
+    });
+    assert_eq!(reported, expected);
     let add_load = |body: Value| post(job::LOAD, body.to_string().into_bytes());
     contract.check(job::LOAD, add_load(json!({"load": 5, "duration_ms": 1000})), 401).await;
     for (body, status) in [

@@ -40,6 +40,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     let has_moved = elections[1]["at_s"].as_f64() < failure["from_s"].as_f64().map(|from_s| from_s + 0.05);
     assert_eq!(failure["loss"], "failed", "{}", report["failures"]);
     assert!(failure["was_coordinator"] == true || has_moved, "{failure}\n{elections}");
+    assert_eq!(report["replicas"]["result"], "equal", "{}", report["replicas"]);
     assert_eq!(report["clocks"][0]["offset_ms"], 0);
     assert!(
         report["failures"][0]["recovery"].is_object(),
@@ -278,7 +279,8 @@ fn demo_attaches_to_running_cluster() {
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let second_report = second_sandbox.report();
     assert_eq!(second_report["totals"]["successful"], 15);
-    for name in ["delay", "election", "queue limit"] {
+    assert!(combined_output(&output).contains("Replicas   not compared; run `client hash`"));
+    for name in ["delay", "election", "queue limit", "node build", "worker limit"] {
         let condition = |report: &Value| {
             report["effective_conditions"].as_array().unwrap().iter().find(|entry| entry["name"] == name).cloned()
         };

@@ -5,7 +5,12 @@ use serde::{Deserialize, Serialize};
 /// Response header of the status: [`ReportedSettings`] as JSON. Older nodes and nodes in standby do not send it.
 pub const NODE_SETTINGS: &str = "x-node-settings";
 
-/// The settings in effect on a node, named as in the configuration. `None` means unknown.
+pub const DEBUG_BUILD: &str = "debug";
+pub const RELEASE_BUILD: &str = "release";
+/// The build profile of the running binary.
+pub const CURRENT_BUILD: &str = if cfg!(debug_assertions) { DEBUG_BUILD } else { RELEASE_BUILD };
+
+/// The settings and conditions in effect on a node. `None` means unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -13,6 +18,14 @@ pub struct ReportedSettings {
     pub simulated_delay_ms: Option<u64>,
     pub waiting_per_worker: Option<u32>,
     pub strategy: Option<String>,
+    /// The node's [`CURRENT_BUILD`].
+    pub build: Option<String>,
+    /// The `failures.random` setting.
+    pub random_failures: Option<bool>,
+    /// How many workers were running when another one last failed to start, unless more have run since. For a node
+    /// that reports its `build`, `None` means that it has found no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker_limit: Option<u32>,
 }
 
 #[cfg(test)]

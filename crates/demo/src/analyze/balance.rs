@@ -69,7 +69,12 @@ fn capacity_in_jobs(report: &LoadTestReport, node: NodeId) -> Option<f64> {
     let conditions = report.conditions.nodes.iter().find(|conditions| conditions.node == node)?;
     let simulated_delay_ms = conditions.delay_ms? as f64;
     let job_ms = simulated_delay_ms + work_ms(report)?.max(1.0);
-    Some(f64::from(conditions.workers) * uptime_s(report, node) * 1000.0 / job_ms)
+    let workers = worker_limit(report, node).unwrap_or(conditions.workers);
+    Some(f64::from(workers) * uptime_s(report, node) * 1000.0 / job_ms)
+}
+
+fn worker_limit(report: &LoadTestReport, node: NodeId) -> Option<u32> {
+    report.utilization()?.nodes.iter().find(|usage| usage.node == node)?.worker_limit
 }
 
 /// Estimates the real work of a job, which is the same on all local nodes. The fastest response did not wait in a queue,

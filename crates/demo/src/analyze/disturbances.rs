@@ -40,7 +40,7 @@ impl Disturbances {
     }
 }
 
-/// Returns whether the options of a run asked for any failures.
+/// Returns whether the options of a run, or the settings of its nodes, asked for any failures.
 pub(crate) fn plans_failures(report: &RunReport) -> bool {
     let mode = report.additions.effective_conditions.text("failures");
     // A merged run can have several modes.
@@ -56,7 +56,8 @@ fn is_planned(failure: &NodeFailureReport, report: &RunReport) -> bool {
     if failure.loss != NodeUnavailabilityKind::Failed {
         return false;
     }
-    if keeps_nodes_down(report) {
+    let has_random_failures = report.additions.effective_conditions.text("failures").contains("random");
+    if keeps_nodes_down(report) && !has_random_failures {
         // `--down` fails its nodes before the load, and renews their failures in a long run.
         let mut before_load = report.failures.iter().take_while(|other| other.from_s < 0.0);
         return before_load.any(|other| other.node == failure.node);
@@ -80,7 +81,7 @@ mod tests {
             report.failures.push(NodeFailureReport { node: NodeId(node), loss, from_s, ..Default::default() });
         }
         for (mode, down, nodes) in
-            [("none", 0, "1, 2, 3"), ("none", 1, "2, 3"), ("scenario", 0, "3"), ("random", 0, "3")]
+            [("none", 0, "1, 2, 3"), ("none", 1, "2, 3"), ("scenario", 0, "3"), ("random", 0, "3"), ("random", 1, "3")]
         {
             report.run.failures = mode.to_owned();
             report.conditions.down = down;

@@ -125,6 +125,13 @@ fn reports_match_queueing_theory() {
     for seed in 0..std::env::var("RUNS").map_or(quick_or_thorough(18, 60), |count| count.parse().unwrap()) {
         let limit = [Nodes, Link, LoadGenerator, OtherPrograms, Clients, TargetRate][seed % 6];
         let (mut manifest, records, throughput, capacity) = generate(&mut SmallRng::seed_from_u64(seed as u64), limit);
+        // Workers that were configured but could not start must not change any result.
+        if seed / 6 % 2 == 1 {
+            for node in &mut manifest.conditions.nodes {
+                manifest.cluster.worker_limits.insert(node.node, node.workers);
+                node.workers *= 3;
+            }
+        }
         let report = analyze(&manifest, &[], &records);
         let (run, conditions) = (report.concurrency.as_ref().unwrap(), &report.conditions);
         let assert_near = |law: &str, reported: f64, expected: f64| {

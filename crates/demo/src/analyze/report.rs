@@ -25,6 +25,7 @@ use super::utilization::Utilization;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::node_load::NodeLoadHistory;
 use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
+use crate::cluster::replica_comparison::ReplicaComparison;
 use crate::load::generator_limits::GeneratorLimitHit;
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
@@ -164,6 +165,7 @@ pub(crate) struct ReportAdditions {
     pub not_reproduced: Vec<String>,
     /// The notes that say what the user asked for, but did not get.
     pub warnings: Vec<String>,
+    pub replicas: ReplicaComparison,
 }
 
 impl RunReport {

@@ -65,6 +65,7 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
         narrow_columns: narrow_columns(&report, record.requests.as_ref()),
         effective_conditions: ConditionList::of(manifest),
         not_reproduced: manifest.not_reproduced.clone(),
+        replicas: manifest.replicas.clone(),
         warnings,
     };
     RunReport { base: report, additions }

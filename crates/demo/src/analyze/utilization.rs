@@ -42,6 +42,8 @@ pub(crate) struct NodeUtilization {
     pub failed_requests: u64,
     /// The share of the workers' time that was spent on jobs while the node was up.
     pub workers_busy: Option<f64>,
+    /// The number of workers, if the node could not start all of them.
+    pub worker_limit: Option<u32>,
     /// Requests waiting for a worker.
     pub queued: f64,
     /// Requests in a simulated delay or an emulated round trip.

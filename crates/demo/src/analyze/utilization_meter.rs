@@ -241,6 +241,7 @@ impl<'a> UtilizationMeter<'a> {
             is_local: self.is_local(report, node),
             was_down: down_s > 0.0 && was_barely_up,
             workers_busy: self.workers_busy(node, &outages),
+            worker_limit: self.worker_limit(node),
             simulated: self.simulated_requests(node, transfers.transfers_per_s),
             link_busy: self.link_busy(node, &node_sums, up_s),
             transferring: node_sums.transferring + mean_unsent,
@@ -299,10 +300,14 @@ impl<'a> UtilizationMeter<'a> {
         self.manifest.conditions.nodes.iter().find(|conditions| conditions.node == node)
     }
 
+    fn worker_limit(&self, node: NodeId) -> Option<u32> {
+        self.manifest.cluster.worker_limits.get(&node).copied()
+    }
+
     fn workers_busy(&self, node: NodeId, outages: &[Outage]) -> Option<f64> {
         let busy_time = self.manifest.cluster.usage.workers.get(&node)?;
         let busy_workers = self.mean_busy(busy_time, outages)?;
-        let workers = self.node_conditions(node)?.workers;
+        let workers = self.worker_limit(node).unwrap_or(self.node_conditions(node)?.workers);
         Some((busy_workers / f64::from(workers)).min(1.0))
     }
 

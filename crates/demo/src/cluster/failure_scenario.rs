@@ -101,7 +101,8 @@ enum FailureScenarioPhase {
 pub struct FailureScenario {
     settings: FailureScenarioSettings,
     phase: FailureScenarioPhase,
-    last_failed: Option<NodeId>,
+    /// The nodes that were told to fail, in order.
+    victims: Vec<NodeId>,
     /// The node whose failure has ended, until it is Active again.
     recovering: Option<NodeId>,
     /// The members that were down when the next failure was last held back to keep the quorum.
@@ -119,7 +120,7 @@ impl FailureScenario {
         FailureScenario {
             settings,
             phase,
-            last_failed: None,
+            victims: Vec::new(),
             recovering: None,
             blocked_by: BTreeSet::new(),
             run_duration: None,
@@ -145,6 +146,10 @@ impl FailureScenario {
     /// Returns whether every node that the scenario failed has become Active again.
     pub(crate) fn have_victims_recovered(&self) -> bool {
         !self.is_failing() && self.recovering.is_none()
+    }
+
+    pub(crate) fn victims(&self) -> &[NodeId] {
+        &self.victims
     }
 
     /// Returns the members that kept the next failure from starting, because they were down.
@@ -183,7 +188,6 @@ impl FailureScenario {
                 if !is_over {
                     return Vec::new();
                 }
-                self.last_failed = Some(node);
                 self.recovering = Some(node);
                 self.phase = FailureScenarioPhase::Waiting { completed_failures: completed_failures + 1 };
                 match self.settings.ending {
@@ -216,6 +220,7 @@ impl FailureScenario {
         let victim = if completed_failures == 0 { observed.coordinator } else { self.second_victim(observed) };
         let Some(node) = victim.filter(|node| observed.is_active(*node)) else { return Vec::new() };
         self.blocked_by.clear();
+        self.victims.push(node);
         let duration = match self.settings.ending {
             // This is only an upper limit, because the recover command ends the failure.
             FailureEndTrigger::OnCommand => MAX_FAILURE_DURATION,
@@ -237,7 +242,7 @@ impl FailureScenario {
     /// Picks an Active node that has not failed yet, preferring one that is not the coordinator.
     fn second_victim(&self, observed: &ScenarioObservation) -> Option<NodeId> {
         let active_nodes = observed.nodes.keys().copied().filter(|node| observed.is_active(*node));
-        let mut candidates = active_nodes.filter(|node| Some(*node) != self.last_failed);
+        let mut candidates = active_nodes.filter(|node| !self.victims.contains(node));
         let follower = candidates.clone().find(|node| Some(*node) != observed.coordinator);
         follower.or_else(|| candidates.next())
     }

@@ -376,6 +376,29 @@ impl ClusterHistory {
         self.statuses().map(|status| (status.node, self.nodes[&status.node].settings.clone())).collect()
     }
 
+    pub fn worker_limits(&self) -> BTreeMap<NodeId, u32> {
+        self.nodes.iter().filter_map(|(node, history)| Some((*node, history.settings.worker_limit?))).collect()
+    }
+
+    /// Returns whether any node may be simulating a failure, or is recovering. Unlike a stopped node, such a node does
+    /// not refuse connections.
+    pub fn awaits_recovery(&self) -> bool {
+        self.nodes.values().any(|history| match history.current_silence {
+            Some(silence) => !silence.was_refused,
+            None => history.reachable_state() == Some(NodeState::Recovering),
+        })
+    }
+
+    /// Returns whether a node has accepted a command to fail during the load, or has reported a failure in it.
+    pub fn has_failed_during_load(&self, node: NodeId) -> bool {
+        let Some(start_ms) = self.load_start_ms else { return false };
+        let has_accepted = self.nodes.get(&node).is_some_and(|history| history.failure_injected_ms >= start_ms);
+        let mut events = self.events.iter().filter(|event| event.node == node && event.at_unix_ms >= start_ms);
+        let has_reported =
+            events.any(|event| matches!(event.what, NodeEventKind::StateChanged { to: NodeState::Failed, .. }));
+        has_accepted || has_reported
+    }
+
     /// Summarizes the history up to `now_ms`, including the silences that have not ended.
     pub fn observations(&self, now_ms: u64) -> ClusterObservations {
         let coordinator = self.coordinator().map(|elected| elected.node);
@@ -407,6 +430,7 @@ impl ClusterHistory {
             nodes: rows,
             node_load: self.node_load.history(),
             usage: self.usage.clone(),
+            worker_limits: self.worker_limits(),
             clocks,
             silences: self.silences.iter().copied().chain(ongoing).collect(),
             until_ms: now_ms,
@@ -424,6 +448,8 @@ pub struct ClusterObservations {
     pub nodes: Vec<NodeReportRow>,
     pub node_load: NodeLoadHistory,
     pub usage: ClusterUsage,
+    /// The number of workers on each node that could not start all of them.
+    pub worker_limits: BTreeMap<NodeId, u32>,
     pub clocks: Vec<NodeClock>,
     pub silences: Vec<Silence>,
     /// When the observation ended.

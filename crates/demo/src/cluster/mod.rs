@@ -15,5 +15,6 @@ pub mod node_stats;
 pub mod observer;
 mod recent_events;
 pub mod replica_check;
+pub(crate) mod replica_comparison;
 pub(crate) mod scripted_cluster;
 pub mod usage;

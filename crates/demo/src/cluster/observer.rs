@@ -14,6 +14,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::api::NodeStatusResult;
 use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -250,6 +251,22 @@ impl DemoClusterObserver {
         self.history().reported_settings()
     }
 
+    pub(crate) fn worker_limits(&self) -> BTreeMap<NodeId, u32> {
+        self.history().worker_limits()
+    }
+
+    pub(crate) fn status_results(&self) -> Vec<NodeStatusResult> {
+        self.history().status_results()
+    }
+
+    pub(crate) fn awaits_recovery(&self) -> bool {
+        self.history().awaits_recovery()
+    }
+
+    pub(crate) fn has_failed_during_load(&self, node: NodeId) -> bool {
+        self.history().has_failed_during_load(node)
+    }
+
     /// Returns the capacity that each node reports in its status.
     pub fn node_conditions(&self) -> Vec<NodeConditions> {
         self.history().node_conditions()
@@ -345,5 +362,19 @@ mod tests {
             assert!(added.ends_with(&shown));
             assert_eq!(shown.len(), added.len().min(5000));
         }
+    }
+
+    #[test]
+    fn failure_counts_if_its_command_was_accepted_or_the_node_reported_it() {
+        use crate::test_fixtures::{START_UNIX_MS, state_change};
+        let mut history = ClusterHistory::default();
+        history.start_load(START_UNIX_MS);
+        let exchange = Exchange { sent_ms: START_UNIX_MS + 900, received_ms: START_UNIX_MS + 900 };
+        for (node, at_ms) in [(1, -500), (2, 500)] {
+            let failure = state_change(node, 1, at_ms, NodeState::Active, NodeState::Failed);
+            history.record_events(NodeId(node), &mut [failure], exchange);
+        }
+        history.record_injection(NodeId(3), START_UNIX_MS + 500);
+        assert_eq!([1, 2, 3, 4].map(|node| history.has_failed_during_load(NodeId(node))), [false, true, true, false]);
     }
 }

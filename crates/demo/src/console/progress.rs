@@ -2,6 +2,8 @@
 //! for results.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::cli::fit_terminal;
@@ -27,6 +29,8 @@ pub enum ProgressBarVisibility {
 #[derive(Clone, Debug)]
 pub struct ProgressDisplay {
     bar: ProgressBar,
+    /// The bar first appears with [`Self::show`]. Until then, other code can print without leaving a dead bar behind.
+    has_appeared: Arc<AtomicBool>,
     /// The duration of a timed run, whose bar shows time instead of requests.
     duration: Option<Duration>,
 }
@@ -54,7 +58,7 @@ impl ProgressDisplay {
         let template =
             if duration.is_some() { "{bar:12} {prefix}  {wide_msg}" } else { "{bar:12} {pos}/{len}  {wide_msg}" };
         bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
-        ProgressDisplay { bar, duration }
+        ProgressDisplay { bar, has_appeared: Arc::default(), duration }
     }
 
     /// Marks the start of the load, from which a timed run's progress is measured.
@@ -64,11 +68,17 @@ impl ProgressDisplay {
 
     /// Prints a line, above the bar if there is one.
     pub fn println(&self, text: &str) {
-        self.bar.suspend(|| diagnostic!("{}", fit_terminal(text.trim_end())));
+        let print = || diagnostic!("{}", fit_terminal(text.trim_end()));
+        if self.has_appeared.load(Ordering::Relaxed) {
+            self.bar.suspend(print);
+        } else {
+            print();
+        }
     }
 
     /// Updates the bar for `done` completed requests and shows `message` next to it.
     pub fn show(&self, done: u64, message: String) {
+        self.has_appeared.store(true, Ordering::Relaxed);
         match self.duration {
             None => self.bar.set_position(done),
             Some(duration) => {

@@ -535,6 +535,9 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
             merged.silences.push(silence.map_times(|at_ms| part.to_merged_clock(at_ms)));
         }
         merged.until_ms = merged.until_ms.max(part.to_merged_clock(cluster.until_ms));
+        for (node, workers) in &cluster.worker_limits {
+            merged.worker_limits.entry(*node).or_insert(*workers);
+        }
         if cluster.has_gaps {
             merged.has_gaps = true;
         }

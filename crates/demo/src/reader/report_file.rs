@@ -128,6 +128,7 @@ fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -
         node_settings: additions.node_settings,
         inherited_conditions: additions.effective_conditions,
         warnings: additions.warnings,
+        replicas: additions.replicas,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
         rights: report.rights,
         merged_from: report.merged_from,

@@ -11,6 +11,7 @@ use super::metrics::LoadTestMetrics;
 use super::settings::{ConditionList, InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 use crate::cluster::history::ClusterObservations;
 use crate::cluster::node_stats::ResourceUsage;
+use crate::cluster::replica_comparison::ReplicaComparison;
 use crate::load::generator_limits::GeneratorLimitHit;
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::processor_meter::ProcessorUsage;
@@ -51,6 +52,7 @@ pub(crate) struct RunManifest {
     pub writes: Vec<WriteProbeGroup>,
     /// The result of reconciling the view counts of shared images, if the run shared any.
     pub rights: Option<ViewReconciliationTotals>,
+    pub replicas: ReplicaComparison,
     pub notes: Vec<String>,
     /// The notes that say what the user asked for, but did not get. The summary shows them.
     pub warnings: Vec<String>,
@@ -77,6 +79,10 @@ pub(crate) struct RunDetails {
     pub waiting_per_worker: Vec<u32>,
     /// Each attached node's election strategy. Empty if it is unknown.
     pub attached_strategies: Vec<String>,
+    /// Each node's build profile. Empty if it is unknown.
+    pub node_builds: Vec<String>,
+    /// Whether any attached node fails at random.
+    pub has_random_failures: bool,
     pub nodes_kept_down: Vec<NodeId>,
 }
 

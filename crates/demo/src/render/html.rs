@@ -12,6 +12,7 @@ use crate::render::headline::headline_tiles;
 use crate::render::page;
 use crate::render::run_conditions::{describe_not_reproduced, describe_topic};
 use crate::render::sections;
+use crate::render::summary::describe_replicas;
 use crate::render::svg::RunTimeline;
 use crate::render::utilization::utilization;
 
@@ -66,7 +67,7 @@ pub(super) fn render_run_report(report: &RunReport) -> String {
 fn subtitle(report: &RunReport) -> String {
     let list = &report.additions.effective_conditions;
     let mut parts = [Topic::Load, Topic::Cluster, Topic::Failures].map(|topic| describe_topic(list, topic)).concat();
-    parts.push(format!("{} build", list.text("build")));
+    parts.push(list.describe_builds());
     parts.join(" · ")
 }
 
@@ -86,9 +87,12 @@ fn overview(report: &RunReport, timeline: &RunTimeline<'_>) -> String {
         summary_sentences.push(throughput);
     }
     summary_sentences.extend(details);
+    let replicas = describe_replicas(report).map(|text| format!("Replicas: {text}"));
+    summary_sentences.extend(&replicas);
     summary_sentences.extend(&report.additions.warnings);
+    let without_hint_labels = summary_sentences.iter().map(|text| text.replace("; hint: ", "; "));
     // A no-break space keeps each number on the same line as its unit.
-    let sentences = summary_sentences.iter().map(|text| text.replace(" ms", "\u{a0}ms"));
+    let sentences = without_hint_labels.map(|text| text.replace(" ms", "\u{a0}ms"));
     let summary = sections::thresholds(report).content_html() + &page::list(sentences);
 
     let cards = [
@@ -263,5 +267,12 @@ mod tests {
             assert!(page.contains("Each column covers 8 s"));
             assert_eq!(page.contains("Showing the first 100 of 900 rows."), count == 900);
         }
+    }
+
+    #[test]
+    fn summary_shows_a_hint_without_its_label() {
+        let mut report = RunReport::from(&sample_report());
+        report.additions.warnings.push("too short; hint: send more".to_owned());
+        assert!(render_run_report(&report).contains("too short; send more"));
     }
 }

@@ -406,10 +406,10 @@ pub(super) fn nodes(report: &LoadTestReport) -> Section {
     let table = Table::new(headers).left_aligned_columns([0, 1]).into_block_with_rows(rows);
 
     let mut note = format!(
-        "Load: jobs per worker, plus CPU starvation and added load. Capacity: the node's share of what the cluster \
-         could process, estimated from workers, delay and uptime. Served: its share of the responses. Rejected: jobs \
-         rejected as busy. Assigned: jobs assigned as coordinator, including retries. The load generator used {:.2} \
-         cores and {}.",
+        "Load: jobs per worker, plus CPU starvation, simulated load and added load. Capacity: the node's share of what \
+         the cluster could process, estimated from workers, delay and uptime. Served: its share of the responses. \
+         Rejected: jobs rejected as busy. Assigned: jobs assigned as coordinator, including retries. The load \
+         generator used {:.2} cores and {}.",
         report.demo_process.cpu_cores,
         format_size(report.demo_process.memory_max_bytes)
     );

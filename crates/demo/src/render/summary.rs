@@ -1,8 +1,11 @@
 //! The summary that a terminal shows after a run, and with which the text report starts.
 
+use image_cloud_client::observe::describe_events::format_nodes;
+
 use crate::analyze::balance::describe_balance;
 use crate::analyze::narrative::{self, MAX_SENTENCES};
 use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::cluster::replica_comparison::ReplicaVerdict;
 use crate::console::terminal::TerminalTextStyle::{Bad, Bold, Good};
 use crate::console::terminal::{ColorMode, TerminalTextStyle, paint};
 use crate::format::{format_count, format_thousands, printable, wrap_text};
@@ -39,6 +42,10 @@ fn render_with_failure_limit(report: &RunReport, max_failures: usize, all_recove
     text += &row("Duration", Bold, &[duration], color);
     text += &row("Balancing", Bold, &balancing_paragraphs(report), color);
     text += &row("Failures", Bold, &narrative::history_sentences(report, max_failures), color);
+    if let Some(replicas) = describe_replicas(report) {
+        let style = if report.additions.replicas.are_different() { Bad } else { Bold };
+        text += &row("Replicas", style, &[replicas], color);
+    }
     text += &row("Limit", Bold, &limit_paragraphs(report), color);
 
     // A run with `--op share` checks the view counts at its end.
@@ -91,6 +98,34 @@ fn describe_requests(report: &LoadTestReport) -> Option<String> {
         outcome += &format!(" Example: {example}");
     }
     Some(outcome)
+}
+
+/// Completes the label "Replicas". Returns `None` for a run of an older release, which did not compare its nodes.
+pub(super) fn describe_replicas(report: &RunReport) -> Option<String> {
+    let replicas = &report.additions.replicas;
+    let verdict = match replicas.result {
+        ReplicaVerdict::Equal => "equal",
+        ReplicaVerdict::Different => "DIFFERENT",
+        ReplicaVerdict::NotCompared => return Some(format!("not compared; {}.", why_not_compared(report)?)),
+    };
+    let nodes = format_count(replicas.hashes.len() as u64, "node");
+    let mut text = format!("{verdict} on {nodes} at log index {}", format_thousands(replicas.log_index?));
+    if !replicas.other_nodes.is_empty() {
+        text += &format!("; {} not compared", format_nodes(&replicas.other_nodes));
+    }
+    Some(text + ".")
+}
+
+fn why_not_compared(report: &RunReport) -> Option<String> {
+    let reason = match report.additions.replicas.other_nodes.as_slice() {
+        [] if !report.run.attached.is_empty() => "run `client hash` on the attached cluster",
+        [] if !report.merged_from.is_empty() => "see each run's own report",
+        [] if report.run.partial => "the run was interrupted",
+        [] => return None,
+        [_] => "the cluster has only one node",
+        nodes => return Some(format!("{} were not Active at one log index", format_nodes(nodes))),
+    };
+    Some(reason.to_owned())
 }
 
 fn balancing_paragraphs(report: &LoadTestReport) -> Vec<String> {

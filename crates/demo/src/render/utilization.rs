@@ -33,7 +33,10 @@ pub(super) fn utilization(report: &LoadTestReport) -> Section {
 }
 
 fn workers_row(node: &NodeUtilization, concurrency: &Concurrency) -> [Cell; 4] {
-    let name = format!("Workers of node {}", node.node);
+    let name = match node.worker_limit {
+        Some(workers) => format!("Workers of node {} (only {workers})", node.node),
+        None => format!("Workers of node {}", node.node),
+    };
     let busy = if node.was_down { None } else { node.workers_busy };
     [name.into(), Cell::bar(busy, &format_workers(node)), waiting_cell(node.queued, concurrency), Cell::default()]
 }

@@ -2,10 +2,11 @@
 //! measurements are added to it after the load.
 
 use image_cloud_base::cli::variants;
+use image_cloud_base::protocol::reported_settings::CURRENT_BUILD;
 
-use super::options::DemoRunOptions;
+use super::node_conditions::record_attached_failures;
+use super::options::{DemoRunOptions, FailureInjectionMode};
 use super::resolve::ResolvedRun;
-use crate::cluster::observer::DemoClusterObserver;
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::input_images::InputImage;
 use crate::load::request_plan::OperationMix;
@@ -46,10 +47,12 @@ pub(crate) fn describe_run(
         has_generated_images: arguments.images.is_none(),
         has_attached_key: options.cluster_key.is_some(),
         waiting_per_worker: node_jobs.iter().map(|jobs| jobs.waiting_per_worker).collect(),
+        // The demo's own nodes run this binary.
+        node_builds: vec![CURRENT_BUILD.to_owned(); node_jobs.len()],
         ..RunDetails::default()
     };
     let checksums = images.iter().map(|image| (image.name.clone(), blake3::hash(&image.bytes).to_string()));
-    RunManifest {
+    let mut manifest = RunManifest {
         tool: ToolVersion::current(),
         spec: resolved.requested.clone(),
         command: Some(resolved.command.clone()),
@@ -66,19 +69,13 @@ pub(crate) fn describe_run(
         conditions,
         warnings,
         ..RunManifest::default()
+    };
+    if own_nodes.is_none() {
+        // The option is believed until the nodes have responded.
+        let has_random_failures = arguments.failures == Some(FailureInjectionMode::Random);
+        record_attached_failures(&mut manifest, options, has_random_failures);
     }
-}
-
-/// Adds the settings that attached nodes have reported so far.
-pub(super) fn describe_attached_nodes(manifest: &mut RunManifest, observer: &DemoClusterObserver) {
-    manifest.conditions.nodes = observer.node_conditions();
-    let reported = observer.reported_settings();
-    // A list is unknown if any node responded without its value.
-    let limits: Option<Vec<u32>> = reported.values().map(|node| node.waiting_per_worker).collect();
-    let strategies: Option<Vec<String>> = reported.values().map(|node| node.strategy.clone()).collect();
-    let details = manifest.details.get_or_insert_default();
-    details.waiting_per_worker = limits.unwrap_or_default();
-    details.attached_strategies = strategies.unwrap_or_default();
+    manifest
 }
 
 fn load_settings(options: &DemoRunOptions) -> LoadTestSettings {

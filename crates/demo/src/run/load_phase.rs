@@ -41,6 +41,7 @@ use crate::load::verification_workers::{
 };
 use crate::load::write_probe::WriteProbeSample;
 use crate::run::instruments::{Instruments, Measurements};
+use crate::run::node_conditions::fail_at_random;
 use crate::run::nodes_down::NodesDown;
 use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{FailureScenarioDriver, watch_nodes};
@@ -144,6 +145,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     stop_watcher(prepared, &watcher, start_unix_ms);
 
     let (verification, sink) = threads.finish(measurements.clients_waited).await?;
+    driver.count_observed_failures();
     let warnings = scenario_warnings(&driver, prepared, recovery.is_err());
     prepared.notes.extend(warnings.iter().cloned());
     let result = assemble_result(prepared, &driver, recovery, verification, &measurements, start_unix_ms);
@@ -387,11 +389,25 @@ async fn recover(
         // Only the machine that injected the failures knows which nodes must return.
         recovery.all_recovered = has_recovered || !injects_failures;
     }
+    if prepared.own.is_none() && fail_at_random(&prepared.observer.reported_settings(), &prepared.options) {
+        wait_for_random_failures(prepared).await;
+    }
     if let Some(workload) = &prepared.share {
         // `prove` compares the views that the recipients got with the cluster's audit reports.
         recovery.view_counts = Some(workload.prove().await);
     }
     recovery
+}
+
+/// Waits for the nodes that are down as the load ends. A node reports a simulated failure only after it, so until then
+/// the failure looks like a crash.
+async fn wait_for_random_failures(prepared: &PreparedLoadTest) {
+    let deadline = now() + RECOVERY_TIMEOUT;
+    // This also waits until a node that has only just failed misses a query.
+    prepared.observer.complete_history().await;
+    while prepared.observer.awaits_recovery() && now() < deadline {
+        tokio::time::sleep(RECOVERY_CHECK_INTERVAL).await;
+    }
 }
 
 /// The warm-up or the measured load. Each client has one actor per stage.
@@ -521,8 +537,11 @@ fn scenario_warnings(driver: &FailureScenarioDriver, prepared: &PreparedLoadTest
         } else {
             "send more requests"
         };
-        let too_short = format!("the load ended too soon; hint: {next_step} to run the full scenario");
-        let reason = driver.quorum_skip_reason().unwrap_or(too_short);
+        let reason = match driver.quorum_skip_reason() {
+            Some(reason) => reason,
+            None if driver.has_failed_command() => "a node did not accept the command; hint: see the notes".to_owned(),
+            None => format!("the load ended too soon; hint: {next_step} to run the full scenario"),
+        };
         warnings.push(format!("only {injected} of the scenario's {planned} failures were injected: {reason}"));
     }
     warnings

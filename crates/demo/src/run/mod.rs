@@ -10,6 +10,7 @@ pub mod idle_after_report;
 mod idle_load;
 mod instruments;
 pub mod load_phase;
+mod node_conditions;
 pub(crate) mod nodes_down;
 pub mod options;
 pub(crate) mod resolve;
@@ -35,9 +36,10 @@ use self::nodes_down::NodesDown;
 use self::options::DemoArguments;
 use self::setup::{PreparedLoadTest, prepare_run};
 use self::spec::RunSpec;
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::report_of;
 use crate::analyze::threshold::ThresholdMetric;
+use crate::cluster::replica_check::compare_active_nodes;
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::console::terminal;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
@@ -51,6 +53,9 @@ use crate::render::{headline, summary, text};
 const EXIT_SUCCESS: u8 = 0;
 const EXIT_FAILURE: u8 = 1;
 const EXIT_THRESHOLD_MISSED: u8 = 99;
+
+const DIFFERENT_REPLICAS: &str = "the replicas differ although they applied the same log entries, which is a bug in the \
+                                  nodes; hint: see `replicas` in report.json, and the node logs";
 
 /// A run whose load has ended.
 pub(crate) struct FinishedRun {
@@ -79,7 +84,16 @@ impl FinishedRun {
         let load = run_load_into(prepared, signals, down, csv).await?;
         let interrupted_by = load.result.cut_short_by;
         let all_recovered = load.result.all_back;
-        let (record, write_result) = write_record(manifest, prepared, load);
+        let (mut manifest, events, csv) = collect_measurements(manifest, prepared, load);
+        // Hashing costs the nodes time, so it follows all measurements, and is never asked of a user's cluster.
+        if prepared.own.is_some() && interrupted_by.is_none() {
+            let reports = prepared.observer.status_results();
+            manifest.replicas = compare_active_nodes(&prepared.cluster, &reports).await;
+        }
+        if manifest.replicas.are_different() {
+            manifest.notes.push(DIFFERENT_REPLICAS.to_owned());
+        }
+        let (record, write_result) = RunRecord::write(&prepared.directory, manifest, events, csv);
         Ok(FinishedRun { record, write_result, interrupted_by, all_recovered })
     }
 
@@ -157,20 +171,20 @@ fn show_on_live_page(prepared: &PreparedLoadTest, report: &RunReport) {
     live_stats.finish(with_report_path(summary, &prepared.directory));
 }
 
-/// Writes the settings, the observations and the events next to the requests. Returns the record, which is usable even
-/// if writing failed, and the result of writing it.
-fn write_record(
+/// Returns the parts of a record: the manifest with the observations, the events and the requests.
+fn collect_measurements(
     mut manifest: RunManifest,
     prepared: &PreparedLoadTest,
     load: RecordedLoad<RequestCsv>,
-) -> (RunRecord, Result<()>) {
-    let PreparedLoadTest { directory, observer, own, .. } = prepared;
-    let RecordedLoad { result, sink, measurements, warnings } = load;
+) -> (RunManifest, Vec<NodeEvent>, RequestCsv) {
+    let PreparedLoadTest { observer, own, .. } = prepared;
+    let RecordedLoad { mut result, sink, measurements, warnings } = load;
     let Measurements { writes, generator_limits, pauses_ms, mut processors, .. } = measurements;
     let start_ms = result.start_unix_ms;
-    if own.is_none() {
-        describe::describe_attached_nodes(&mut manifest, observer);
-    }
+    // A node finds its worker limit only under load.
+    let node_warnings = node_conditions::record(&mut manifest, prepared);
+    result.notes.extend(node_warnings.iter().cloned());
+    manifest.warnings.extend(node_warnings);
     // A short run ends before the quota is first measured.
     processors.quota_cores = processors.quota_cores.or(manifest.processors.quota_cores);
     manifest.run.started_unix_ms = start_ms;
@@ -195,7 +209,7 @@ fn write_record(
         events.retain(|event| event.at_unix_ms >= start_ms || describes_state(event));
     }
     events.sort_by_key(|event| event.at_unix_ms);
-    RunRecord::write(directory, manifest, events, sink)
+    (manifest, events, sink)
 }
 
 /// Whether an event from before the load may be needed to know the nodes' states and roles.
@@ -207,7 +221,10 @@ fn describes_state(event: &NodeEvent) -> bool {
     )
 }
 
-pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_recovered: bool) -> u8 {
+pub(crate) fn exit_code(arguments: &DemoArguments, report: &RunReport, all_recovered: bool) -> u8 {
+    if report.additions.replicas.are_different() {
+        return EXIT_FAILURE;
+    }
     if !report.meets_thresholds() {
         return EXIT_THRESHOLD_MISSED;
     }
@@ -218,4 +235,32 @@ pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_
     let are_view_counts_valid = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
     let is_correct = are_view_counts_valid && report.totals.wrong == 0;
     if is_correct && is_success_rate_acceptable && all_recovered { EXIT_SUCCESS } else { EXIT_FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+    use image_cloud_base::protocol::kv::StateHashResponse;
+
+    use super::*;
+    use crate::cluster::replica_comparison::ReplicaComparison;
+    use crate::test_fixtures::parse_arguments;
+
+    #[test]
+    fn only_different_replicas_fail_a_run() {
+        let nodes = [1, 2, 3].map(NodeId);
+        for (second_state, code, line) in [
+            ((7, "a"), 0, "equal on 2 nodes at log index 7; node 3 not compared."),
+            ((7, "b"), 1, "DIFFERENT on 2 nodes at log index 7; node 3 not compared."),
+            ((6, "b"), 0, "not compared; nodes 1, 2 and 3 were not Active at one log index."),
+        ] {
+            let responses =
+                [(7, "a"), second_state].map(|(commit, hash)| StateHashResponse { commit, hash: hash.to_owned() });
+            let mut report = RunReport::default();
+            report.additions.replicas = ReplicaComparison::new(&nodes, &nodes.into_iter().zip(responses).collect());
+            assert_eq!(exit_code(&parse_arguments(&[]), &report, true), code, "{line}");
+            let summary = summary::render_run_summary(&report, true, terminal::ColorMode::Off);
+            assert!(summary.contains(&format!("\nReplicas   {line}\n")), "{summary}");
+        }
+    }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use image_cloud_base::id::NodeId;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::Ticker;
 use image_cloud_base::units::format::format_list;
@@ -131,6 +132,24 @@ impl FailureScenarioDriver {
         !self.is_failing() && snapshot.is_settled(snapshot.nodes.len())
     }
 
+    /// Counts the failures again, from the complete history. A node fails even if its response to the command arrives
+    /// after the timeout, or after the load.
+    pub(crate) fn count_observed_failures(&mut self) {
+        let Some(scenario) = &self.scenario else { return };
+        self.commanded = 0;
+        for &node in scenario.victims() {
+            if self.observer.has_failed_during_load(node) {
+                self.commanded += 1;
+                self.troubles.retain(|error| !error.starts_with(&injection_error_prefix(node)));
+            }
+        }
+    }
+
+    /// Returns whether a command to fail had no observed effect.
+    pub(crate) fn has_failed_command(&self) -> bool {
+        self.scenario.as_ref().is_some_and(|scenario| scenario.victims().len() > self.commanded as usize)
+    }
+
     /// Explains why failures were skipped, with a hint, if the reason is that other members were down.
     pub(crate) fn quorum_skip_reason(&self) -> Option<String> {
         let down = self.scenario.as_ref()?.blocked_by();
@@ -185,7 +204,7 @@ pub async fn execute_command(
             let seconds = duration.as_secs_f64();
             match cluster.fail(SimulatedFailureTarget::Node(*node), *duration).await {
                 Ok(_) => Ok(format!("injecting a failure into node {node} for up to {seconds:.1} s")),
-                Err(error) => Err(format!("cannot inject a failure into node {node} for {seconds:.1} s: {error}")),
+                Err(error) => Err(format!("{} {seconds:.1} s: {error}", injection_error_prefix(*node))),
             }
         }
         FailureCommand::Recover { node } => {
@@ -198,4 +217,8 @@ pub async fn execute_command(
             }
         }
     }
+}
+
+fn injection_error_prefix(node: NodeId) -> String {
+    format!("cannot inject a failure into node {node} for")
 }

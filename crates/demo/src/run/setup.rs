@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::{fit_terminal, print_warning};
-use image_cloud_base::diagnostic;
+use image_cloud_base::cli::print_warning;
 use image_cloud_base::output::print_result;
 use image_cloud_base::platform::process::{cpu_quota, raise_open_file_limit};
 use image_cloud_base::protocol::event::NodeEvent;
@@ -42,7 +41,8 @@ use crate::record::{earlier_run, run_directory};
 use crate::render::text;
 use crate::run::conditions::ConditionArguments;
 use crate::run::dashboard;
-use crate::run::describe::{describe_attached_nodes, describe_run};
+use crate::run::describe::describe_run;
+use crate::run::node_conditions;
 use crate::run::options::{ClusterTarget, DemoArguments, DemoRunOptions};
 use crate::run::resolve::ResolvedRun;
 use crate::run::resolve::own_nodes::OwnNodes;
@@ -110,8 +110,12 @@ pub(crate) async fn prepare_run(resolved: ResolvedRun) -> Result<(PreparedLoadTe
     wait_until_ready(&mut prepared).await?;
     if prepared.own.is_none() {
         // The settings of attached nodes are known only now that the nodes have responded.
-        describe_attached_nodes(&mut manifest, &prepared.observer);
+        let warnings = node_conditions::record(&mut manifest, &prepared);
+        prepared.run = manifest.run.clone();
         prepared.conditions = manifest.conditions.clone();
+        for warning in &warnings {
+            print_warning(warning);
+        }
         print_result(&text::render_manifest_header(&manifest));
     }
     if prepared.options.arguments.op.is_sharing() {
@@ -134,9 +138,8 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
 
     let (images, mut notes) = load_or_generate_images(&resolved).await?;
     notes.extend(resolved.own_nodes.as_ref().and_then(|own| own.election_note.clone()));
-    // Printing through `progress` would draw the bar, which the header would then leave on the screen.
     for note in &notes {
-        diagnostic!("{}", fit_terminal(note));
+        progress.println(note);
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, ElectionConfig, ElectionStrategyName, LimitsConfig};
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::reported_settings::ReportedSettings;
+use image_cloud_base::protocol::reported_settings::{CURRENT_BUILD, ReportedSettings};
 use image_cloud_core::election::{self, ElectionStrategy};
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_core::job_admission::JobAdmissionSettings;
@@ -199,5 +199,7 @@ pub(super) fn reported_settings(config: &ClusterConfig) -> ReportedSettings {
     settings.simulated_delay_ms = Some(config.jobs.simulated_delay_ms);
     settings.waiting_per_worker = Some(config.jobs.waiting_per_worker);
     settings.strategy = strategy.as_str().map(str::to_owned);
+    settings.build = Some(CURRENT_BUILD.to_owned());
+    settings.random_failures = Some(config.failures.random);
     settings
 }

@@ -210,6 +210,7 @@ fn check_peers(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
     assert!(peers.contains(&format!("connect_timeout: {connect_timeout:?},")));
     assert_eq!(node.ledger.lost_after, suspicion);
     assert_eq!(*node.ledger.first_nodes, [NodeId(1), NodeId(2)]);
+    assert_eq!(node.shared.settings.random_failures, Some(keys.get("failures.random")));
     assert_eq!(node.shared.settings.strategy, Some(keys.get("election.strategy")));
 }
 

@@ -11,7 +11,6 @@ use actix::{Actor, Addr};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::threads;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
@@ -44,7 +43,7 @@ use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http::{self, HttpListener};
-use crate::jobs::{JobQueue, WorkerContext, start_workers};
+use crate::jobs::{JobQueue, WorkerContext, start_pool};
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
     BlobDiskGuard, BlobService, BlobStore, Bucket, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node,
@@ -225,7 +224,7 @@ pub(super) fn start_node(
     let mut shared = SharedNodeState::new(member, address, place.clone());
     shared.settings = reported_settings(config);
     let shared = Arc::new(shared);
-    let job_queue = build_job_queue(member.node, config, &worker_context);
+    let job_queue = build_job_queue(&shared, config, &worker_context);
     let actor = start_actor(process, network, &shared, &worker_context, &job_queue);
 
     // Limits the requests that are held during a leader change.
@@ -489,9 +488,9 @@ async fn wait_for_removal(node: &Node) {
     }
 }
 
-fn build_job_queue(node: NodeId, config: &ClusterConfig, worker_context: &Arc<WorkerContext>) -> JobQueue {
+fn build_job_queue(shared: &SharedNodeState, config: &ClusterConfig, worker_context: &Arc<WorkerContext>) -> JobQueue {
     let settings = job_admission_settings(config);
-    let workers = start_workers(settings.workers, worker_context);
+    let workers = start_pool(settings.workers, worker_context, shared.worker_limit.clone());
     let decode_bytes = config.limits.decode_memory_mib * MIB;
-    JobQueue::for_node(node, settings, decode_bytes, worker_context.limits.clone(), workers.recipient())
+    JobQueue::for_node(shared.member.node, settings, decode_bytes, worker_context.limits.clone(), workers.recipient())
 }

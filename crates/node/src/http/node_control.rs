@@ -39,7 +39,7 @@ const RETRY_AFTER_MS: u64 = 1000;
     responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus, headers(
         ("x-unix-ms" = u64, description = "The node's wall-clock time, in Unix milliseconds"),
         ("x-node-counters" = Option<String>, description = "JSON with `worker_busy_ms` and `election_messages`, as in the metrics"),
-        ("x-node-settings" = Option<String>, description = "JSON with the optional keys `simulated_delay_ms`, `waiting_per_worker` and `strategy`, as in the configuration"),
+        ("x-node-settings" = Option<String>, description = "JSON with the optional keys `simulated_delay_ms`, `waiting_per_worker` and `strategy`, as in the configuration; `build` (`debug` or `release`); `random_failures`; and `worker_limit`, the number of workers that were running when another failed to start"),
     )), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut status = node.status().await?;
@@ -49,7 +49,7 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
         }
     }
     let counters = serde_json::to_string(&node.counters()).unwrap_or_default();
-    let settings = serde_json::to_string(&node.shared.settings).unwrap_or_default();
+    let settings = serde_json::to_string(&node.shared.reported_settings()).unwrap_or_default();
     let mut response = status_response();
     response.insert_header((NODE_COUNTERS, counters));
     response.insert_header((NODE_SETTINGS, settings));

@@ -16,12 +16,22 @@ use parking_lot::Mutex;
 
 use super::queue::QueuedImageJob;
 use super::workers::{ImageWorker, JobResult, WorkerContext};
+use crate::state::worker_limit::WorkerLimit;
 
 /// How long an idle worker is kept, as in tokio's blocking pool.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a pool of up to `count` workers. Its backlog is unbounded, so the job queue limits its length.
 pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<WorkerPool> {
+    start_pool(count, worker_context, Arc::default())
+}
+
+/// Like [`start_workers`], and keeps `worker_limit` up to date.
+pub(crate) fn start_pool(
+    count: u32,
+    worker_context: &Arc<WorkerContext>,
+    worker_limit: Arc<WorkerLimit>,
+) -> Addr<WorkerPool> {
     let backlog = Backlog { jobs: VecDeque::new(), workers: vec![WorkerState::IdleSince(time::now())] };
     let pool = WorkerPool {
         workers: vec![ImageWorker::start_thread(worker_context)],
@@ -29,6 +39,7 @@ pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<Wo
         worker_context: Arc::clone(worker_context),
         backlog: Arc::new(Mutex::new(backlog)),
         failed_start_at: None,
+        worker_limit,
     };
     WorkerPool::start_in_arbiter(&Arbiter::current(), |_| pool)
 }
@@ -41,6 +52,7 @@ pub struct WorkerPool {
     backlog: Arc<Mutex<Backlog<PendingJob>>>,
     /// When a worker last failed to start.
     failed_start_at: Option<MonotonicTime>,
+    worker_limit: Arc<WorkerLimit>,
 }
 
 #[derive(Message)]
@@ -82,9 +94,11 @@ impl WorkerPool {
                 );
             }
             self.failed_start_at = Some(time::now());
+            self.worker_limit.record_failed_start(running as u32);
             return None;
         };
         self.workers.push(worker);
+        self.worker_limit.record_running(self.workers.len() as u32);
         self.backlog.lock().workers.push(WorkerState::Busy);
         Some(running)
     }

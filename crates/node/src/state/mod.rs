@@ -4,6 +4,7 @@ mod cluster_keys;
 mod event_log;
 mod reachability;
 mod shared;
+pub(crate) mod worker_limit;
 
 pub mod quorum;
 

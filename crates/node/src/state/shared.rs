@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 
 use super::event_log::EventLog;
 use super::reachability::Reachability;
+use super::worker_limit::WorkerLimit;
 use crate::console;
 
 /// The node's state and its current coordinator. The actor publishes every change.
@@ -47,6 +49,7 @@ pub struct SharedNodeState {
     pub place: MemberAddresses,
     pub events: EventLog,
     pub(crate) settings: ReportedSettings,
+    pub(crate) worker_limit: Arc<WorkerLimit>,
     leadership: watch::Sender<NodeLeadershipView>,
     simulated_failures: AtomicU64,
     /// Number of images viewed through share links on this node.
@@ -92,6 +95,7 @@ impl SharedNodeState {
             place: advertised,
             events,
             settings: ReportedSettings::default(),
+            worker_limit: Arc::default(),
             leadership: watch::Sender::new(view),
             simulated_failures: AtomicU64::new(0),
             share_link_views: AtomicU64::new(0),
@@ -183,6 +187,12 @@ impl SharedNodeState {
     pub fn election_details(&self, result: ElectionResult) -> ElectionDetails {
         let load_parts = self.load_parts.lock().get(&result.coordinator).cloned().unwrap_or_default();
         ElectionDetails { result, load_parts }
+    }
+
+    pub(crate) fn reported_settings(&self) -> ReportedSettings {
+        let mut settings = self.settings.clone();
+        settings.worker_limit = self.worker_limit.get();
+        settings
     }
 
     /// Returns the number of simulated failures so far.

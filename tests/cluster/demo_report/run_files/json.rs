@@ -38,7 +38,7 @@ pub fn check(run: &Run) {
             "concurrency" => concurrency(run),
             "schema_version" => record[key].clone(),
             "tool" | "host" | "run" | "conditions" | "verification" | "rights" | "demo_process"
-            | "generator_limits" | "merged_from" | "node_settings" | "not_reproduced" | "warnings" => {
+            | "generator_limits" | "merged_from" | "node_settings" | "not_reproduced" | "warnings" | "replicas" => {
                 manifest[key].clone()
             }
             "node_load" | "clocks" => manifest["cluster"][key].clone(),

@@ -104,6 +104,12 @@ fn check_prose(report: &Value, prose: &str) {
         let quote = one_line(quote.as_str().unwrap()).replace("; hint: ", "; ");
         assert!(prose.contains(&quote), "{quote:?} is missing in {prose}");
     }
+    let replicas = &report["replicas"];
+    let line = between(prose, "Replicas", ".")[0];
+    assert!(line.contains(&replicas["result"].as_str().unwrap().replace('_', " ")), "{line}");
+    if let Some(index) = replicas["log_index"].as_u64() {
+        assert!(line.replace(',', "").contains(&format!("at log index {index}")), "{line}");
+    }
     for (start, end, paths) in [
         ("Verification took", "in total", "verification/work_s verification/workers verification/clients_waited_s"),
         ("Measured under full load", "Workers", "concurrency/utilization/from_s concurrency/utilization/until_s"),

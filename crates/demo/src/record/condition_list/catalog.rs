@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use self::MergeRule::{Any, PerMachine, Same, Sum};
 use self::Topic::{Checks, Cluster, Failures, Host, Load};
-use super::{Condition, ConditionList, NONE};
+use super::{Condition, ConditionList, NONE, SCENARIO_AND_RANDOM};
 use crate::cluster::election_rule::ElectionRule;
 use crate::format::format_count;
 use crate::load::request_plan::OperationMix;
@@ -66,6 +66,7 @@ const CATALOG: &[Definition] = &[
     define("placement", Cluster, Same, |manifest| text(&manifest.conditions.placement)),
     define("election", Cluster, Same, election),
     define("workers", Cluster, Same, workers),
+    define("worker limit", Cluster, Same, worker_limit),
     define("delay", Cluster, Same, delay),
     define("queue limit", Cluster, Same, queue_limit),
     define("latency", Cluster, Same, |manifest| link(&manifest.conditions.latency_ms, "ms")),
@@ -80,6 +81,7 @@ const CATALOG: &[Definition] = &[
     define("seed", Host, PerMachine, |manifest| text(manifest.run.seed)),
     define("version", Host, PerMachine, |manifest| text(manifest.tool.version)),
     define("build", Host, Same, |manifest| text(manifest.tool.profile.trim_end_matches(" build"))),
+    define("node build", Host, Same, node_build),
     define("cores", Host, PerMachine, |manifest| count(manifest.host.cores as u64)),
     define("CPU quota", Host, PerMachine, cpu_quota),
     define("memory", Host, PerMachine, memory),
@@ -256,6 +258,21 @@ fn workers(manifest: &RunManifest) -> Option<String> {
     per_node(&workers).or_else(|| text(manifest.run.workers_per_node?))
 }
 
+fn node_build(manifest: &RunManifest) -> Option<String> {
+    per_node(&manifest.details.as_ref()?.node_builds)
+}
+
+fn worker_limit(manifest: &RunManifest) -> Option<String> {
+    // A node that is too old to report its build would not report a limit either.
+    let without_limit = node_build(manifest).map(|_| NONE.to_owned());
+    let mut limits = Vec::new();
+    for conditions in &manifest.conditions.nodes {
+        let limit = manifest.cluster.worker_limits.get(&conditions.node).map(u32::to_string);
+        limits.push(limit.or(without_limit.clone())?);
+    }
+    per_node(&limits)
+}
+
 fn delay(manifest: &RunManifest) -> Option<String> {
     let delays: Vec<u64> = manifest.conditions.nodes.iter().map(|node| node.delay_ms).collect::<Option<_>>()?;
     match per_node(&delays) {
@@ -273,9 +290,9 @@ fn queue_limit(manifest: &RunManifest) -> Option<String> {
 }
 
 fn failures(manifest: &RunManifest) -> Option<String> {
-    // Older releases recorded this mode for attached nodes, although they injected nothing.
-    let was_ignored = manifest.run.failures == "random" && !has_own_nodes(manifest);
-    if was_ignored { text(NONE) } else { text(&manifest.run.failures) }
+    let has_random_failures = manifest.details.as_ref().is_some_and(|details| details.has_random_failures);
+    let has_both = manifest.run.failures == "scenario" && has_random_failures;
+    if has_both { text(SCENARIO_AND_RANDOM) } else { text(&manifest.run.failures) }
 }
 
 fn nodes_kept_down(manifest: &RunManifest) -> Option<String> {

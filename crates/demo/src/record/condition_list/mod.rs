@@ -23,6 +23,8 @@ pub(crate) use super::settings::{Condition, ConditionList};
 /// The value of a condition that did not apply, such as the rate of a closed loop.
 pub(crate) const NONE: &str = "none";
 pub(crate) const UNKNOWN: &str = "unknown";
+/// The failures of a run that injected the scenario into nodes that also fail at random.
+const SCENARIO_AND_RANDOM: &str = "scenario and random";
 /// Separates the values of merged runs that differed.
 const SEPARATOR: &str = " | ";
 
@@ -82,6 +84,19 @@ impl ConditionList {
             // The demo's own nodes have the default of every setting that is not listed.
             None if name.contains('.') && self.text("cluster") == "local" => "default",
             None => UNKNOWN,
+        }
+    }
+
+    /// Returns e.g. `release build`, or `release demo, debug nodes`.
+    pub fn describe_builds(&self) -> String {
+        let demo = self.text("build");
+        let nodes = self.text("node build");
+        if nodes == demo || self.text("cluster") == "local" {
+            format!("{demo} build")
+        } else if nodes == UNKNOWN {
+            format!("{demo} demo")
+        } else {
+            format!("{demo} demo, {nodes} nodes")
         }
     }
 
@@ -184,6 +199,10 @@ fn merge_values(rule: MergeRule, values: &[&str]) -> String {
         MergeRule::Any => {
             if distinct.len() > 1 {
                 distinct.remove(NONE);
+            }
+            // All machines see the random failures, but only one injects the scenario.
+            if distinct.contains(SCENARIO_AND_RANDOM) {
+                distinct.remove("random");
             }
         }
         MergeRule::Sum => {

@@ -8,7 +8,10 @@ use crate::test_fixtures::manifest;
 fn random_list(rng: &mut Xoshiro256PlusPlus) -> ConditionList {
     let mut list = ConditionList::of(&manifest());
     for condition in list.0.iter_mut().filter(|condition| condition.name != "cluster") {
-        *condition = from_text(&condition.name, [NONE, UNKNOWN, "0.1", "0.7", "3"].choose(rng).unwrap());
+        *condition = from_text(
+            &condition.name,
+            [NONE, UNKNOWN, "0.1", "0.7", "3", "random", SCENARIO_AND_RANDOM].choose(rng).unwrap(),
+        );
     }
     for key in ["jobs.finish_s", "limits.side"] {
         if rng.random() {

@@ -31,8 +31,6 @@ use crate::record::command::RunCommand;
 
 const NO_KEY: &str = "this computer does not have the cluster key, so encrypted images are checked for their format \
                       and checksums, but not decrypted; hint: pass --cluster-key for a full check";
-const NO_RANDOM_FAILURES: &str = "--failures random has no effect with --attach, so the demo injects no failures; \
-                                  hint: start each node with `cloud-node N --failures`, or use --failures scenario";
 
 /// What this machine does in a run.
 #[derive(Clone, Debug)]
@@ -94,7 +92,7 @@ impl ResolvedRun {
     pub fn not_reproduced(&self) -> Vec<String> {
         let mut names = match &self.own_nodes {
             Some(own) => own.configured_conditions.clone(),
-            None => ["nodes", "election", "workers", "delay", "queue limit"].map(str::to_owned).into(),
+            None => ["nodes", "election", "workers", "delay", "queue limit", "node build"].map(str::to_owned).into(),
         };
         // The command fails whichever node is the coordinator then.
         if self.options.arguments.conditions.down.unwrap_or(0) > 0 {
@@ -153,13 +151,9 @@ fn option_warnings(spec: &RunSpec, options: &DemoRunOptions) -> Vec<String> {
             warnings.push(format!("--{option} has no effect {reason}"));
         }
     }
-    if let ClusterTarget::Attached { .. } = options.target {
-        if options.arguments.failures == Some(FailureInjectionMode::Random) {
-            warnings.push(NO_RANDOM_FAILURES.to_owned());
-        }
-        if attached::needs_key(&options.arguments) && options.cluster_key.is_none() {
-            warnings.push(NO_KEY.to_owned());
-        }
+    let is_attached = matches!(options.target, ClusterTarget::Attached { .. });
+    if is_attached && attached::needs_key(&options.arguments) && options.cluster_key.is_none() {
+        warnings.push(NO_KEY.to_owned());
     }
     warnings
 }
@@ -192,7 +186,10 @@ fn adapt_to_assistant(spec: &mut RunSpec) {
     }
     conditions.down = None;
     conditions.fail_for = None;
-    spec.arguments.failures = None;
+    // With attached nodes, `--failures random` injects nothing, but describes the nodes.
+    if spec.arguments.failures != Some(FailureInjectionMode::Random) {
+        spec.arguments.failures = None;
+    }
 
     // An assistant may not have the cluster key, and then verifies as much as it can without it.
     if spec.arguments.verify == ResponseVerifyMode::All {
