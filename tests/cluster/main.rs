@@ -5,6 +5,7 @@
 mod blobs;
 mod broken_node;
 mod core_inputs;
+mod demo_compare;
 mod demo_report;
 mod first_election;
 mod job_queue;

@@ -128,6 +128,7 @@ fn documented_experiments_show_their_figures() {
         ("utilization", "node_3_busy_percent"),
         ("p95", "offered_requests_per_sec"),
         ("throughput", "linear_requests_per_sec"),
+        ("failover", "failover_ms"),
         ("sync-time", "sync_ms"),
     ];
     assert_eq!(commands.len(), expected.len());

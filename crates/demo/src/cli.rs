@@ -48,9 +48,8 @@ use crate::run::spec::RunSpec;
 use crate::sweep::axis::Axis;
 use crate::sweep::plan::SweepPlan;
 use crate::sweep::{self, Sweep};
-use crate::{compare_runs, lesson, run, team, tour};
+use crate::{lesson, run, team, tour};
 
-const EXIT_RUN_NOT_FOUND: u8 = 3;
 /// The most threads for requests, and for blocking work. With the verification workers, that makes 64 threads, which
 /// leaves three quarters of a lab server's `ulimit -u 256` to the nodes.
 const MAX_POOL_THREADS: usize = 16;
@@ -110,6 +109,7 @@ fn command() -> Command {
     let about = DemoArguments::command().get_about().cloned().unwrap_or_default();
     let command = RunSpec::augment_args(Command::new("demo")).about(about);
     let command = with_headings(flags::with_lists(command), help::HEADINGS);
+    let command = command.mut_subcommand("compare", flags::with_comparison_output);
     with_generators(command.subcommand(MergeArguments::command()))
 }
 
@@ -142,10 +142,9 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
             build_runtime().block_on(lesson::run(lesson))
         }
         DemoSubcommand::Compare(runs) => {
-            if let Some(exit_code) = reject_sweeps(&[runs.before.clone(), runs.after.clone()]) {
-                return Ok(exit_code);
-            }
-            compare_runs::run(&runs)
+            let out = subcommand.get_one::<PathBuf>("out");
+            let _lock = lock_output(out)?;
+            ExitCode::from(sweep::comparison::run(&runs, out.map(PathBuf::as_path))?)
         }
     })
 }
@@ -155,7 +154,7 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
 fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
     let error = paths.iter().find_map(|path| sweep::not_a_run_error(path))?;
     print_error(error);
-    Some(ExitCode::from(EXIT_RUN_NOT_FOUND))
+    Some(ExitCode::from(sweep::EXIT_RUN_NOT_FOUND))
 }
 
 /// Performs a single run or a sweep, and returns the exit code.
@@ -365,12 +364,21 @@ mod tests {
     }
 
     #[test]
+    fn fail_for_applies_to_the_listed_modes_that_have_failures() {
+        use FailureInjectionMode as Mode;
+        let all = runs("--failures none,scenario,random --fail-for 1s");
+        let modes: Vec<_> = all.iter().map(|run| (run.failures, run.arguments.conditions.fail_for.is_some())).collect();
+        assert_eq!(modes, [(Mode::None, false), (Mode::Scenario, true), (Mode::Random, true)]);
+    }
+
+    #[test]
     fn recorded_command_repeats_each_run() {
         for line in [
             "",
             "-c7 -d 2s --delay 1,2,3 --out a",
             "--nodes 1,3 -r 2,3.5 --repeat 2",
             "--election load,raft -c 1 -c 100",
+            "--failures none,scenario,random --fail-for 1s",
             "--attach h:1,h:2 --images=-a --verify none",
         ] {
             let specs = match plan(line).unwrap() {
@@ -440,6 +448,7 @@ mod tests {
             ("--attach h:1 --fail-for 1s", "--failures random", "set --failures to scenario", "--failures scenario"),
             ("--repeat 2 --fail-for 1s", "--failures none", "set --failures to scenario", "--failures scenario"),
             ("--repeat 2 --fail-for 1s", "", "add --failures scenario", "--failures scenario"),
+            ("--attach h:1", "--failures none,random", "use --failures none,scenario", "--failures none,scenario"),
             ("--op share", "--duration 5s", "replace --duration with --requests", "--requests 5"),
             ("--op share", "--requests 1000000", "lower --clients or --requests", "--requests 5"),
         ] {
@@ -462,6 +471,8 @@ mod tests {
             ("--clients 1,2 --keep-running", "--keep-running"),
             ("--nodes 1,3 --attach h:1", "--attach"),
             ("--repeat 2 --fail-for 1s", "add --failures scenario"),
+            ("--failures none,none", "lists none twice"),
+            ("--failures none,scenario --down 1", "--down cannot be used"),
             ("--repeat 0", "--repeat"),
             ("--election raft --attach h:1", "--election cannot be used with --attach; hint"),
             ("--simulated-load 1 --attach h:1", "client load"),

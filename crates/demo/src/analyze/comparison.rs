@@ -1,14 +1,14 @@
-//! Estimates the noise of a single run, for a comparison without repeats.
+//! The values and the noise that a comparison takes from the runs' reports.
 //!
-//! Noise comes from the variation between the seconds of each run. Seconds are only compared with others in which the
-//! same nodes were down, because a failure is a condition of the run and not noise.
+//! Without repeats, noise comes from the variation between the seconds of each run. Seconds are only compared with
+//! others in which the same nodes were down, because a failure is a condition of the run and not noise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::NodeId;
 
-use super::noise::{StandardError, squared_relative_deviations};
-use super::report::LoadTestReport;
+use super::noise::{Estimate, StandardError, squared_relative_deviations};
+use super::report::{LoadTestReport, RunReport};
 use super::statistics::TimelineBucket;
 
 /// Minimum number of complete seconds needed to estimate noise.
@@ -82,11 +82,46 @@ fn condition_by_second(report: &LoadTestReport, second_count: usize) -> Vec<Clus
     by_second
 }
 
-/// Returns the absolute difference between two success rates that chance can explain: two standard errors.
-pub(crate) fn success_rate_noise([run_a, run_b]: [&LoadTestReport; 2]) -> f64 {
-    let requests_a = run_a.totals.requests.max(1) as f64;
-    let requests_b = run_b.totals.requests.max(1) as f64;
-    let successes = run_a.metrics.success_rate * requests_a + run_b.metrics.success_rate * requests_b;
+pub(crate) fn median(sorted: &[f64]) -> Option<f64> {
+    let last_index = sorted.len().checked_sub(1)?;
+    // With an odd number of values, both indices are the middle one.
+    Some(f64::midpoint(sorted[last_index / 2], sorted[sorted.len() / 2]))
+}
+
+/// Returns a node's share of the successful responses. `None` if there were none, or if the run had no such node.
+pub(crate) fn response_percent(report: &LoadTestReport, node: NodeId) -> Option<f64> {
+    let row = report.nodes.iter().find(|row| row.node == node)?;
+    let total = report.totals.successful;
+    (total > 0).then(|| 100.0 * row.answers as f64 / total as f64)
+}
+
+/// Returns the success rate of the runs' requests taken together.
+pub(crate) fn success_rate(runs: &[RunReport]) -> f64 {
+    let successes: f64 = runs.iter().map(|run| run.metrics.success_rate * request_count(run)).sum();
+    successes / runs.iter().map(request_count).sum::<f64>()
+}
+
+/// Returns at least 1, so that the count can be a divisor.
+fn request_count(run: &RunReport) -> f64 {
+    run.totals.requests.max(1) as f64
+}
+
+/// Returns the absolute difference between the success rates of two sets of runs that chance can explain.
+pub(crate) fn success_rate_noise(sides: [&[RunReport]; 2]) -> f64 {
+    // Requests often fail together, so repeats can vary more than independent requests would.
+    let [mean_a, mean_b] = sides.map(|runs| {
+        let rates: Vec<f64> = runs.iter().map(|run| run.metrics.success_rate).collect();
+        Estimate::mean_of(&rates)
+    });
+    let between_repeats = mean_a.difference_noise(mean_b, 1).unwrap_or(0.0);
+    between_repeats.max(independent_request_noise(sides))
+}
+
+/// Returns two standard errors of the difference between the success rates.
+fn independent_request_noise(sides: [&[RunReport]; 2]) -> f64 {
+    let [requests_a, requests_b] = sides.map(|runs| runs.iter().map(request_count).sum::<f64>());
+    let [rate_a, rate_b] = sides.map(success_rate);
+    let successes = rate_a * requests_a + rate_b * requests_b;
     // Adding two successes and two failures keeps the error above zero if no request failed (Agresti and Coull).
     let pooled_rate = (successes + 2.0) / (requests_a + requests_b + 4.0);
     // A success rate p over n requests has the variance p × (1 - p) / n. For a difference, the two variances add up.
@@ -101,7 +136,6 @@ mod tests {
 
     use super::*;
     use crate::analyze::failure::NodeFailureReport;
-    use crate::analyze::noise::Estimate;
 
     fn run(p95: impl FnMut(u64) -> f64) -> LoadTestReport {
         let second = |(t, p95)| TimelineBucket { t, p95: Some(p95), ..TimelineBucket::default() };

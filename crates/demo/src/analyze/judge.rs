@@ -26,6 +26,8 @@ pub(crate) enum Metric {
     Throughput,
     Latency,
     FailoverTime,
+    /// A node's share of the responses.
+    Share,
 }
 
 /// One of the two results to compare.

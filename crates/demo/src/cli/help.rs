@@ -22,7 +22,7 @@ Common options:
   -d, --duration <TIME>     Send for this long instead, e.g. 30s
   -r, --rate <R,...>        Send R requests per second, on a schedule
       --nodes <N,...>       Nodes to start [default: 3]
-      --failures <MODE>     scenario, random or none
+      --failures <M,...>    scenario, random or none
       --delay <MS,...>      Minimum time per job: one value, or one per node
       --placement <P,...>   {policies} [default: load]
       --images <DIR>        Send your own images

@@ -41,6 +41,8 @@ Examples:
                                    run every combination, and chart the results
   demo --down 0,1,2 --duration 10s --warm-up 2s
                                    compare runs with 0, 1 and 2 nodes down
+  demo --failures none,scenario --duration 10s --repeat 3
+                                   compare runs with and without failures
   demo --election load,raft --nodes 5 --simulated-load 2,0,1,3,4 -d 10s
                                    compare election rules while nodes fail
   demo merge runs/A runs/B         combine runs from two client machines
@@ -58,7 +60,8 @@ Examples:
 const EXIT_CODES: &str = "\
 Exit codes:
   0         success
-  1         a request failed, a response was incorrect, or a machine was lost
+  1         a request failed, a response was incorrect, the replicas differ,
+            or a machine was lost
   2         usage error
   3         run not found
   4         cluster or machine unavailable

@@ -15,7 +15,8 @@ use super::contest::CONTESTS;
 use super::plan::tests::plan;
 use super::results::tests::sample_results;
 use super::results::{RunOutcome, SweepResults};
-use crate::compare_runs::format_comparison;
+use crate::compare_runs::side::Side;
+use crate::compare_runs::{Comparison, format_comparison};
 use crate::reader::parse_report;
 
 const SAMPLES: u32 = 6;
@@ -78,7 +79,18 @@ fn classify(text: &str) -> Conclusion {
 /// Returns the conclusions on the throughput and on P95.
 fn compare(pair: [&Measurement; 2]) -> [Conclusion; 2] {
     let [before, after] = pair.map(|side| serde_json::from_value(side.report(&side.samples)).unwrap());
-    let text = format_comparison(&before, &after);
+    classify_rows(&format_comparison(&before, &after))
+}
+
+fn compare_repeats(pair: [&Measurement; 2]) -> [Conclusion; 2] {
+    let sides = pair.map(|side| {
+        let runs = side.samples.iter().map(|sample| parse_report(side.report(&[*sample])).unwrap());
+        Side::repeated(String::new(), runs.collect(), Vec::new())
+    });
+    classify_rows(&Comparison::of(sides.each_ref()).to_text())
+}
+
+fn classify_rows(text: &str) -> [Conclusion; 2] {
     ["throughput", "p95"].map(|name| classify(text.lines().find(|row| row.starts_with(name)).unwrap()))
 }
 
@@ -106,6 +118,7 @@ fn compare_and_sweep_agree_in_either_order() {
         let expected = sweep([&first, &second]);
         assert_eq!(compare([&first, &second]), expected, "{first:?}, {second:?}");
         assert_eq!(compare([&second, &first]), expected, "{second:?}, {first:?}");
+        assert_eq!(compare_repeats([&first, &second]), expected, "{first:?}, {second:?}");
         seen.extend(expected);
     }
     assert_eq!(seen.len(), 5, "only {seen:?} occurred");

@@ -3,6 +3,7 @@
 use clap::ArgMatches;
 use image_cloud_base::units::parse::integer_parser;
 
+use crate::record::condition_list::NONE;
 use crate::run::options::MAX_CLIENTS;
 
 /// An option that accepts a list of values, e.g. `--clients 1,10`. A sweep runs each value.
@@ -39,9 +40,14 @@ impl Axis {
         Axis { name: "placement", title: "Placement", phrase: "# placement", read_numbers: None };
 
     pub const ELECTION: Axis = Axis { name: "election", title: "Election", phrase: "# election", read_numbers: None };
+    pub const FAILURES: Axis = Axis { name: "failures", title: "Failures", phrase: "# failures", read_numbers: None };
 
-    /// All axes, nested like loops: during a sweep, the first one changes least often and the last one most often.
-    pub const ALL: [Axis; 6] = [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT, Axis::ELECTION];
+    /// The two sides of `demo compare`. This axis is not an option, and its values are the user's text.
+    pub const DIRECTORY: Axis = Axis { name: "directory", title: "Run", phrase: "#", read_numbers: None };
+
+    /// All options, nested like loops: during a sweep, the first one changes least often and the last one most often.
+    pub const ALL: [Axis; 7] =
+        [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT, Axis::ELECTION, Axis::FAILURES];
 
     pub fn is_numeric(self) -> bool {
         self.read_numbers.is_some()
@@ -57,6 +63,9 @@ impl Axis {
 
     /// Describes a value, e.g. `10 clients`.
     pub fn describe(self, value: &str) -> String {
+        if self == Axis::FAILURES && value == NONE {
+            return "no failures".to_owned();
+        }
         let plural_ending = if value == "1" { "" } else { "s" };
         self.phrase.replace("(s)", plural_ending).replace('#', value)
     }

@@ -165,8 +165,13 @@ impl Contest {
     }
 
     fn describe_tie(&self, axis: Axis) -> String {
-        let subject =
-            if axis.is_numeric() { format!("number of {}", axis.name) } else { format!("{} rule", axis.name) };
+        let subject = if axis.is_numeric() {
+            format!("number of {}", axis.name)
+        } else if axis == Axis::FAILURES {
+            "failure mode".to_owned()
+        } else {
+            format!("{} rule", axis.name)
+        };
         format!("The {subject} does not change the {} by more than {}", self.name, format_share(EQUAL_MARGIN))
     }
 

@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use image_cloud_base::id::NodeId;
 
 use super::axis::Axis;
-use super::measurements::{FAILOVER, LINEAR, OFFERED, P95, RunMeasurements, THROUGHPUT, WINNER_LOAD, busy_key};
+use super::measurements::{
+    FAILOVER, LINEAR, OFFERED, P95, RunMeasurements, THROUGHPUT, WINNER_LOAD, busy_key, share_key,
+};
 use super::plan::SweepPlan;
 use crate::format::format_value;
 
@@ -23,6 +25,9 @@ pub const CHART_NAMES: [&str; 10] = [
     "sync-entries",
     "sync-time",
 ];
+
+/// The chart that only a comparison writes.
+pub const SHARES_CHART: &str = "shares";
 
 /// Related figures, which share a chart.
 pub struct FigureGroup {
@@ -54,8 +59,12 @@ pub fn choose_groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureG
         new_group("p95", "P95 latency", "ms", &[(P95, "P95")]),
     ];
 
-    if plan.varies(Axis::PLACEMENT) {
-        let nodes: BTreeSet<NodeId> = runs.iter().flat_map(|run| run.nodes.iter().copied()).collect();
+    let nodes: BTreeSet<NodeId> = runs.iter().flat_map(|run| run.nodes.iter().copied()).collect();
+    if plan.varies(Axis::DIRECTORY) {
+        let figures = nodes.iter().map(|node| (share_key(*node), format!("Node {node}"))).collect();
+        groups.push(FigureGroup { file_stem: SHARES_CHART, title: "Share of the responses", unit: "%", figures });
+    }
+    if plan.varies(Axis::PLACEMENT) || plan.varies(Axis::DIRECTORY) {
         let figures = nodes.into_iter().map(|node| (busy_key(node), format!("Node {node} busy"))).collect();
         groups.push(FigureGroup { file_stem: "utilization", title: "Utilization of the workers", unit: "%", figures });
     }
@@ -77,7 +86,7 @@ pub fn choose_groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureG
             groups.push(new_group("sync-time", "State sync", "ms", &[("sync_ms", "State sync")]));
         }
     }
-    debug_assert!(groups.iter().all(|group| CHART_NAMES.contains(&group.file_stem)));
+    debug_assert!(groups.iter().all(|group| CHART_NAMES.contains(&group.file_stem) || group.file_stem == SHARES_CHART));
     groups
 }
 

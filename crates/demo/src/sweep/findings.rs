@@ -52,11 +52,12 @@ fn describe_disturbances(runs: &[&RunMeasurements]) -> Vec<String> {
 }
 
 fn describe_trends(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<String> {
-    let trends: [(Axis, Trend); 4] = [
+    let trends: [(Axis, Trend); 5] = [
         (Axis::ELECTION, describe_least_loaded_wins),
         (Axis::RATE, describe_capacity),
         (Axis::NODES, describe_scaling),
-        (Axis::DOWN, describe_failure_cost),
+        (Axis::DOWN, |group| describe_failure_cost(group, Axis::DOWN)),
+        (Axis::FAILURES, describe_failure_modes),
     ];
     let mut sentences = Vec::new();
     for (axis, describe) in trends {
@@ -77,6 +78,7 @@ fn judge_contests(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<Str
     let mut contests_by_axis = vec![
         (Axis::ELECTION, vec![throughput, p95, failover]),
         (Axis::PLACEMENT, vec![throughput, p95]),
+        (Axis::FAILURES, vec![throughput, p95]),
         (Axis::CLIENTS, vec![throughput]),
     ];
     contests_by_axis.retain(|(axis, _)| plan.varies(*axis));
@@ -126,6 +128,14 @@ fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasu
     if runs_without_election > 0 && plan.varies(Axis::ELECTION) {
         let requirement = "the coordinator must fail for long enough, while a majority remains";
         sentences.push(format!("No failover was measured in {runs_without_election} of the runs: {requirement}"));
+    }
+
+    let spared_runs = runs.iter().filter(|run| run.plans_failures && !run.has_failures).count();
+    if spared_runs > 0 && plan.varies(Axis::FAILURES) {
+        sentences.push(format!(
+            "No node failed in {spared_runs} of the runs that asked for failures; use a longer --duration, or see \
+             their reports"
+        ));
     }
 
     if summaries.iter().any(|summary| summary.runs == 1) {
@@ -228,15 +238,23 @@ fn describe_scaling(group: &[&CombinationSummary]) -> Option<String> {
     Some(format!("From {from} to {to} nodes, the throughput reaches {share} of linear scaling"))
 }
 
-/// Says how much of the throughput remains as more nodes are down.
-fn describe_failure_cost(group: &[&CombinationSummary]) -> Option<String> {
-    let (fewest_down, others) = group.split_first()?;
-    let baseline = fewest_down.spread_of(THROUGHPUT).filter(|throughput| throughput.median > 0.0)?;
+/// Compares the failure modes with `none`, or else with the first in the list.
+fn describe_failure_modes(group: &[&CombinationSummary]) -> Option<String> {
+    let mut baseline_first = group.to_vec();
+    baseline_first.sort_by_key(|summary| summary.combination.value(Axis::FAILURES) != Some(NONE));
+    describe_failure_cost(&baseline_first, Axis::FAILURES)
+}
+
+/// Says how much of the first combination's throughput remains in the others.
+fn describe_failure_cost(group: &[&CombinationSummary], axis: Axis) -> Option<String> {
+    let describe = |summary: &CombinationSummary| summary.combination.value(axis).map(|value| axis.describe(value));
+    let (first, others) = group.split_first()?;
+    let baseline = first.spread_of(THROUGHPUT).filter(|throughput| throughput.median > 0.0)?;
     let mut shares = Vec::new();
     for summary in others {
         let Some(throughput) = summary.spread_of(THROUGHPUT) else { continue };
         let share = format_share_with_margin(throughput.median / baseline.median, throughput, baseline);
-        shares.push(format!("{share} with {}", describe_nodes_down(summary)?));
+        shares.push(format!("{share} with {}", describe(summary)?));
     }
     if shares.is_empty() {
         return None;
@@ -244,14 +262,10 @@ fn describe_failure_cost(group: &[&CombinationSummary]) -> Option<String> {
     let failed = group.iter().map(|summary| summary.failed).sum();
     Some(format!(
         "Compared with {}, the throughput is {}; {} failed",
-        describe_nodes_down(fewest_down)?,
+        describe(first)?,
         shares.join(", "),
         format_count(failed, "request")
     ))
-}
-
-fn describe_nodes_down(summary: &CombinationSummary) -> Option<String> {
-    summary.combination.value(Axis::DOWN).map(|count| Axis::DOWN.describe(count))
 }
 
 /// Formats `share` as a percentage. `throughput` and `baseline` are the two measurements behind it. If both have
@@ -399,6 +413,15 @@ mod tests {
         ] {
             let text = conclude(&[(axis, "4,1,2")], 2, |index| [3.0, 1.0, 2.0][index]);
             assert!(text.starts_with(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn failure_modes_are_compared_with_none_in_either_order() {
+        for (list, values) in [("none,scenario", [4.0, 3.0]), ("scenario,none", [3.0, 4.0])] {
+            let text = conclude(&[(Axis::FAILURES, list)], 3, |index| values[index]);
+            let cost = "Compared with no failures, the throughput is 75% (±0 points) with scenario failures";
+            assert!(text.starts_with(cost) && text.contains("Highest throughput: no failures"), "{text}");
         }
     }
 }

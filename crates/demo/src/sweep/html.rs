@@ -14,7 +14,6 @@ use super::text::{self, MISSING};
 use super::{SUMMARY_FILE, charts, child, conditions};
 use crate::format::{format_count, format_percent, format_thousands, format_value};
 use crate::load::host_info::HostMachineSpecs;
-use crate::record::settings::ToolVersion;
 use crate::render::page::{self, Header, columns, facts, link, list, note, render_page, section};
 use crate::render::sections::LATENCY_METHOD;
 use crate::render::table::{Cell, Table};
@@ -56,7 +55,11 @@ pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
         title: &title(results),
         started_unix_ms: results.started_unix_ms,
         command: Some(&results.command),
-        subtitle: &format!("{} · {cores} · {}", text::count_runs(results), ToolVersion::current().profile),
+        subtitle: &format!(
+            "{} · {cores} · {}",
+            text::count_runs(results),
+            conditions::common(results).describe_builds()
+        ),
     };
     render_page(&header, &html.concat())
 }
@@ -75,7 +78,7 @@ fn optional_section(title: &str, html: &str) -> String {
 }
 
 /// Renders, for each combination, the same headline results as in the report of a single run.
-fn results_table(results: &SweepResults) -> String {
+pub fn results_table(results: &SweepResults) -> String {
     let headers = [
         "Combination",
         "Duration (s)",
@@ -134,7 +137,7 @@ fn median_cell(spread: Option<Spread>) -> Cell {
     or_missing(spread.map(|spread| format_value(spread.median)))
 }
 
-fn ranges_table(results: &SweepResults) -> String {
+pub fn ranges_table(results: &SweepResults) -> String {
     if results.plan.repeats == 1 {
         return String::new();
     }
@@ -158,14 +161,18 @@ fn render_conditions(results: &SweepResults) -> String {
     labeled_values.extend(common.notable().map(|condition| (condition.name.as_str(), condition.text().to_owned())));
     let mut file_names = vec!["runs.csv".to_owned(), SUMMARY_FILE.to_owned(), "sweep.svg".to_owned()];
     file_names.extend(results.figure_groups().iter().map(|group| format!("{}.svg", group.file_stem)));
-    let files = file_names.iter().map(|name| link(name, name)).collect::<Vec<_>>().join(", ");
     [
         facts(&labeled_values),
         conditions::varying_table(results).map(|table| table.to_html()).unwrap_or_default(),
         results.notes.iter().map(|text| note(text)).collect(),
-        format!("<p class=\"note\">Files: {files}</p>\n"),
+        file_links(&file_names),
     ]
     .concat()
+}
+
+pub fn file_links(file_names: &[String]) -> String {
+    let files = file_names.iter().map(|name| link(name, name)).collect::<Vec<_>>().join(", ");
+    format!("<p class=\"note\">Files: {files}</p>\n")
 }
 
 fn runs_table(results: &SweepResults) -> String {

@@ -7,6 +7,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
 
 use crate::analyze::bottleneck::is_limited_by_processors;
+use crate::analyze::comparison::response_percent;
 use crate::analyze::disturbances::{Disturbances, plans_failures};
 use crate::analyze::judge::MeasuredLoad;
 use crate::analyze::narrative;
@@ -29,6 +30,10 @@ pub fn busy_key(node: NodeId) -> String {
     format!("node_{node}_busy_percent")
 }
 
+pub fn share_key(node: NodeId) -> String {
+    format!("node_{node}_response_percent")
+}
+
 /// The part of a run's report that a sweep keeps.
 #[derive(Clone, Debug, Default)]
 pub struct RunMeasurements {
@@ -47,6 +52,8 @@ pub struct RunMeasurements {
     pub sustained: Option<bool>,
     pub is_processor_limited: bool,
     pub plans_failures: bool,
+    /// Whether a node was unavailable during the load.
+    pub has_failures: bool,
     pub load: MeasuredLoad,
     pub disturbances: Disturbances,
     /// The run's warnings and notes.
@@ -63,6 +70,7 @@ impl From<RunReport> for RunMeasurements {
         let (figures, winners) = measure(&report);
         let nodes = report.nodes.iter().map(|row| row.node).collect();
         let plans_failures = plans_failures(&report);
+        let has_failures = report.failures.iter().any(|failure| failure.from_s < report.totals.duration_s);
         let load = MeasuredLoad::of(&report);
         let disturbances = Disturbances::of(&report);
         let notes = narrative::warnings(&report).chain(report.notes.iter().cloned()).collect();
@@ -72,6 +80,7 @@ impl From<RunReport> for RunMeasurements {
             settings: run,
             conditions: report.additions.effective_conditions,
             plans_failures,
+            has_failures,
             load,
             disturbances,
             notes,
@@ -137,6 +146,11 @@ fn add_load_samples(report: &RunReport, samples: &mut Samples) {
         samples.add(OFFERED, rate);
     }
     samples.add("failed_requests", report.totals.failed as f64);
+    for row in &report.nodes {
+        if let Some(percent) = response_percent(report, row.node) {
+            samples.add(&share_key(row.node), percent);
+        }
+    }
     if let Some(utilization) = report.utilization() {
         for usage in &utilization.nodes {
             if let Some(busy) = usage.workers_busy {

@@ -2,12 +2,13 @@
 //! `--clients 1,10`; such an option is an [`axis`]. Every combination of the values runs `--repeat` times.
 //!
 //! [`plan`] orders the runs. Each is an ordinary run in a [`child`] process, with its own run directory. [`results`]
-//! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. Only this module and [`child`]
-//! perform I/O.
+//! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. [`comparison`] compares two
+//! recorded results. Only this module, [`child`] and [`comparison`] perform I/O.
 
 pub mod axis;
 mod charts;
 pub mod child;
+pub mod comparison;
 mod conditions;
 mod contest;
 mod data;
@@ -52,6 +53,7 @@ const SUMMARY_FILE: &str = "sweep.json";
 /// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
 const RUN_OVERHEAD: Duration = Duration::from_secs(2);
 const EXIT_FAILURE: u8 = 1;
+pub const EXIT_RUN_NOT_FOUND: u8 = 3;
 const LINE_WIDTH: usize = 80;
 
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
@@ -288,14 +290,19 @@ pub fn check_not_overwritten(out: &Path) -> Result<(), SetupError> {
     Ok(())
 }
 
+/// Returns the directory of the sweep that `path` names, if it names one.
+fn directory_of(path: &Path) -> Option<&Path> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = if path.ends_with(SUMMARY_FILE) { parent } else { path };
+    let has_single_run = directory.join("report.json").exists();
+    let is_sweep = directory.join(SUMMARY_FILE).is_file() && !has_single_run;
+    is_sweep.then_some(directory)
+}
+
 /// Returns an error message if `path`, which should name a single run, names a sweep.
 pub fn not_a_run_error(path: &Path) -> Option<String> {
-    let directory = if path.ends_with(SUMMARY_FILE) { path.parent()? } else { path };
+    let directory = directory_of(path)?;
     let json = fs::read(directory.join(SUMMARY_FILE)).ok()?;
-    let has_single_run = directory.join("report.json").exists();
-    if has_single_run {
-        return None;
-    }
     let summary: serde_json::Value = serde_json::from_slice(&json).unwrap_or_default();
     let example = summary["runs"][0]["directory"].as_str().unwrap_or("run-1").escape_debug().to_string();
     Some(format!(

@@ -14,6 +14,7 @@ use super::axis::Axis;
 use super::figures::{self, FigureGroup};
 use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
 use super::plan::{Combination, PlannedRun, SweepPlan};
+use crate::analyze::comparison::median;
 use crate::analyze::judge::MeasuredLoad;
 use crate::analyze::noise::Estimate;
 use crate::analyze::report::Bottleneck;
@@ -117,8 +118,7 @@ impl Spread {
         sorted.sort_by(f64::total_cmp);
         let min = *sorted.first()?;
         let max = *sorted.last()?;
-        // With an odd number of values, both indices are the middle one.
-        let median = f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
+        let median = median(&sorted)?;
         Some(Spread { median, min, max, mean: Estimate::mean_of(&sorted) })
     }
 

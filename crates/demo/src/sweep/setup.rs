@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use super::axis::Axis;
 use super::plan::{Combination, PlannedRun, SweepPlan};
+use crate::record::condition_list::NONE;
 use crate::run::resolve::sweep_defaults::{self, Variation};
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
@@ -28,8 +29,10 @@ impl Sweep {
     pub fn new(mut spec: RunSpec, plan: SweepPlan, cores: usize) -> Result<Sweep, SetupError> {
         let command = spec.command.to_string();
         let sizes = plan.combinations.iter().filter_map(|combination| combination.value(Axis::NODES));
+        let mut modes = plan.combinations.iter().filter_map(|combination| combination.value(Axis::FAILURES));
         let variation = Variation {
             compares_elections: plan.varies(Axis::ELECTION),
+            toggles_random_failures: modes.any(|mode| mode == "random"),
             largest_cluster: sizes.filter_map(|size| size.parse().ok()).max(),
         };
         let notes = sweep_defaults::apply(&mut spec, &variation, cores)?;
@@ -54,6 +57,11 @@ impl Sweep {
         let Combination(settings) = combination;
         for (axis, value) in settings {
             spec.command = spec.command.with(axis.name, value);
+        }
+        // In a list of failure modes, `--fail-for` applies to those that have failures.
+        if combination.value(Axis::FAILURES) == Some(NONE) {
+            spec.arguments.conditions.fail_for = None;
+            spec.command = spec.command.without("fail-for");
         }
         Ok(spec)
     }

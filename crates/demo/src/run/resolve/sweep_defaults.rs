@@ -9,6 +9,8 @@ use crate::run::spec::RunSpec;
 /// What a sweep varies.
 pub(crate) struct Variation {
     pub compares_elections: bool,
+    /// Whether some runs have random failures and others do not.
+    pub toggles_random_failures: bool,
     /// `None` unless the number of nodes varies.
     pub largest_cluster: Option<usize>,
 }
@@ -18,6 +20,11 @@ pub(crate) fn apply(spec: &mut RunSpec, variation: &Variation, cores: usize) -> 
     let arguments = &mut spec.arguments;
     if arguments.keep_running {
         let message = "--keep-running cannot be used in a sweep; hint: omit it, or start a single run";
+        return Err(SetupError::Usage(message.to_owned()));
+    }
+    if variation.toggles_random_failures && !arguments.attach.is_empty() {
+        let message =
+            "a sweep cannot turn random failures on and off with --attach; hint: use --failures none,scenario";
         return Err(SetupError::Usage(message.to_owned()));
     }
     let mut notes = Vec::new();

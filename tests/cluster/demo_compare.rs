@@ -1,0 +1,44 @@
+//! `demo compare` reads what a real sweep has written.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use testkit::demo::DemoSandbox;
+use testkit::program::Program;
+
+#[test]
+fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
+    let sandbox = DemoSandbox::new();
+    sandbox.demo_command(&[]).words("--nodes 1 --clients 1 --requests 2 --repeat 2").run().expect_success();
+    let compare = |line: &str| Program::new("demo compare", &sandbox.directory).words(line).run();
+    let path = |name: &str| sandbox.directory.path().join(name);
+
+    let text = compare("out out/sweep.json --out page").expect_success();
+    let page = fs::read_to_string(path("page/report.html")).unwrap();
+    for expected in ["out (B)", "node 1 share", "2 of 2", "medians of 2 repeats"] {
+        assert!(text.contains(expected) && page.contains(expected), "{expected} is missing in\n{text}\n{page}");
+    }
+
+    // Only an earlier comparison's own files are replaced.
+    fs::write(path("page/failover.svg"), "mine").unwrap();
+    compare("out/run-1 out/run-2 --out page").expect_success();
+    assert!(fs::read_to_string(path("page/shares.svg")).unwrap().contains("run-2"));
+    assert_eq!(fs::read_to_string(path("page/failover.svg")).unwrap(), "mine");
+    compare("out out --out out").expect_failure(2, "would be overwritten");
+
+    compare("out/run-1 out").expect_failure(3, "record both with --repeat 3");
+    compare("out missing").expect_failure(3, "no recorded run found in missing");
+
+    let summary: Value = serde_json::from_slice(&fs::read(path("out/sweep.json")).unwrap()).unwrap();
+    let compare_changed = |pointer: &str, value: Value| {
+        let mut changed = summary.clone();
+        *changed.pointer_mut(pointer).unwrap() = value;
+        fs::write(path("out/sweep.json"), changed.to_string()).unwrap();
+        compare("out out")
+    };
+    let text = compare_changed("/runs/1/requests", Value::Null).expect_success();
+    assert!(text.contains("only 1 of 2 repeats finished") && text.contains("few samples"), "{text}");
+    compare_changed("/combinations", json!([{}, {}])).expect_failure(3, "pass two sweeps");
+    compare_changed("/runs", json!([])).expect_failure(3, "no finished run");
+    compare_changed("/runs/0/directory", json!("../page")).expect_failure(6, "is corrupt");
+}
