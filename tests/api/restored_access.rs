@@ -179,13 +179,13 @@ async fn albums_and_shares_announce_each_others_revocations() {
         run(format!("share @{photo} {flag} {name}=3")).await;
         run(format!("revoke @{photo} {name}")).await;
         let output = run(format!("album {name} @{photo} {flag} {name}=3")).await;
-        assert!(output.contains("to undo"), "{output}");
+        assert!(output.contains("to undo this"), "{output}");
 
         run(format!("revoke @{photo} {name}")).await;
         fs::write(fixture.path(&photo), test_png(seed + 1)).unwrap();
         let output = run(format!("album {name} @{photo}")).await;
-        assert!(!output.contains("to undo"), "{output}");
+        assert!(!output.contains("to undo this"), "{output}");
         let output = run(format!("share @{photo} {flag} {name}=3")).await;
-        assert!(output.contains("to undo"), "{output}");
+        assert!(output.contains("to undo this"), "{output}");
     }
 }
