@@ -119,16 +119,10 @@ impl Comparison {
     }
 
     pub fn to_text(&self) -> String {
-        let [before_name, after_name] = &self.names;
-        // The first name may extend over the labels, which have no header.
-        let left_width = before_name.chars().count().max(LABEL_WIDTH + " ".len() + VALUE_WIDTH);
-        let after_width = after_name.chars().count().max(VALUE_WIDTH);
-        let before_width = left_width - LABEL_WIDTH - " ".len();
-
-        let mut text = format!("{before_name:>left_width$} {after_name:>after_width$} {:>10}\n", "change");
+        let mut text = self.text_header();
         for row in &self.rows {
             let [label, before, after, change, verdict] = row.cells();
-            let values = format!("{before:>before_width$} {after:>after_width$}");
+            let values = format!("{before:>VALUE_WIDTH$} {after:>VALUE_WIDTH$}");
             text += format!("{label:<LABEL_WIDTH$} {values} {change:>10}   {verdict}").trim_end();
             text += "\n";
         }
@@ -140,6 +134,18 @@ impl Comparison {
             text += "\n";
         }
         text
+    }
+
+    /// Long names do not widen the columns: the first extends to the left, and the second to the right.
+    fn text_header(&self) -> String {
+        let [before_name, after_name] = &self.names;
+        let left_width = LABEL_WIDTH + " ".len() + VALUE_WIDTH;
+        let width = left_width + " ".len() + VALUE_WIDTH;
+        let names = format!("{before_name:>left_width$} {after_name:>VALUE_WIDTH$}");
+        if names.chars().count() > width {
+            return format!("{names}\n{:width$} {:>10}\n", "", "change");
+        }
+        format!("{names} {:>10}\n", "change")
     }
 
     pub fn to_html(&self) -> String {
@@ -193,6 +199,14 @@ mod tests {
         let text = format_comparison(&ComparedRunReport((&before).into()), &ComparedRunReport((&after).into()));
         assert!(text.contains("+1.00 pt   inconclusive (±2.75 pt)"), "{text}");
         assert!(text.contains("+3.9%"), "{text}");
+    }
+
+    #[test]
+    fn default_directory_names_fit_the_line() {
+        let names = ["20261121-031446-7f3a", "20261121-031502-09bc"];
+        let sides = names.map(|name| Side::single(name.to_owned(), RunReport::from(&sample_report())));
+        let text = Comparison::of(sides.each_ref()).to_text();
+        assert!(text.lines().all(|line| line.chars().count() <= LINE_WIDTH), "{text}");
     }
 
     /// Compares three repeats with three others. `change` gets each report, with the index of its side and its repeat.
