@@ -181,7 +181,9 @@ async fn albums_and_shares_announce_each_others_revocations() {
         let output = run(format!("album {name} @{photo} {flag} {name}=3")).await;
         assert!(output.contains("to undo this"), "{output}");
 
-        run(format!("revoke @{photo} {name}")).await;
+        // Two links have the name by now, so the album's is selected by its number.
+        let link_number = output.split_once("(share link ").and_then(|(_, rest)| rest.split(')').next());
+        run(format!("revoke @{photo} {}", link_number.unwrap_or(name))).await;
         fs::write(fixture.path(&photo), test_png(seed + 1)).unwrap();
         let output = run(format!("album {name} @{photo}")).await;
         assert!(!output.contains("to undo this"), "{output}");
