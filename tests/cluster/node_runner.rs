@@ -155,6 +155,21 @@ fn process_ignoring_sigterm_is_killed_after_timeout() {
     assert!(now().since(start) < Duration::from_secs(10) && processes.running().is_empty());
 }
 
+#[test]
+#[cfg_attr(windows, ignore = "needs sh")]
+fn killed_process_never_sees_its_input_close() {
+    let mut processes = NodeProcesses::default();
+    let node = image_cloud_base::id::NodeId(1);
+    for attempt in 0..200 {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo; read line; echo closed"]).stdout(Stdio::piped());
+        let mut output = processes.start(node, &mut command).unwrap().stdout.take().unwrap();
+        output.read_exact(&mut [0]).unwrap();
+        processes.kill(node).unwrap();
+        assert_eq!(std::io::read_to_string(output).unwrap(), "", "attempt {attempt}");
+    }
+}
+
 /// If another process holds the ports, the command reports the conflict and the runner exits.
 #[tokio::test(flavor = "multi_thread")]
 async fn port_in_use_is_reported() {

@@ -115,9 +115,10 @@ impl NodeProcesses {
     /// Fails if the node is not running.
     pub fn kill(&mut self, node: NodeId) -> io::Result<ExitStatus> {
         let mut child = self.children.remove(&node).ok_or(ErrorKind::NotFound)?;
+        let status = child.kill().and_then(|()| child.wait());
+        // A node that saw its stdin close would shut down gracefully, and transfer its leadership.
         self.inputs.close(node);
-        child.kill()?;
-        child.wait()
+        status
     }
 
     /// Reaps the nodes that have exited since the last call and returns their exit statuses.
