@@ -314,10 +314,17 @@ fn demo_attaches_to_running_cluster() {
         }
     }
 
-    // The rest needs SIGINT.
+    // The rest needs sh and SIGINT.
     if cfg!(windows) {
         drop(first_demo);
         return first_sandbox.assert_cleaned_up();
+    }
+    let printed_client = testkit::wait::eventually("the demo prints a client command", || {
+        first_demo.stdout().lines().find_map(|line| line.strip_suffix(" status").map(str::to_owned))
+    });
+    for command in ["status", "hash", "1 1", "fail 1 --for 100ms"] {
+        let shell = Program::at("sh", &second_sandbox.directory);
+        shell.arg("-c").arg(format!("{printed_client} {command}")).run().expect_success();
     }
     first_demo.signal(Signal::INT);
     let output = first_demo.wait();

@@ -177,7 +177,7 @@ impl LocalCluster {
 
     /// Writes the shared configuration file, and one for each node with individual job settings.
     fn write_configs(&self, node_jobs: &[JobsConfig]) -> Result<(), LocalClusterError> {
-        write_config(&self.directory.join(CONFIG_FILE), &self.config)?;
+        write_config(&self.config_path(), &self.config)?;
         for (id, jobs) in (1..).map(NodeId).zip(node_jobs) {
             let config = ClusterConfig { jobs: jobs.clone(), ..self.config.clone() };
             write_config(&node_config_path(&self.directory, id), &config)?;
@@ -259,6 +259,11 @@ impl LocalCluster {
     /// Returns the cluster's private temporary directory.
     pub fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Returns the configuration file that lists all nodes.
+    pub(crate) fn config_path(&self) -> PathBuf {
+        self.directory.join(CONFIG_FILE)
     }
 
     /// Stops all nodes gracefully, killing any that are still running after the timeout.

@@ -15,6 +15,7 @@ use image_cloud_client::web::dashboard::run_totals::RunTotals;
 use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
 use crate::console::terminal;
 use crate::format::{format_latency, format_value, seconds_since, wrap_text};
+use crate::run::client_command::status_command;
 use crate::run::idle_load::{renew_loads, send_light_traffic, simulated_loads};
 use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
@@ -101,7 +102,7 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
     }
 }
 
-/// Says that the nodes are still running, and gives the dashboard's URL.
+/// Says that the nodes are still running, and how to reach them.
 fn running_notice(prepared: &PreparedLoadTest) -> String {
     let failure_note = match prepared.options.failures {
         FailureInjectionMode::Scenario => ", and one fails now and then",
@@ -109,6 +110,10 @@ fn running_notice(prepared: &PreparedLoadTest) -> String {
         FailureInjectionMode::Random | FailureInjectionMode::None => "",
     };
     let mut lines = vec![format!("The nodes are still running{failure_note}. Press Ctrl-C to exit.")];
+    if let Some(local_cluster) = &prepared.own {
+        lines.push("In another terminal here, run this, or replace `status` with `hash` or `1 5`:".to_owned());
+        lines.push(format!("  {}", status_command(&local_cluster.lock().config_path())));
+    }
     if let Some(page) = &prepared.page {
         lines.push(format!("Dashboard: {}", page.address));
     }

@@ -3,6 +3,7 @@
 //! A run's *record* is its raw data, from which the *report* is computed. `prepared.own` holds the nodes that the demo
 //! started itself. It is `None` for an *attached* cluster, which was already running (`--attach`).
 
+mod client_command;
 pub mod conditions;
 pub mod dashboard;
 pub(crate) mod describe;
