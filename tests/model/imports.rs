@@ -128,6 +128,7 @@ const PURE_MODULES: &[&str] = &[
     "base/units",
     "node/actor/node_core",
     "node/jobs/queue_state",
+    "node/jobs/smoothed_usage",
     "client/api/client_core",
     "client/sharing/albums/permission",
     "client/sharing/albums/plan",

@@ -42,8 +42,6 @@ pub fn jobs_for_load(job_load: f64, workers: u32) -> f64 {
 }
 
 /// What a node knows about itself, apart from its jobs. The node's job queue (`jobs/queue_state.rs`) fills it in.
-///
-/// To add CPU or memory usage, follow the header of the node's `actor/process_stats.rs`.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadInputs {
     /// The standard formula treats all nodes alike. An experiment can single one out: `inputs.node == NodeId(1)`.
@@ -54,12 +52,17 @@ pub struct LoadInputs {
     pub simulated: f64,
     /// The temporary load from `client load --add`.
     pub added: f64,
+    /// The cores that the node's own process kept busy in the last few seconds: 1.5 means 150% of one core.
+    pub cpu_cores: f64,
+    /// The resident memory of that process in MiB, averaged likewise.
+    pub memory_mib: f64,
 }
 
 /// Returns the parts of the load that jobs do not cause. Each is rounded to two decimals, and cannot be negative. To
 /// favor a node, add load to the others.
 ///
-/// The wire format fixes the parts, so add a term of your own to `simulated`. It then appears under that name.
+/// The wire format fixes the parts, so add a term of your own to `simulated`. It then appears under that name. The
+/// standard formula ignores CPU and memory use. To count the CPU, write `inputs.simulated + inputs.cpu_cores`.
 pub fn non_job_load(inputs: LoadInputs) -> LoadParts {
     let cpu_starvation = starvation_load(inputs.late_fraction);
     let simulated = inputs.simulated;
@@ -99,7 +102,14 @@ mod tests {
 
     #[test]
     fn formula_has_its_released_values() {
-        let parts = non_job_load(LoadInputs { node: NodeId(1), late_fraction: 0.6, simulated: 0.25, added: 0.8 });
+        let parts = non_job_load(LoadInputs {
+            node: NodeId(1),
+            late_fraction: 0.6,
+            simulated: 0.25,
+            added: 0.8,
+            cpu_cores: 1.5,
+            memory_mib: 90.0,
+        });
         assert_eq!(parts.to_string(), "jobs 0.00 + CPU starvation 2.00 + simulated 0.25 + added 0.80");
         assert_eq!(with_jobs(parts.total(), 2, 3).to_string(), "3.72");
         assert_eq!(jobs_for_load(job_load(3, 2), 2), 3.0);

@@ -1,12 +1,6 @@
 //! CPU and memory usage of this process.
 //!
-//! A node measures its usage only for a status request, so that an idle node does no such work. To use CPU or memory in
-//! the [load formula](image_cloud_base::load_formula), measure it periodically:
-//!
-//! 1. Await `refresh` in the loop of `daemon/housekeeping.rs`, which runs every five seconds.
-//! 2. In `NodeActor::record_tick_timing`, pass the values of `latest` to the job queue, which fills in `LoadInputs`.
-//!
-//! The CPU time is a total since startup. For a utilization, divide its growth by the time between two measurements.
+//! Each status request takes a new measurement. The load formula has its own, in `daemon/usage_sampler.rs`.
 
 use std::time::Duration;
 

@@ -28,6 +28,7 @@ mod share_link_listener;
 mod shutdown;
 mod standby;
 mod startup;
+mod usage_sampler;
 mod wiring;
 
 use std::io::Write;

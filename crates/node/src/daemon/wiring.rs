@@ -34,6 +34,7 @@ use super::settings::{
 };
 use super::shutdown::{self, AfterShutdown, ParentProcess, wait_for_exit_request};
 use super::standby::NodeRunOutcome;
+use super::usage_sampler::sample_usage;
 use super::{
     address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
     share_link_listener, standby,
@@ -369,6 +370,7 @@ fn start_tasks(
     let tasks = [
         ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
+        ("usage sampler", sample_usage(node.desk.clone()).boxed()),
         ("status log", raft_status_log::log_status(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
         ("cluster version", persist_version.boxed()),

@@ -2,6 +2,7 @@
 
 mod queue;
 pub mod queue_state;
+mod smoothed_usage;
 mod worker_pool;
 mod workers;
 

@@ -108,6 +108,16 @@ impl JobQueue {
         self.lock_state().external_load.record_tick(now, interval);
     }
 
+    /// Records the total CPU time and the resident memory of this process, for the load formula.
+    pub(crate) fn record_usage(&self, now: MonotonicTime, cpu_time: Duration, memory_bytes: u64) {
+        self.lock_state().usage.record(now, cpu_time, memory_bytes);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn load_inputs(&self) -> image_cloud_base::load_formula::LoadInputs {
+        self.lock_state().load_inputs(time::now())
+    }
+
     /// Adds `load` for `duration`, replacing any load that was added before.
     pub fn set_added_load(&self, load: NodeLoad, duration: Duration) {
         self.lock_state().external_load.set_added(time::now(), load, duration);

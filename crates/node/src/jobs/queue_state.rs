@@ -20,6 +20,8 @@ use image_cloud_core::job_admission::{
 use image_cloud_core::job_scheduler::{JobScheduler, JobTerms, SchedulerEffect, Ticket};
 use image_cloud_core::service_time::ServiceTimeEstimator;
 
+use super::smoothed_usage::SmoothedUsage;
+
 const MISSED_DEADLINE_REASON: &str = "the job would not finish before its deadline";
 
 /// The decision on an admitted job: `Ok` if a worker is free for it, or `Err` if it is rejected after all.
@@ -62,6 +64,8 @@ pub struct JobQueueState<R> {
     pub admission: AdmissionController<R>,
     /// Tracks the load that does not come from jobs: CPU starvation and added load.
     pub external_load: ExternalLoad,
+    /// The CPU and memory use of the process. Both stay zero in the simulator.
+    pub(super) usage: SmoothedUsage,
     scheduler: JobScheduler,
     service_time: ServiceTimeEstimator,
     jobs: BTreeMap<Ticket, OpenJob>,
@@ -83,6 +87,7 @@ impl<R: Clone> JobQueueState<R> {
             scheduler: JobScheduler::new(settings.workers),
             admission: AdmissionController::new(settings, now),
             external_load: ExternalLoad::default(),
+            usage: SmoothedUsage::default(),
             service_time: ServiceTimeEstimator::default(),
             jobs: BTreeMap::new(),
             ended_jobs_time: Duration::ZERO,
@@ -223,13 +228,19 @@ impl<R: Clone> JobQueueState<R> {
     }
 
     fn non_job_load(&self, now: MonotonicTime) -> LoadParts {
+        load_formula::non_job_load(self.load_inputs(now))
+    }
+
+    pub(super) fn load_inputs(&self, now: MonotonicTime) -> LoadInputs {
         let added = self.external_load.added(now).map(|added| added.load).unwrap_or_default();
-        load_formula::non_job_load(LoadInputs {
+        LoadInputs {
             node: self.node,
             late_fraction: self.external_load.late_fraction(),
             simulated: f64::from(self.simulated_load),
             added: f64::from(added),
-        })
+            cpu_cores: self.usage.cpu_cores,
+            memory_mib: self.usage.memory_mib,
+        }
     }
 
     /// Gives the free workers to waiting jobs, and rejects jobs that would miss their deadline.

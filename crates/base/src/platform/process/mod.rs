@@ -78,8 +78,20 @@ pub fn own_usage() -> Option<OwnUsage> {
     Some(OwnUsage { cpu_time, resident_bytes: memory.WorkingSetSize as u64 })
 }
 
-/// Returns `None`, because `sysinfo` measures a single process on systems other than Windows.
-#[cfg(not(windows))]
+/// Measures this process. On Linux, `sysinfo` would read several more files, and count CPU time in steps of 10 ms.
+#[cfg(target_os = "linux")]
+pub fn own_usage() -> Option<OwnUsage> {
+    let cpu_time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().ok()?;
+    // The first line has the program's name, which need not be UTF-8.
+    let status = std::fs::read("/proc/self/status").ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let (_, after_label) = status.split_once("VmRSS:")?;
+    let resident_kib: u64 = after_label.split_whitespace().next()?.parse().ok()?;
+    Some(OwnUsage { cpu_time, resident_bytes: resident_kib * 1024 })
+}
+
+/// Returns `None`, which leaves the measurement to `sysinfo`.
+#[cfg(not(any(windows, target_os = "linux")))]
 pub fn own_usage() -> Option<OwnUsage> {
     None
 }
