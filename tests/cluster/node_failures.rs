@@ -284,19 +284,39 @@ async fn raft_strategy_replaces_killed_coordinator() {
     assert_ne!(first.node, second.node);
 }
 
-/// The README sends readers to the debug log to see the multicast and the state sync.
+/// The README sends readers to the debug log to see the election, the multicast and the state sync.
 #[tokio::test(flavor = "multi_thread")]
-async fn debug_log_shows_the_multicast_and_the_state_sync() {
+async fn debug_log_shows_each_message_on_one_short_line() {
     let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);
     for id in [1, 2] {
         cluster.spawn_with_env(id, &[("RUST_LOG", "debug".into())]);
     }
     cluster.wait_until_stable().await;
-    cluster.run_client_ok(&format!("1 2 --out {}/results", quote(cluster.directory()))).await;
-    wait_for("the logs name the messages", async || {
-        let logs = [cluster.log(1), cluster.log(2)];
-        let is_multicast = logs.iter().all(|log| log.contains("EncryptionRequest"));
-        (is_multicast && logs.concat().contains("StateSyncResponse")).then_some(())
-    })
-    .await;
+    let client = cluster.client_command(&format!("1 2 --out {}/results", quote(cluster.directory())));
+    let output = client.env("RUST_LOG", "debug").output_async().await;
+    let client_log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{client_log}");
+    cluster.run_client_ok("heal").await;
+
+    for id in [1, 2] {
+        assert!(client_log.contains(&format!("client -> n{id} EncryptionRequest: job ")), "{client_log}");
+
+        let expected = [
+            " LoadQuery",
+            " LoadResponse: load ",
+            " Coordinator: term ",
+            " StateSync: ",
+            " StateSyncResponse: catch up to entry ",
+            &format!("client -> n{id} EncryptionRequest: job "),
+            &format!("n{id} -> client EncryptionResponse: job "),
+            "no active link faults",
+        ];
+        for text in expected {
+            wait_for(&format!("node {id} logs {text:?}"), async || cluster.log(id).contains(text).then_some(())).await;
+        }
+        for line in cluster.log(id).lines() {
+            assert!(!line.contains(" { "), "a whole structure: {line}");
+            assert!(!(line.contains("WARN") && line.contains("link faults")), "a false warning: {line}");
+        }
+    }
 }

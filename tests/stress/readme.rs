@@ -14,7 +14,8 @@ ip link set lo up
 trap 'kill $(cat pid-*); wait' EXIT
 cargo() { if [ "$*" = 'run --bin demo' ]; then demo --requests 4; else [[ $* =~ ^(build|test)$ ]]; fi; }
 cloud-node() {
-    NO_COLOR=1 script -qfc "stty cols 80; echo \$\$ >pid-$1; exec cloud-node $1" /dev/null >"terminal-$1" &
+    local level=; [ $1 != 2 ] || level=debug
+    RUST_LOG=$level NO_COLOR=1 script -qfc "stty cols 80; echo \$\$ >pid-$1; exec cloud-node $1" /dev/null >"terminal-$1" &
     timeout 30 sh -c "until grep -qE 'waiting for|is active' terminal-$1; do sleep 0.1; done"
 }
 "#;
@@ -46,6 +47,11 @@ fn commands_work_in_order_and_the_terminals_explain_them() {
             "synced",
         ] {
             assert!(terminals.contains(expected), "{expected:?} is missing in\n{terminals}");
+        }
+        // Node 2 runs with `RUST_LOG=debug`, which adds the messages to the usual lines.
+        let debug_terminal = fs::read_to_string(home.path().join("terminal-2")).unwrap();
+        for expected in ["LoadResponse: load ", "client -> n2 EncryptionRequest", "elected coordinator"] {
+            assert!(debug_terminal.contains(expected), "{expected:?} is missing in\n{debug_terminal}");
         }
         assert!(terminals.lines().all(|line| line.chars().count() <= 80 && !line.contains('\u{1b}')), "{terminals}");
     });

@@ -7,16 +7,19 @@
 /// see `log` in the workspace's Cargo.toml.
 #[macro_export]
 macro_rules! verbose {
-    ($($text:tt)+) => {
+    (target: $target:expr, $($text:tt)+) => {
         if log::max_level() >= log::Level::Debug {
             log::logger().log(
                 &log::Record::builder()
                     .level(log::Level::Debug)
-                    .target(module_path!())
+                    .target($target)
                     .args(format_args!($($text)+))
                     .build(),
             );
         }
+    };
+    ($($text:tt)+) => {
+        $crate::verbose!(target: module_path!(), $($text)+)
     };
 }
 

@@ -174,9 +174,10 @@ pub async fn sent_messages(cluster: &TestCluster) {
             let response = testkit::http::get(cluster.url(id) + route::METRICS).await.ok()?;
             let metrics = response.text().await.ok()?;
             let log = cluster.log(id);
-            let sent: Vec<&str> = log.lines().filter(|line| line.contains("sending to node")).collect();
+            let sender = format!(" n{id} -> ");
+            let sent: Vec<&str> = log.lines().filter(|line| line.contains(&sender)).collect();
             for (variant, label) in labels {
-                let count = sent.iter().filter(|line| line.contains(&format!(": {variant} {{"))).count();
+                let count = sent.iter().filter(|line| line.contains(&format!(" {variant}"))).count();
                 let metric = metrics.lines().find(|line| line.contains(&format!("type=\"{label}\"")))?;
                 if !metric.ends_with(&format!(" {count}")) {
                     return None;

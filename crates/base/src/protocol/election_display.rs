@@ -8,6 +8,7 @@ use crate::protocol::election::{CampaignKind, ElectionCause, ElectionDetails, El
 use crate::protocol::election_reasons::{explain_rank, explain_win};
 use crate::protocol::load::CandidateLoadParts;
 use crate::protocol::status::NodeState;
+use crate::units::format::wrap_text;
 
 impl fmt::Display for ElectionCause {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,25 +50,55 @@ impl fmt::Display for CampaignKind {
 impl fmt::Display for ElectionResult {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let no_load_parts = [];
-        self.format(formatter, &no_load_parts)
+        self.format(formatter, &no_load_parts, PartsLayout::Inline)
     }
 }
 
 /// Formats the result, with the parts of each candidate's load.
 impl fmt::Display for ElectionDetails {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.result.format(formatter, &self.load_parts)
+        self.result.format(formatter, &self.load_parts, PartsLayout::Inline)
     }
 }
 
+impl ElectionDetails {
+    /// Formats the election for a terminal that is `columns` wide. Lines break only between words.
+    pub fn to_wrapped_text(&self, columns: usize) -> String {
+        let mut text = String::new();
+        // Writing to a string cannot fail.
+        let _ = self.result.format(&mut text, &self.load_parts, PartsLayout::OwnLine);
+
+        let mut lines = Vec::new();
+        for line in text.lines() {
+            let words = line.trim_start();
+            let indent = &line[..line.len() - words.len()];
+            lines.push(wrap_text(indent, words, columns));
+        }
+        lines.join("\n")
+    }
+}
+
+/// Where the parts of a candidate's load appear.
+#[derive(Clone, Copy, PartialEq)]
+enum PartsLayout {
+    Inline,
+    /// Below the candidate, which leaves room for `[COORDINATOR]` beside its load.
+    OwnLine,
+}
+
 impl ElectionResult {
-    fn format(&self, formatter: &mut fmt::Formatter<'_>, load_parts: &[CandidateLoadParts]) -> fmt::Result {
+    fn format(
+        &self,
+        formatter: &mut dyn fmt::Write,
+        load_parts: &[CandidateLoadParts],
+        layout: PartsLayout,
+    ) -> fmt::Result {
         self.format_winner(formatter)?;
         self.format_campaign(formatter)?;
-        self.format_candidates(formatter, load_parts)
+        self.format_candidates(formatter, load_parts, layout)
     }
 
-    fn format_winner(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn format_winner(&self, formatter: &mut dyn fmt::Write) -> fmt::Result {
         let winner = self.coordinator.node;
         let winner_status = self.standings.iter().find(|candidate| candidate.member.node == winner);
         writeln!(formatter, "Election result, term {}", self.coordinator.term)?;
@@ -82,7 +113,7 @@ impl ElectionResult {
     }
 
     /// Writes who started the election and why, who voted, and how long it took.
-    fn format_campaign(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn format_campaign(&self, formatter: &mut dyn fmt::Write) -> fmt::Result {
         match self.caller {
             Some(caller) => write!(formatter, "  Started by node {caller}: {}", self.cause)?,
             None => write!(formatter, "  Started by Raft election timeout: {}", self.cause)?,
@@ -106,14 +137,22 @@ impl ElectionResult {
         Ok(())
     }
 
-    /// Writes one line per candidate, ordered by load and then by node ID.
-    fn format_candidates(&self, formatter: &mut fmt::Formatter<'_>, load_parts: &[CandidateLoadParts]) -> fmt::Result {
+    /// Writes the candidates, ordered by load and then by node ID.
+    fn format_candidates(
+        &self,
+        formatter: &mut dyn fmt::Write,
+        load_parts: &[CandidateLoadParts],
+        layout: PartsLayout,
+    ) -> fmt::Result {
         let mut by_load: Vec<_> = self.standings.iter().collect();
         by_load.sort_by_key(|candidate| (candidate.load, candidate.member.node));
         for candidate in by_load {
             let node = candidate.member.node;
             write!(formatter, "    node {node:<5} load {:>6}", candidate.load.to_string())?;
-            if let Some(CandidateLoadParts { parts, .. }) = load_parts.iter().find(|entry| entry.node == node) {
+            let parts = load_parts.iter().find(|entry| entry.node == node).map(|entry| &entry.parts);
+            if layout == PartsLayout::Inline
+                && let Some(parts) = parts
+            {
                 write!(formatter, " = {parts}")?;
             }
             if candidate.state != NodeState::Active {
@@ -125,6 +164,11 @@ impl ElectionResult {
                 write!(formatter, "   ranks lower: {reason}")?;
             }
             writeln!(formatter)?;
+            if layout == PartsLayout::OwnLine
+                && let Some(parts) = parts
+            {
+                writeln!(formatter, "      = {parts}")?;
+            }
         }
         Ok(())
     }
@@ -171,12 +215,25 @@ Election result, term 4
         let standings = vec![candidate(3, 12, NodeState::Active), candidate(4, 12, NodeState::Active)];
         let tie = ElectionResult { standings, ..result.clone() };
         for text in [tie.to_string(), crate::protocol::narration::election(&tie, "")] {
-            assert!(text.contains("equal load, lowest ID") && text.contains("0.12   ranks lower: higher ID"), "{text}");
+            assert!(text.contains("lowest load, then lowest ID"), "{text}");
+            assert!(text.contains("0.12   ranks lower: higher ID"), "{text}");
         }
         let parts = LoadParts { cpu_starvation: 2.5.into(), ..LoadParts::default() }.with_total(12.5.into());
         let details = ElectionDetails { result, load_parts: vec![CandidateLoadParts { node: NodeId(1), parts }] };
         assert_eq!(details.to_string(), expected.replace("12.50", "12.50 = jobs 10.00 + CPU starvation 2.50"));
+        for columns in 30..=130 {
+            let wrapped = details.to_wrapped_text(columns);
+            assert!(wrapped.lines().all(|line| line.len() <= columns), "{wrapped}");
+            assert_eq!(sorted_words(&wrapped), sorted_words(&details.to_string()));
+        }
+        assert!(details.to_wrapped_text(80).ends_with("Recovering\n      = jobs 10.00 + CPU starvation 2.50"));
         let line = "  Leadership transferred to node 1, which ranked higher and has caught up\n";
         assert!(transferred.to_string().contains(line), "{transferred}");
+    }
+
+    fn sorted_words(text: &str) -> Vec<&str> {
+        let mut words: Vec<&str> = text.split_whitespace().collect();
+        words.sort_unstable();
+        words
     }
 }

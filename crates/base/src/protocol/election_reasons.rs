@@ -107,10 +107,8 @@ fn explain_by_load(
     let beats_all = result.standings.iter().all(|other| (load, winner.member.node) <= (other.load, other.member.node));
     let qualifier = if beats_all { "" } else { " among the eligible nodes" };
     if load == lowest_rival_load {
-        return (
-            "equal load, lowest ID",
-            format!("had the lowest ID in a tie for the lowest load{qualifier} ({load})"),
-        );
+        let label = if beats_all { "lowest load, then lowest ID" } else { "lowest eligible load, then ID" };
+        return (label, format!("had the lowest ID in a tie for the lowest load{qualifier} ({load})"));
     }
     let label = if beats_all { "lowest load" } else { "lowest eligible load" };
     (label, format!("had the lowest load{qualifier} ({load} vs. {lowest_rival_load})"))

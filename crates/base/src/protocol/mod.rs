@@ -25,6 +25,7 @@ pub mod load;
 pub mod log_tail;
 pub mod mailbox;
 pub mod membership;
+pub mod message_summary;
 pub mod narration;
 pub mod network_faults;
 pub mod node_counters;

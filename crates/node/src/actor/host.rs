@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::ElectionMessage;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::message_summary::Endpoint::Node;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::task::spawn;
 use image_cloud_core::failure_detector::PortProbeOutcome;
@@ -14,6 +15,7 @@ use image_cloud_core::failure_detector::PortProbeOutcome;
 use super::NodeActor;
 use super::executor::NodeHost;
 use super::node_core::NodeCoreInput;
+use crate::console::log_message;
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::Tokio;
 
@@ -41,7 +43,6 @@ impl NodeHost for ActorHost<'_> {
 
     fn send(&self, to: NodeId, message: ElectionMessage) {
         let node = self.actor.shared.node();
-        verbose!("node {node}: sending to node {to}: {message:?}");
         let metric_label = match message {
             ElectionMessage::LoadQuery { .. } => "load_query",
             ElectionMessage::LoadResponse { .. } => "load_response",
@@ -68,11 +69,16 @@ impl NodeHost for ActorHost<'_> {
         timeout: Duration,
     ) -> BoxFuture<'static, Option<StateSyncResponse>> {
         let peers = self.actor.peers.clone();
+        let node = request.node;
+        log_message(node, Node(node), Node(peer), &request);
         Box::pin(async move {
             match peers.state_sync(peer, request, timeout).await {
-                Ok(response) => Some(response),
+                Ok(response) => {
+                    log_message(node, Node(peer), Node(node), &response);
+                    Some(response)
+                }
                 Err(error) => {
-                    verbose!("StateSync request to node {peer} failed: {error}");
+                    verbose!("node {node}: StateSync request to node {peer} failed: {error}");
                     None
                 }
             }

@@ -23,7 +23,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_base::timer::sleep_until;
-use image_cloud_core::election::{ElectionInput, ElectionPhase, RaftView};
+use image_cloud_core::election::{ElectionEffect, ElectionInput, ElectionPhase, RaftView};
 use image_cloud_core::membership::Membership;
 use tokio::sync::watch;
 
@@ -42,6 +42,7 @@ use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
 mod components;
 pub mod executor;
 mod host;
+mod message_log;
 mod narrator;
 pub mod node_core;
 pub mod outgoing_heartbeat;
@@ -173,6 +174,9 @@ impl NodeActor {
         self.publish_view();
 
         for effect in effects {
+            if let NodeCoreEffect::Election(ElectionEffect::Send { to, message }) = &effect {
+                self.log_election_message(self.node_id(), *to, message);
+            }
             executor::execute(&ActorHost { actor: self, context }, &effect);
             if console::is_concise() {
                 show_narration(self.narrator.on_effect(&self.core, &effect));
@@ -397,7 +401,7 @@ impl Handler<ElectionMessageReceived> for NodeActor {
 
     fn handle(&mut self, received: ElectionMessageReceived, context: &mut Self::Context) {
         let ElectionMessageReceived { from, message } = received;
-        verbose!("node {}: from node {}: {message:?}", self.node_id(), from.node);
+        self.log_election_message(from.node, self.node_id(), &message);
         if let ElectionMessage::Coordinator { result, .. } = &message
             && console::is_concise()
         {

@@ -1,6 +1,7 @@
 //! The short messages that a node shows in a terminal instead of its detailed log: elections, failed peers, and the
 //! node's *situation*, i.e. which coordinator it follows or which nodes it is waiting for.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, Term};
@@ -19,7 +20,7 @@ use super::node_core::{NodeCore, NodeCoreEffect};
 /// How long a situation must last to be shown. By then, a new coordinator's result has usually arrived.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
 
-/// Remembers what has been shown, to avoid repeating it. Each method returns the text to show, if any.
+/// Remembers what has been shown, to avoid repeating it. Each `on_` method returns the text to show, if any.
 #[derive(Default)]
 pub struct Narrator {
     /// The latest term whose election has been shown.
@@ -28,6 +29,8 @@ pub struct Narrator {
     situation: Option<String>,
     /// When to show the situation. `None` once it has been shown.
     show_at: Option<MonotonicTime>,
+    /// The sender, receiver and name of the messages recorded in the current situation.
+    messages: BTreeSet<(NodeId, NodeId, &'static str)>,
 }
 
 impl Narrator {
@@ -71,6 +74,7 @@ impl Narrator {
         let situation = self.describe_situation(now, core);
         if situation != self.situation {
             self.situation = situation;
+            self.messages.clear();
             self.show_at = Some(now + SETTLE_DELAY);
         }
 
@@ -80,6 +84,11 @@ impl Narrator {
         }
         self.show_at = None;
         self.situation.clone()
+    }
+
+    /// Records a message, and returns whether it is the first of its kind in the current situation.
+    pub fn record_message(&mut self, from: NodeId, to: NodeId, name: &'static str) -> bool {
+        self.messages.insert((from, to, name))
     }
 
     fn describe_situation(&self, now: MonotonicTime, core: &NodeCore) -> Option<String> {

@@ -50,6 +50,8 @@ pub(super) fn on_heartbeat(
 }
 
 /// Stands in for `log::trace!`, which `Cargo.toml` compiles out.
-fn is_tracing() -> bool {
-    log::max_level() == log::LevelFilter::Trace
+pub(super) fn is_tracing() -> bool {
+    // The maximum level may belong to a library, as in `debug,reqwest=trace`, so also check the filters.
+    let metadata = log::Metadata::builder().level(log::Level::Trace).target(module_path!()).build();
+    log::max_level() == log::LevelFilter::Trace && log::logger().enabled(&metadata)
 }

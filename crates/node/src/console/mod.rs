@@ -1,5 +1,5 @@
-//! A node's concise output in a terminal: what it waits for, elections, state changes, state sync and jobs. Files,
-//! pipes and `RUST_LOG=debug` get the full log instead.
+//! A node's concise output in a terminal: what it waits for, elections, state changes, state sync and jobs.
+//! `RUST_LOG=debug` adds one line per message. Files, pipes and `RUST_LOG=trace` get the full log instead.
 
 mod activity;
 
@@ -10,6 +10,7 @@ use env_logger::fmt::style::{AnsiColor, Style};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::message_summary::{Endpoint, MessageSummary};
 use image_cloud_base::protocol::narration;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::terminal::terminal_width;
@@ -26,11 +27,17 @@ pub static IS_TERMINAL: AtomicBool = AtomicBool::new(false);
 static ACTIVITY: LazyLock<Mutex<Activity>> = LazyLock::new(Mutex::default);
 
 pub fn is_concise() -> bool {
-    IS_TERMINAL.load(Ordering::Relaxed) && log::max_level() <= LevelFilter::Info
+    IS_TERMINAL.load(Ordering::Relaxed) && log::max_level() <= LevelFilter::Debug
 }
 
 /// Logs a line at the given level, unless the output is concise.
 macro_rules! detail {
+    // Release builds omit the debug level of `log!`.
+    (Debug, $($argument:tt)+) => {
+        if !$crate::console::is_concise() {
+            verbose!($($argument)+);
+        }
+    };
     ($level:ident, $($argument:tt)+) => {
         if !$crate::console::is_concise() {
             log::log!(log::Level::$level, $($argument)+);
@@ -90,10 +97,15 @@ pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
     log::log!(level, "{text}");
 }
 
+/// Logs a message that `node` sends or receives, at the debug level.
+pub fn log_message(node: NodeId, from: Endpoint<'_>, to: Endpoint<'_>, message: impl Into<MessageSummary>) {
+    verbose!("node {node}: {}", message.into().line(from, to));
+}
+
 /// Shows a job that was placed on a node, or that finished here if `placed_on` is `None`. Under load, the job is only
 /// counted for [`summarize_jobs`].
 pub fn show_job(placed_on: Option<NodeId>, describe: impl FnOnce() -> String) {
-    if !is_concise() {
+    if !IS_TERMINAL.load(Ordering::Relaxed) {
         return;
     }
     let has_own_line = ACTIVITY.lock().record(placed_on);

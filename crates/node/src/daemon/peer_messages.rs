@@ -11,6 +11,7 @@ use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
+use image_cloud_base::protocol::message_summary::Endpoint;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
@@ -18,6 +19,7 @@ use crate::actor::node_core::HeartbeatDetails;
 use crate::actor::{
     DetailedHeartbeatReceived, ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed,
 };
+use crate::console::log_message;
 use crate::pause;
 use crate::services::Node;
 use crate::transport::FailureGate;
@@ -117,8 +119,14 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     async fn state_sync(&self, request: StateSync) -> StateSyncResponse {
+        let node = self.node.shared.node();
+        let peer = request.node;
+        log_message(node, Endpoint::Node(peer), Endpoint::Node(node), &request);
         match self.node.actor.send(GetSyncState(request)).await {
-            Ok(response) => response,
+            Ok(response) => {
+                log_message(node, Endpoint::Node(node), Endpoint::Node(peer), &response);
+                response
+            }
             // The node is stopping. Send no response and let the peer time out.
             Err(_) => std::future::pending().await,
         }

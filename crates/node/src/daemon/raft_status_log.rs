@@ -1,5 +1,5 @@
 //! Logs the node's Raft status on every role change, and then with exponential backoff. `RUST_LOG=debug` logs it every
-//! second.
+//! second. The concise output in a terminal omits it.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub async fn log_status(local_member: MemberId, raft: RaftNode) {
             detail!(Info, "{line}");
             last_info_status = Some(LoggedStatus { leadership, logged_at: now(), backoff });
         } else {
-            verbose!("{line}");
+            detail!(Debug, "{line}");
         }
         last_line = line;
     }

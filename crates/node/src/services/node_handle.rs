@@ -10,6 +10,7 @@ use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::kv::MAX_REQUEST_OVERHEAD_BYTES;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::message_summary::Endpoint;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::node_counters::NodeCounters;
 use image_cloud_base::protocol::placement::PlacementHints;
@@ -34,6 +35,7 @@ use super::members::MembershipService;
 use super::rights::RightsService;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetStatus, NodeActor, PlaceJobs, process_stats};
+use crate::console::log_message;
 use crate::jobs::{Admission, JobAdmissionRequest, JobQueue};
 use crate::raft::StateHashError;
 use crate::state::SharedNodeState;
@@ -170,9 +172,13 @@ impl Node {
         hints: PlacementHints,
     ) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
         self.check_formed()?;
+        let node = self.shared.node();
+        for request in &announcement.requests {
+            log_message(node, Endpoint::Client, Endpoint::Node(node), request);
+        }
         let responses = self.actor.send(PlaceJobs(announcement, hints)).await.map_err(stopping_error)?;
-        for EncryptionResponse { node, request_id, state, load, .. } in &responses {
-            verbose!("node {node}: EncryptionRequest {request_id}; sending EncryptionResponse ({state}, load {load})");
+        for response in &responses {
+            log_message(node, Endpoint::Node(node), Endpoint::Client, response);
         }
         Ok(responses)
     }
@@ -231,7 +237,8 @@ impl Node {
     pub fn set_faults(&self, faults: &[NetworkLinkFault]) -> Result<(), ProblemDetails> {
         self.faults.replace(faults).map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
         let faults = self.faults.active_faults();
-        self.shared.record(log::Level::Warn, NodeEventKind::LinkFaults { faults });
+        let level = if faults.is_empty() { log::Level::Info } else { log::Level::Warn };
+        self.shared.record(level, NodeEventKind::LinkFaults { faults });
         Ok(())
     }
 

@@ -302,15 +302,16 @@ impl PeerConnector {
         }
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
         // level.
-        let level = if self.purpose != PeerTrafficClass::Heartbeat {
-            log::Level::Debug
-        } else if error.is_misconfiguration() {
+        let is_heartbeat = self.purpose == PeerTrafficClass::Heartbeat;
+        let level = if is_heartbeat && error.is_misconfiguration() {
             log::Level::Warn
         } else if crate::console::is_concise() {
             // The concise console omits ordinary connection failures.
             return;
-        } else {
+        } else if is_heartbeat {
             log::Level::Info
+        } else {
+            log::Level::Debug
         };
         log::log!(
             level,

@@ -50,6 +50,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 
+use crate::console::detail;
 use crate::pause;
 use crate::supervisor::isolate_future;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
@@ -304,10 +305,10 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let local_id = self.config.me.node;
         match result {
             Ok(()) | Err(ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated)) => {
-                verbose!("node {local_id}: the {} connection of node {} ended", hello.purpose, hello.member);
+                detail!(Debug, "node {local_id}: the {} connection of node {} ended", hello.purpose, hello.member);
             }
             Err(reason) if self.is_caused_by_replay(&reason) => {
-                verbose!("node {local_id}: closed a connection of node {} while catching up", hello.member);
+                detail!(Debug, "node {local_id}: closed a connection of node {} while catching up", hello.member);
             }
             Err(reason) => {
                 let description = format!("the {} connection of node {}", hello.purpose, hello.member);

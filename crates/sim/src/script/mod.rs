@@ -11,6 +11,7 @@ use image_cloud_base::cli::variants;
 use image_cloud_base::config::ElectionStrategyName;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::message_summary::{describe_leadership, describe_log};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_core::election::{ElectionRule, ElectionStrategy};
 use image_cloud_core::failure_injection::FailureInjectorInput;
@@ -18,7 +19,7 @@ use image_cloud_node::actor::node_core::NodeCore;
 use image_cloud_node::raft::RaftCommand;
 use openraft::AsyncRuntime;
 
-use self::trace::{Trace, describe_election, describe_leadership, describe_log};
+use self::trace::{Trace, describe_election};
 use crate::disk::FsyncMode;
 use crate::node_cluster::{EffectObserver, SimCluster};
 use crate::raft_cluster::{MAX_NODES, NODES, SimWorld};

@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use image_cloud_base::id::LogPosition;
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ElectionResult};
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
+use image_cloud_base::protocol::message_summary::{
+    Endpoint, MessageSummary, describe_catch_up, describe_leadership, describe_log, describe_ranking,
+};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_core::failure_detector::FailureDetectorEffect;
@@ -154,18 +156,19 @@ impl NetworkModel for Trace {
     /// Traces the message. Returns its latency, or `None` to drop it.
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let mut state = self.state();
-        let Some(TracedMessage { kind, details }) = describe_message(&message.body) else {
+        let Some(TracedMessage { summary, is_hidden }) = describe_message(&message.body) else {
             return state.base_latency(message);
         };
-        let (latency, suffix) = match state.delivery_of(message, kind) {
+        let (latency, suffix) = match state.delivery_of(message, summary.name) {
             Delivery::OnTime(latency) => (Some(latency), ""),
             Delivery::Delayed(latency) => (Some(latency), " [delayed]"),
             Delivery::Lost => (None, " [lost]"),
         };
 
-        let is_shown = !state.hides_messages && state.running.contains(&message.to);
-        if is_shown && let Some(details) = details {
-            state.add_line(format!("n{} -> n{} {kind}{details}{suffix}", message.from + 1, message.to + 1));
+        let is_shown = !is_hidden && !state.hides_messages && state.running.contains(&message.to);
+        if is_shown {
+            let line = summary.line(endpoint(message.from), endpoint(message.to));
+            state.add_line(line + suffix);
         }
         latency
     }
@@ -174,17 +177,8 @@ impl NetworkModel for Trace {
     fn on_arrival(&self, _message: &SimMessage, _is_received: bool) {}
 }
 
-pub fn describe_leadership(ElectedCoordinator { node, term }: ElectedCoordinator) -> String {
-    format!("n{node} in term {term}")
-}
-
-pub fn describe_log(LogPosition { term, length }: LogPosition) -> String {
-    format!("log {length}@{term}")
-}
-
-fn describe_ranking(standings: &[CandidateStatus]) -> String {
-    let entries: Vec<_> = standings.iter().map(|entry| format!("n{}={}", entry.member.node, entry.load)).collect();
-    format!("ranking {}", entries.join(" "))
+fn endpoint(index: usize) -> Endpoint<'static> {
+    Endpoint::Node(NodeId(index as u16 + 1))
 }
 
 pub fn describe_election(result: &ElectionResult) -> String {
@@ -198,19 +192,18 @@ pub fn describe_election(result: &ElectionResult) -> String {
 
 /// A message that a script can drop or delay by naming its kind.
 struct TracedMessage {
-    kind: &'static str,
-    /// The text that follows the kind in the trace, including its separator. `None` if the message is hidden.
-    details: Option<String>,
+    summary: MessageSummary,
+    is_hidden: bool,
 }
 
 impl TracedMessage {
     fn shown(kind: &'static str, details: String) -> Self {
-        TracedMessage { kind, details: Some(details) }
+        TracedMessage { summary: MessageSummary::new(kind, details), is_hidden: false }
     }
 
     /// A message that is too frequent to show.
     fn hidden(kind: &'static str) -> Self {
-        TracedMessage { kind, details: None }
+        TracedMessage { summary: MessageSummary::new(kind, String::new()), is_hidden: true }
     }
 }
 
@@ -221,8 +214,7 @@ fn describe_message(body: &SimMessageBody) -> Option<TracedMessage> {
         SimMessageBody::StateSync => TracedMessage::hidden("StateSync"),
         SimMessageBody::Forwarded => return None,
         SimMessageBody::Election(message) => {
-            let (kind, details) = describe_election_message(message);
-            TracedMessage::shown(kind, details)
+            TracedMessage { summary: MessageSummary::from(message.as_ref()), is_hidden: false }
         }
         SimMessageBody::Request(bytes) => match decode_request(bytes)? {
             RaftRpcRequest::Append(append) if append.entries.is_empty() => TracedMessage::hidden("RaftHeartbeat"),
@@ -230,7 +222,7 @@ fn describe_message(body: &SimMessageBody) -> Option<TracedMessage> {
             RaftRpcRequest::Vote(vote) => TracedMessage::shown("RequestVote", describe_vote_request(&vote)),
             RaftRpcRequest::PreVote(vote) => TracedMessage::shown("RequestPreVote", describe_vote_request(&vote)),
             RaftRpcRequest::Transfer(transfer) => {
-                TracedMessage::shown("TransferLeader", format!(": to n{}", transfer.to.node))
+                TracedMessage::shown("TransferLeader", format!("to n{}", transfer.to.node))
             }
             _ => return None,
         },
@@ -254,7 +246,7 @@ fn decode_request(bytes: &[u8]) -> Option<RaftRpcRequest> {
 }
 
 fn describe_vote_request(request: &RequestVoteRequest) -> String {
-    format!(": term {}, {}", request.vote.leader_id().term, describe_log(log_position(request.last_log)))
+    format!("term {}, {}", request.vote.leader_id().term, describe_log(log_position(request.last_log)))
 }
 
 fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -> String {
@@ -271,24 +263,7 @@ fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -
     } else {
         "rejected, the leader's lease has not expired".to_owned()
     };
-    format!(": term {term} {decision}")
-}
-
-fn describe_election_message(message: &ElectionMessage) -> (&'static str, String) {
-    match message {
-        ElectionMessage::LoadQuery { vacancy: suspected_leader, .. } => {
-            let question = suspected_leader.map(|leader| format!(": is {} gone?", describe_leadership(leader)));
-            ("LoadQuery", question.unwrap_or_default())
-        }
-        ElectionMessage::LoadResponse { standing, .. } => {
-            let CandidateStatus { load, last_log, state, finding: verdict, .. } = standing;
-            ("LoadResponse", format!(": load {load}, {}, {state:?}, verdict {verdict:?}", describe_log(*last_log)))
-        }
-        ElectionMessage::Election { standings, .. } => ("Election", format!(": {}", describe_ranking(standings))),
-        ElectionMessage::Ok { .. } => ("Ok", String::new()),
-        ElectionMessage::Coordinator { leadership, .. } => ("Coordinator", format!(": term {}", leadership.term)),
-        ElectionMessage::HandingOver { .. } => ("HandingOver", String::new()),
-    }
+    format!("term {term} {decision}")
 }
 
 fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
@@ -320,7 +295,7 @@ fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
         Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, .. }) => {
             format!("sends StateSync to n{peer}: {applied} entries applied")
         }
-        Recovery(NodeRecoveryEffect::Adopt(response)) => format!("must catch up to entry {}", response.commit),
+        Recovery(NodeRecoveryEffect::Adopt(response)) => format!("must {}", describe_catch_up(response)),
         Recovery(NodeRecoveryEffect::Recovered { from: Some(from), entries, .. }) if *entries > 0 => {
             format!("has synced with n{from}; entries received: {entries}")
         }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::message_summary::{Endpoint, MessageSummary};
 use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
 use image_cloud_base::protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT};
 use image_cloud_base::protocol::user::BodyHash;
@@ -22,6 +23,7 @@ impl Driver {
         let Announcement { id, url: node_url, requests, hints, signed_as, timeout } = announcement;
         let url = format!("{node_url}{}", route::ANNOUNCEMENTS);
         let batch = JobAnnouncementBatch { requests };
+        self.log_announcement(&node_url, &batch);
         let exchange = async {
             let request = self.announcement_request(&url, &batch, &hints, &signed_as)?;
             let response = http::send(request).await?;
@@ -41,6 +43,21 @@ impl Driver {
             verbose!("{url}: {error}");
         }
         ClientInput::Announced(id, result)
+    }
+
+    /// Logs one line per announced job, at the debug level.
+    fn log_announcement(&self, node_url: &str, batch: &JobAnnouncementBatch) {
+        if log::max_level() < log::Level::Debug {
+            return;
+        }
+        let addresses = self.core().addresses();
+        let node = addresses.iter().find(|address| address.url == node_url).and_then(|address| address.node);
+        let receiver = node.map_or(Endpoint::Url(node_url), Endpoint::Node);
+        for request in &batch.requests {
+            let line = MessageSummary::from(request).line(Endpoint::Client, receiver);
+            // The default target, this module's path, would fill half of a terminal's row.
+            verbose!(target: "client", "{line}");
+        }
     }
 
     /// Builds the request for `batch`. The signer and request ID of one job, `signed_as`, authenticate all of its jobs.

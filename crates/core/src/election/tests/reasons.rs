@@ -66,6 +66,7 @@ fn e1_stated_reason_decided_the_election() {
         let by_load = nominees(&equal_logs, &[]);
         let status = |node: NodeId| &standings[usize::from(node.0) - 1];
         let runner_up = by_load.get(1).map(|node| status(*node)).filter(|next| next.state == status(winner).state);
+        let beats_all = standings.iter().min_by_key(|standing| standing.load) == Some(status(winner));
 
         let expected = if nominees(&standings, &[])[0] != winner {
             "preferred node"
@@ -74,8 +75,8 @@ fn e1_stated_reason_decided_the_election() {
         } else if runner_up.is_none() {
             "only candidate"
         } else if runner_up.is_some_and(|next| next.load == status(winner).load) {
-            "equal load, lowest ID"
-        } else if standings.iter().min_by_key(|standing| standing.load) == Some(status(winner)) {
+            if beats_all { "lowest load, then lowest ID" } else { "lowest eligible load, then ID" }
+        } else if beats_all {
             "lowest load"
         } else {
             "lowest eligible load"

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::time::{format_local, format_local_millis};
 use image_cloud_client::observe::{ClusterObserver, ClusterPollResult};
 
@@ -114,7 +115,11 @@ pub async fn explain_election(
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(details)?);
     }
-    print_line(details.to_string().trim_end())?;
+    let text = match terminal_width() {
+        Some(columns) => details.to_wrapped_text(usize::from(columns)),
+        None => details.to_string(),
+    };
+    print_line(text.trim_end())?;
     // The time comes from the winner's event history, so it is omitted if the winner has restarted since.
     let events = ClusterObserver::new(cluster).poll().await.events;
     for event in &events {
