@@ -102,7 +102,7 @@ pub use file_name::safe_file_name;
 pub use heif::HeifFile;
 pub use job_kind::ImageTask;
 pub use limits::ImageSizeLimits;
-pub use lsb_label::{LabelCapacity, capacity, estimate_label_memory, label, read_label};
+pub use lsb_label::{LabelCapacity, capacity, estimate_label_memory, has_label_prefix, label, read_label};
 pub use metadata::strip_metadata;
 pub use probe_header::{ImageInfo, detect_corruption, probe};
 pub use resize::{DownscaledImage, EncodedPhoto, PreviewKind, downscale, preview};

@@ -156,6 +156,23 @@ pub fn read_label(png: &[u8], limits: &ImageSizeLimits) -> Result<ImageLabel, Im
     serde_json::from_slice(&json).map_err(|_| ImageError::NoLabel)
 }
 
+/// Returns whether a file starts like a labeled image. Unlike [`read_label`], this needs only enough of the file to
+/// decode its first opaque pixels. It does not recognize a copy that other software has interlaced.
+pub fn has_label_prefix(prefix: &[u8], limits: &ImageSizeLimits) -> bool {
+    const JSON_START: &[u8] = br#"{"usernames""#;
+
+    let Ok(mut samples) = PngSampleReader::row_by_row(prefix) else { return false };
+    let info = samples.reader.info();
+    if info.interlaced || limits.check_pixels(info.width, info.height).is_err() {
+        return false;
+    }
+    let mut embedded = [0; LENGTH_PREFIX_BYTES + JSON_START.len()];
+    if samples.read_embedded_bytes(&mut embedded).is_err() {
+        return false;
+    }
+    embedded.ends_with(JSON_START)
+}
+
 /// An image's label capacity, and the conversions that labeling applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LabelCapacity {
@@ -315,20 +332,25 @@ struct PngSampleReader<'a> {
 
 impl<'a> PngSampleReader<'a> {
     fn new(png: &'a [u8], header: &ImageInfo, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
+        let mut samples = PngSampleReader::row_by_row(png)?;
+        if header.interlaced {
+            // Interlaced rows arrive out of order, so decode the entire image.
+            let mut no_pooling = BufferPool::new(0);
+            let decoded = decode(png, header, limits, &mut no_pooling)?.into_8_bit();
+            append_usable_samples(&mut samples.buffer, &decoded.samples, samples.channels);
+            samples.is_fully_buffered = true;
+        }
+        Ok(samples)
+    }
+
+    fn row_by_row(png: &'a [u8]) -> Result<Self, ImageError> {
         let mut decoder = png_decoder(png);
         decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
         decoder.set_ignore_iccp_chunk(true);
         let reader = decoder.read_info().map_err(|error| decode::corruption_error(ImageFileFormat::Png, &error))?;
         let (color_type, _) = reader.output_color_type();
         let channels = color_type.samples();
-        let mut buffer = Vec::new();
-        if header.interlaced {
-            // Interlaced rows arrive out of order, so decode the entire image.
-            let mut no_pooling = BufferPool::new(0);
-            let decoded = decode(png, header, limits, &mut no_pooling)?.into_8_bit();
-            append_usable_samples(&mut buffer, &decoded.samples, channels);
-        }
-        Ok(PngSampleReader { reader, buffer, position: 0, is_fully_buffered: header.interlaced, channels })
+        Ok(PngSampleReader { reader, buffer: Vec::new(), position: 0, is_fully_buffered: false, channels })
     }
 
     /// Fills `data` from the least significant bits of the next samples.

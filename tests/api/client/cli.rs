@@ -64,6 +64,32 @@ fn request_line_explains_its_retries_once() {
     assert!(!stdout.contains("no_cluster_id"), "{stdout}");
 }
 
+#[test]
+fn commands_wait_only_once_for_the_cluster_to_form() {
+    const JOBS: usize = 40;
+    let directory = tempfile::tempdir().unwrap();
+    for number in 0..JOBS {
+        std::fs::write(directory.path().join(format!("{number}.gif")), b"GIF89a").unwrap();
+    }
+    // The retry delay exceeds the deadline, so that no job has to wait.
+    let rejection = ProblemDetails::new(ProblemCode::NoClusterId, "waiting for node 3").retry_after(60_000);
+    let reject = FakeUploadBehavior::Reject(Box::new(rejection));
+    let run_line = |line: &str, first_upload: &FakeUploadBehavior| {
+        let node = FakeNode::start(1);
+        node.configure(|script| script.uploads = vec![reject.clone(); 100 * JOBS].into());
+        node.configure(|script| script.uploads.push_front(first_upload.clone()));
+        client_command(directory.path(), &[&node], &[]).words(line).words("--timeout 5s").run().into_parts()
+    };
+
+    let (code, stdout, stderr) = run_line("1 5", &reject);
+    assert_eq!((code, stdout.matches("not sent").count()), (4, 4), "{stdout}");
+    assert!(stderr.contains("5 of 5 requests failed\nhint: start the missing nodes"), "{stderr}");
+    let (code, _, stderr) = run_line("encrypt .", &reject);
+    assert!(code == 4 && stderr.contains("9.gif: not sent"), "{stderr}");
+    let (code, stdout, _) = run_line("1 3", &FakeUploadBehavior::Ok);
+    assert!(code == 1 && !stdout.contains("not sent"), "{stdout}");
+}
+
 /// At 80 columns, no example wraps and no line exceeds the terminal width.
 #[test]
 fn help_fits_terminal_width() {

@@ -3,6 +3,7 @@
 mod cli;
 mod failover;
 mod fake_node;
+mod image_kinds;
 mod json;
 mod shell;
 mod write_errors;

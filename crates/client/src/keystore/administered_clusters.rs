@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES};
-use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, ClusterConnectionDetails, SecretsError};
+use image_cloud_base::config::secrets::{
+    ADMIN_TOKEN_FILE, ClusterConnectionDetails, SecretsError, cluster_name_from_ca,
+};
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
 use rustls::pki_types::CertificateDer;
@@ -117,7 +119,12 @@ pub(crate) fn query_identity(
     urls: &[String],
 ) -> Option<(String, ClusterIdentityResponse)> {
     let nodes = urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect();
-    let credentials = ClientCredentials { authorities, ..ClientCredentials::default() };
+    // A plaintext node has no certificate, so name the cluster. A node of another one then rejects the query.
+    let cluster = match &authorities[..] {
+        [only_ca] => cluster_name_from_ca(only_ca),
+        _ => None,
+    };
+    let credentials = ClientCredentials { authorities, cluster, token: None };
     let seed = 0;
     let settings = ClientSettings { credentials, query_timeout: REFRESH_TIMEOUT, ..ClientSettings::new(nodes, seed) };
     let thread = std::thread::spawn(move || {

@@ -10,8 +10,9 @@
 //! leaves the admin token, so this computer *administers* that cluster. An invitation does not.
 //!
 //! The selection depends on these records, not on which cluster responds. Otherwise, a write would go to another
-//! cluster whenever the intended one is down. The exception is an address that is in no record: its certificate
-//! identifies the cluster. A command trusts exactly one cluster.
+//! cluster whenever the intended one is down. The exceptions are an address that is in no record, whose certificate
+//! identifies the cluster, and an ID that is in no record, which this directory's nodes can confirm as theirs. A
+//! command trusts exactly one cluster.
 
 mod other_user;
 mod recency;
@@ -78,6 +79,12 @@ pub enum SelectionError {
     #[error("no known cluster has the ID {prefix}; hint: {}", unknown_id_hint(.choices))]
     UnknownId { prefix: String, choices: Vec<String> },
     #[error(
+        "no known cluster has the ID {prefix}, and this directory's cluster did not report its ID; hint: start its \
+         nodes, or {}",
+        unknown_id_hint(.choices)
+    )]
+    UnconfirmedId { prefix: String, choices: Vec<String> },
+    #[error(
         "cannot identify the CA of cluster {0} because the cluster is unreachable; hint: start its nodes, or pass its \
          CA certificate with --ca"
     )]
@@ -109,7 +116,7 @@ struct KnownCluster {
     selected_at: Option<u64>,
     /// When it was last joined with an invitation.
     invited_at: Option<u64>,
-    /// The cluster ID, if a record in the key store has it.
+    /// The cluster ID, if a record in the key store has it or a node has reported it.
     id: Option<ClusterId>,
 }
 
@@ -202,12 +209,7 @@ impl ClusterOptions {
         if !specified_nodes.is_empty() {
             // The specified addresses may belong to another cluster than this directory's, so expect no cluster name.
             credentials.cluster = None;
-            let has_ca = !credentials.authorities.is_empty();
-            let has_explicit_scheme = self.nodes.iter().any(|text| text.contains("://"));
-            if has_ca && !has_explicit_scheme {
-                // Find out whether the nodes use HTTP or HTTPS.
-                find_scheme(&mut cluster.nodes);
-            }
+            self.complete_schemes(&mut cluster.nodes, &credentials.authorities);
         }
         if self.cluster.is_some() {
             // A plaintext node has no certificate to prove that it belongs to the specified cluster. Send the cluster's
@@ -224,6 +226,14 @@ impl ClusterOptions {
         };
         let other_user = if cluster.is_local() { OtherUser::find(self, config) } else { None };
         Ok(Selection { nodes: cluster.nodes, credentials, secrets: cluster.secrets, note, other_user, others })
+    }
+
+    /// Finds out whether the specified nodes use HTTP or HTTPS, unless the user has said so.
+    fn complete_schemes(&self, specified_nodes: &mut [NodeAddress], authorities: &[CertificateDer<'_>]) {
+        let has_explicit_scheme = self.nodes.iter().any(|text| text.contains("://"));
+        if !authorities.is_empty() && !has_explicit_scheme {
+            find_scheme(specified_nodes);
+        }
     }
 
     /// Parses the addresses of `--nodes`, ignoring blank ones.
@@ -282,7 +292,7 @@ impl ClusterOptions {
         let (mut matches, others): (Vec<_>, Vec<_>) =
             known.into_iter().partition(|cluster| cluster.has_id_prefix(&prefix));
         let mut cluster = match matches.len() {
-            0 => return Err(SelectionError::UnknownId { prefix, choices: format_choices(&others, store.as_ref()) }),
+            0 => self.confirm_local_id(local, specified_nodes, prefix, format_choices(&others, store.as_ref()))?,
             1 => matches.remove(0),
             _ => return Err(SelectionError::AmbiguousId { prefix, choices: format_choices(&matches, store.as_ref()) }),
         };
@@ -297,6 +307,40 @@ impl ClusterOptions {
             cluster.refresh_addresses(store.as_ref(), &nodes);
         }
         Ok(if specified_nodes.is_empty() { cluster } else { cluster.with_nodes(specified_nodes) })
+    }
+
+    /// Returns this directory's cluster if its nodes report an ID with `prefix`. Starting a cluster does not record
+    /// its ID, because the nodes derive that only when the cluster forms. An error suggests the `choices`.
+    fn confirm_local_id(
+        &self,
+        local: &KnownCluster,
+        specified_nodes: &[NodeAddress],
+        prefix: String,
+        choices: Vec<String>,
+    ) -> Result<KnownCluster, SelectionError> {
+        let may_be_id = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !may_be_id {
+            return Err(SelectionError::UnknownId { prefix, choices });
+        }
+        let mut cluster = local.clone();
+        if let Some(ca) = &self.ca
+            && cluster.authorities.is_empty()
+        {
+            cluster.authorities = read_certificates(ca)?;
+        }
+        if !specified_nodes.is_empty() {
+            cluster.nodes = specified_nodes.to_vec();
+            self.complete_schemes(&mut cluster.nodes, &cluster.authorities);
+        }
+        let response = query_identity(cluster.authorities.clone(), &to_urls(&cluster.nodes));
+        cluster.id = response.map(|(_, identity)| identity.cluster_id);
+
+        let is_started_or_configured = local.selected_at.is_some();
+        match cluster.id {
+            Some(id) if id.to_string().starts_with(&prefix) => Ok(cluster),
+            None if is_started_or_configured => Err(SelectionError::UnconfirmedId { prefix, choices }),
+            _ => Err(SelectionError::UnknownId { prefix, choices }),
+        }
     }
 
     /// Returns the cluster that owns the specified addresses, and the other clusters whose records have one of them.
@@ -471,7 +515,7 @@ impl KnownCluster {
         KnownCluster { nodes: nodes.to_vec(), ..self }
     }
 
-    /// Returns the IDs that `--cluster` accepts for this cluster: its cluster ID, and the name in its CA. A cluster
+    /// Returns the IDs that are known without asking a node: its cluster ID, and the name in its CA. A cluster
     /// that was only started here has just the latter.
     fn ids(&self) -> impl Iterator<Item = String> {
         self.id.map(|id| id.to_string()).into_iter().chain(self.ca_name())

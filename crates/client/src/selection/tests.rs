@@ -183,6 +183,25 @@ fn latest_invitation_wins_unless_an_id_is_given() {
 }
 
 #[test]
+fn unrecorded_id_selects_the_local_cluster_only_if_its_own_nodes_confirm_it() {
+    let network = Network::start();
+    let (_store, options) = network.client("keys");
+    let options = ClusterOptions { data: Some(network.home.path().join("0")), nodes: network.urls(0b001), ..options };
+    for responding in [None, Some(0), Some(1)] {
+        *network.assignment.lock().unwrap() = [responding, None, None];
+        for (named, digits) in [(0, 64), (0, 12), (1, 64)] {
+            let cluster = Some(cluster_id(named).to_string()[..digits].to_uppercase());
+            let result = ClusterOptions { cluster, ..options.clone() }.select();
+            match (responding, named) {
+                (Some(0), 0) => assert_eq!(result.unwrap().credentials.authorities, network.authorities[..1]),
+                (Some(0), _) => assert!(matches!(result, Err(SelectionError::UnknownId { .. }))),
+                _ => assert!(matches!(result, Err(SelectionError::UnconfirmedId { .. }))),
+            }
+        }
+    }
+}
+
+#[test]
 fn unrecorded_address_selects_by_certificate_but_not_across_clusters() {
     let network = Network::start();
     let (store, options) = network.client("keys");

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::config::secrets::CLUSTER_KEY_FILE;
 use image_cloud_base::diagnostic;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::follow_members;
@@ -142,6 +143,14 @@ impl ClusterConnectionArguments {
         ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
     }
 
+    /// Returns the key file of this directory's cluster, if it exists. Contacts no node.
+    pub fn local_cluster_key(&self) -> Option<PathBuf> {
+        let options = ClusterOptions { config: self.config.clone(), ..ClusterOptions::from_env() };
+        let local = options.load_local().ok()?;
+        let path = local.config.secrets_directory().join(CLUSTER_KEY_FILE);
+        path.exists().then_some(path)
+    }
+
     fn select(&self) -> Result<Selection, CommandError> {
         let Self { cluster, nodes, config, ca, admin_token_file, keys, .. } = self.clone();
         let defaults = ClusterOptions::from_env();
@@ -156,6 +165,7 @@ impl ClusterConnectionArguments {
             | SelectionError::TooManyAddresses(_)
             | SelectionError::ForeignCa { .. }
             | SelectionError::AmbiguousId { .. }
+            | SelectionError::UnconfirmedId { .. }
             | SelectionError::UnknownId { .. } => CommandError::new(CliExitCode::Usage, error.to_string()),
         })
     }

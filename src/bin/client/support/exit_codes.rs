@@ -103,15 +103,23 @@ impl CommandError {
         CommandError { message, ..error.into() }
     }
 
-    /// Prefixes the message with a file path, unless it already contains it.
+    /// Prefixes the message with a file path, unless the part before the hints already contains it.
     pub fn with_path(mut self, path: &Path) -> Self {
         let name = path.display().to_string();
         if let Some(message) = &mut self.message
-            && !message.contains(&name)
+            && !without_hints(message).contains(&name)
         {
             *message = format!("{name}: {message}");
         }
         self.with_image(Some(name.as_str()))
+    }
+
+    /// Appends `hints`, each of which starts with "; hint: ".
+    pub fn with_hints(mut self, hints: &str) -> Self {
+        if let Some(message) = &mut self.message {
+            message.push_str(hints);
+        }
+        self
     }
 
     /// Replaces the `IMAGE` placeholder in hints with `image`. Nodes use the placeholder because they do not know the

@@ -16,6 +16,8 @@ use serde_json::{Value, json};
 use crate::support::batch::{Batch, list_names};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::formation_wait::FormationWait;
+use crate::support::image_hints::labeled_image_hint;
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
 use crate::support::report::{Report, Reporter, notify, warn};
 
@@ -196,9 +198,19 @@ impl ImageBatch {
         work: impl AsyncFn(&PlannedImage, Turn) -> Result<R, CommandError>,
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
     ) {
+        let formation = FormationWait::default();
+        let sends_jobs = transfer_client.is_some();
         let work_with_named_errors = async |image: &PlannedImage, turn| {
+            let with_name = |error| self.with_input_path(error, Path::new(&image.label()));
+            if sends_jobs {
+                formation.check().map_err(with_name)?;
+            }
             let result = work(image, turn).await;
-            result.map_err(|error| self.with_input_path(error, Path::new(&image.label())))
+            match &result {
+                Ok(_) => formation.record_success(),
+                Err(error) => formation.record_failure(error),
+            }
+            result.map_err(with_name)
         };
         self.runner.run(&self.inputs.images, PlannedImage::label, transfer_client, work_with_named_errors, show).await;
     }
@@ -230,7 +242,11 @@ impl ImageBatch {
             by_reason.entry(skipped.reason).or_default().push(input);
         }
         for (reason, inputs) in by_reason {
-            warn(format!("skipped {}: {}", list_names(&inputs), skip_explanation(reason)));
+            let mut message = format!("skipped {}: {}", list_names(&inputs), skip_explanation(reason));
+            if reason == SkipReason::Labeled {
+                message += &labeled_image_hint(Path::new(&inputs[0]));
+            }
+            warn(message);
         }
     }
 }
@@ -245,7 +261,11 @@ const fn skip_code(reason: SkipReason) -> &'static str {
         SkipReason::Subfolder => "directory",
         SkipReason::LinkedFolder | SkipReason::Unsupported | SkipReason::Unreadable => "unsupported",
         SkipReason::Sealed => "encrypted",
-        SkipReason::NotSealed | SkipReason::Closed | SkipReason::NotShared | SkipReason::NotInLink => "unencrypted",
+        SkipReason::NotSealed
+        | SkipReason::Labeled
+        | SkipReason::Closed
+        | SkipReason::NotShared
+        | SkipReason::NotInLink => "unencrypted",
         SkipReason::Duplicate => "duplicate",
     }
 }
@@ -256,7 +276,11 @@ const fn skip_explanation(reason: SkipReason) -> &'static str {
         SkipReason::LinkedFolder => "link to a directory; hint: specify it by name",
         SkipReason::Unsupported => "not a readable image (videos are not supported)",
         SkipReason::Unreadable => "cannot be read; hint: check its permissions, or specify it by name for details",
-        SkipReason::Sealed => "already encrypted; hint: specify encrypted files by name",
+        SkipReason::Sealed => {
+            "already encrypted; hint: specify encrypted files by name to share them, or open them with `client view` \
+             or `client decrypt`"
+        }
+        SkipReason::Labeled => "labeled, not encrypted",
         SkipReason::NotSealed => "not encrypted, or changed since it was encrypted",
         SkipReason::Duplicate => "duplicate of another input image, and needed only if that is damaged",
         SkipReason::Closed => "its encrypted copies have expired permanently, or their key was retired",

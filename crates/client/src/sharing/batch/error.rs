@@ -27,6 +27,8 @@ pub enum BatchError {
     TooLarge { path: PathBuf, mebibytes: u64, setting: &'static str },
     #[error("{} is already encrypted; hint: use `client share` to offer it to others", .path.display())]
     AlreadySealed { path: PathBuf },
+    #[error("{} is labeled, not encrypted", .path.display())]
+    Labeled { path: PathBuf },
     #[error(
         "the encrypted image was written to {location} but is no longer there; hint: specify the path of the encrypted file"
     )]

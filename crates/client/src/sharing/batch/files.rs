@@ -106,7 +106,7 @@ fn read_up_to(path: &Path, limit: u64, setting: &'static str) -> Result<Bytes, B
     Ok(bytes.into())
 }
 
-fn read_first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {
+pub fn read_first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if path == Path::new(STDIN) {
         io::stdin().lock().take(count).read_to_end(&mut bytes)?;

@@ -14,6 +14,7 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 
 use super::error::BatchError;
 use super::files::{canonical, read_intact, read_sealed};
+use super::other_kind::{mark_labeled_files, read_sealed_argument};
 use super::plan::{EntryKind, FailedInput, Plan, PlannedImage, SkippedFile, Wanted, plan};
 use super::scan::{Scan, ScanOptions};
 use crate::sharing::{SealedImageFile, SharingError};
@@ -57,10 +58,11 @@ impl BatchInputs {
             }
         }
 
-        let Plan { images, skipped, mut failed } = plan(entries, scan.options.wanted);
+        let Plan { images, mut skipped, mut failed } = plan(entries, scan.options.wanted);
         for input in &mut failed {
             explain_not_sealed(input, &scan.options.limits);
         }
+        mark_labeled_files(&mut skipped, &scan.options.limits);
         let failed_paths = failed.iter().map(|input| input.path.clone()).collect();
         (BatchInputs { images, skipped, failed_paths, arguments, has_folder, fingerprint_arguments, scan }, failed)
     }
@@ -203,12 +205,12 @@ fn may_be_earlier_output(kind: &EntryKind, wanted: Wanted) -> bool {
     }
 }
 
-/// Replaces a general "not sealed" error with a specific one, e.g. that the file is empty, an archive, or a
+/// Replaces a general "not sealed" error with a specific one, e.g. that the file is empty, labeled, an archive, or a
 /// recompressed copy. Finding that out takes a full decode, which the scan avoids.
 fn explain_not_sealed(input: &mut FailedInput, limits: &ImageSizeLimits) {
     if matches!(input.error, BatchError::Sharing(SharingError::Image(ImageError::NotSealed)))
         && input.path.is_file()
-        && let Err(error) = read_sealed(&input.path, limits)
+        && let Err(error) = read_sealed_argument(&input.path, limits)
     {
         input.error = error;
     }

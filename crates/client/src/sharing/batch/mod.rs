@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | Look at the arguments | `scan`, narrowed by `copies` | One entry per file, folder or ID |
 //! | Decide (pure) | `plan` | Images, skipped files and failed inputs |
+//! | Explain | `other_kind` | Whether an unusable image is labeled or encrypted |
 //! | Run | `runner` | A few images at a time, reported in order |
 //! | Read | `inputs` | The first intact file of an image |
 //! | Save | `outputs`, with `names` (pure) | A file that replaces no input and no other result |
@@ -14,6 +15,7 @@ mod error;
 mod files;
 mod inputs;
 mod names;
+mod other_kind;
 mod outputs;
 mod plan;
 mod record;
@@ -27,6 +29,7 @@ pub use error::BatchError;
 pub(crate) use files::{canonical, list_folder, read_intact, read_native_header};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
 pub use inputs::{BatchInputs, FromFile};
+pub use other_kind::is_sealed_input;
 pub use outputs::BatchOutputs;
 pub(crate) use plan::{Entry, EntryKind, id_prefix, plan};
 pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};

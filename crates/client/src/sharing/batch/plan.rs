@@ -108,6 +108,8 @@ pub enum SkipReason {
     Unreadable,
     Sealed,
     NotSealed,
+    /// The image is not sealed, but has a label.
+    Labeled,
     Duplicate,
     /// No recipient can ever open a copy of this original again.
     Closed,

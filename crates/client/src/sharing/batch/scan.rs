@@ -17,6 +17,7 @@ use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix, may
 
 use super::error::BatchError;
 use super::files::{is_pipe, list_folder, read_any_image, read_prefix, read_sealed, stem, unreadable};
+use super::other_kind::read_sealed_argument;
 use super::plan::{Entry, EntryKind, SkipReason, Wanted};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash, UserIdentity};
@@ -211,7 +212,7 @@ impl Scan {
         if self.options.wanted == Wanted::Originals {
             return Ok(self.register_original(path));
         }
-        let file = read_sealed(path, &self.options.limits)?;
+        let file = read_sealed_argument(path, &self.options.limits)?;
         self.piped_files.insert(path.to_owned(), file.clone());
         Ok(self.register_sealed(file))
     }

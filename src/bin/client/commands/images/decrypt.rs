@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, ClusterKeyRing};
+use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedImageFile;
 use image_cloud_client::sharing::batch::{FromFile, PlannedImage};
-use image_cloud_image::{ClusterKey, KeyRing, UnsealedImage};
+use image_cloud_image::{ClusterKey, ImageAccessTerms, KeyRing, UnsealedImage};
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -23,10 +24,10 @@ Examples:
   client decrypt encrypted_lsb_image.png --cluster-key data/cluster/cluster.key
   client decrypt locked.png --cluster-key data/cluster/cluster.key -o cat.jpg
   client decrypt 3f9a1c --cluster-key data/cluster/cluster.key
-    selects an image by ID, if it was encrypted on this machine
+    selects an image by ID, if its owner encrypted it on this machine
 
 Without -o, the output is decrypted_NAME in the current directory, where NAME is the original file name. A number is \
-appended if that file exists.")]
+appended if that file exists. The embedded user IDs and initial quotas are printed on stderr, except with --json.")]
 pub struct DecryptArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
@@ -60,11 +61,29 @@ pub async fn run(
         let bytes = unsealed.original.len();
         let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": image.id });
         let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
-        Ok(Report::new("decrypted", fields).message(message).warnings(warnings))
+        Ok(Report::new("decrypted", fields)
+            .message(message)
+            .message(describe_terms(&unsealed.terms))
+            .warnings(warnings))
     };
     // Decryption is local, so there are no transfers to show.
     let transfer_client = None;
     batch.run_and_print_reports(reporter, transfer_client, decrypt).await
+}
+
+/// Lists the users that the image was encrypted for. Their names and remaining views are known only to the cluster.
+fn describe_terms(terms: &ImageAccessTerms) -> String {
+    if terms.owner.is_none() && terms.rights.is_empty() {
+        return "embedded user IDs and initial quotas: none (the image has no owner)".to_owned();
+    }
+    let mut lines = vec!["embedded user IDs and initial quotas (`client users` shows the names):".to_owned()];
+    if let Some(owner) = terms.owner {
+        lines.push(format!("  {owner} owner"));
+    }
+    for (user, views) in &terms.rights {
+        lines.push(format!("  {user} {}", pluralize(*views, "view", "views")));
+    }
+    lines.join("\n")
 }
 
 /// Reads the cluster key at `path`, and the old and retired keys that are stored next to it.
@@ -81,8 +100,6 @@ fn default_name(unsealed: &UnsealedImage) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_image::ImageAccessTerms;
-
     use super::*;
 
     #[test]

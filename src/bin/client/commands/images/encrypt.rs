@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::batch::{BatchOutputs, PlannedImage};
+use image_cloud_client::sharing::batch::{BatchError, BatchOutputs, PlannedImage};
 use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, Sealer};
 use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession};
 use serde_json::{Value, json};
@@ -18,6 +18,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CommandError, insert_before_hints};
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::{ImageBatch, Planner, notify_resuming};
+use crate::support::image_hints::encrypted_image_hints;
 use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, WrittenImage, image_id};
 use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Report, Reporter, warn};
@@ -80,7 +81,7 @@ pub async fn run(
     let scan = arguments.images.paths().scan_originals(target);
     let batch = Planner::new(SUMMARY_VERB, target).with_reporter(reporter).plan(scan)?;
     let outputs = arguments.output.resolve(&batch.inputs, DIRECTORY_IN_HINT)?;
-    let command = EncryptCommand { arguments, batch, outputs, reporter };
+    let command = EncryptCommand { arguments, target: target.clone(), batch, outputs, reporter };
     match &command.arguments.owner {
         Some(owner) => {
             let session = command.arguments.keys.open(Some(owner), target).await?;
@@ -92,6 +93,7 @@ pub async fn run(
 
 struct EncryptCommand {
     arguments: EncryptArguments,
+    target: ClusterConnectionArguments,
     batch: ImageBatch,
     outputs: BatchOutputs,
     reporter: Reporter,
@@ -152,8 +154,20 @@ impl EncryptCommand {
         let fixed_output_name = has_default_output.then_some(DEFAULT_OUTPUT);
         let encrypt_one = async |image: &PlannedImage, turn| {
             // Images are encrypted concurrently. Each waits for its `turn`, so that they are saved in input order.
-            let saved = resumable_batch.seal(image, fixed_output_name, turn).await?;
-            let report = self.build_report(&image.path, &saved);
+            let saved = match resumable_batch.seal(image, fixed_output_name, turn).await {
+                Err(error @ BatchError::AlreadySealed { .. }) => {
+                    let hints = encrypted_image_hints(&image.path, &self.target);
+                    return Err(CommandError::from(error).with_hints(&hints));
+                }
+                result => result?,
+            };
+            let mut report = self.build_report(&image.path, &saved);
+            // An encrypted image is not rejected if other software has saved it again.
+            let was_sealed = image.id.is_some();
+            if was_sealed {
+                let hints = encrypted_image_hints(&image.path, &self.target);
+                report = report.warnings([format!("{} was already encrypted{hints}", image.path.display())]);
+            }
             Ok(extend_report(report, &saved))
         };
         let transfer_client = if self.arguments.local { None } else { Some(cluster) };

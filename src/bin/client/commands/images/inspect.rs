@@ -19,7 +19,7 @@ use crate::support::output::OutputFormat;
 #[command(after_help = "\
 Examples:
   client inspect locked.png
-  client inspect 3f9a1c -o json    by ID, if encrypted on this machine")]
+  client inspect 3f9a1c -o json    by ID, if its owner encrypted it here")]
 pub struct InspectImageArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,

@@ -10,7 +10,7 @@ use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, read_original};
+use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, is_sealed_input, read_original};
 use image_cloud_client::sharing::output_file::prefixed_png_name;
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use tokio::sync::OnceCell;
@@ -19,6 +19,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::Planner;
+use crate::support::image_hints::{encrypted_image_hints, input_name};
 use crate::support::image_job::{ImageOutputArguments, WrittenImage};
 use crate::support::report::Reporter;
 use crate::support::user_identity::UserIdentityArguments;
@@ -66,8 +67,12 @@ pub async fn run(
     let label_one = async |image: &PlannedImage, turn: Turn| {
         let input = image.path.as_path();
         let original = read_original(input, batch.inputs.limits())?;
+        let is_sealed = is_sealed_input(image, &original, batch.inputs.limits());
         let start = now();
-        let labeled = labeler.embed_label(input, &original).await?;
+        let labeled = match labeler.embed_label(input, &original).await {
+            Err(error) if is_sealed => return Err(error.with_hints(&encrypted_image_hints(input, target))),
+            result => result?,
+        };
         let duration = now().since(start);
 
         // Images are labeled concurrently but saved in input order, so that every run gives them the same file names.
@@ -82,7 +87,14 @@ pub async fn run(
             node: Some(labeled.node),
             duration,
         };
-        Ok(written.report("labeled").field("usernames", &labeler.label.usernames).field("quota", quota))
+        let mut report = written.report("labeled").field("usernames", &labeler.label.usernames).field("quota", quota);
+        // A node does not recognize an encrypted image that other software has saved again.
+        if is_sealed {
+            let hints = encrypted_image_hints(input, target);
+            let warning = format!("{} is encrypted, and its labeled copy cannot be opened{hints}", input_name(input));
+            report = report.warnings([warning]);
+        }
+        Ok(report)
     };
     batch.run_and_print_reports(reporter, Some(&labeler.cluster), label_one).await
 }

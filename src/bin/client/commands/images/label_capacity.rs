@@ -1,12 +1,14 @@
 //! `client capacity`: shows the maximum label size for an image.
 
-use image_cloud_client::sharing::batch::{PlannedImage, read_original};
+use image_cloud_client::sharing::batch::{PlannedImage, is_sealed_input, read_original};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::Planner;
+use crate::support::image_hints::{encrypted_image_hints, input_name};
 use crate::support::output::OutputFormat;
+use crate::support::report::warn;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -27,6 +29,11 @@ pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionA
     let limits = target.limits();
     let measure = async |image: &PlannedImage| {
         let original = read_original(&image.path, &limits)?;
+        if is_sealed_input(image, &original, &limits) {
+            let hints = encrypted_image_hints(&image.path, target);
+            let warning = format!("{} is encrypted, so a label would destroy it{hints}", input_name(&image.path));
+            batch.runner.bar.suspend(|| warn(warning));
+        }
         Ok(image_cloud_image::capacity(&original, &limits)?)
     };
     batch.run_and_print_values(arguments.output, measure).await

@@ -1,11 +1,13 @@
 //! `client read-label`: prints an image's label as JSON.
 
-use image_cloud_client::sharing::batch::{PlannedImage, read_any_image};
+use image_cloud_client::sharing::batch::{PlannedImage, is_sealed_input, read_any_image};
+use image_cloud_image::ImageError;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::CommandError;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::Planner;
+use crate::support::image_hints::{encrypted_image_hints, input_name};
 use crate::support::output::OutputFormat;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -21,8 +23,15 @@ pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArgum
     let batch = Planner::new("read the labels of", target).plan(arguments.images.paths().scan_originals(target))?;
     let limits = target.limits();
     let read_label = async |image: &PlannedImage| {
-        let labeled = read_any_image(&image.path, &limits)?;
-        Ok(image_cloud_image::read_label(&labeled, &limits)?)
+        let contents = read_any_image(&image.path, &limits)?;
+        match image_cloud_image::read_label(&contents, &limits) {
+            Err(ImageError::NoLabel) if is_sealed_input(image, &contents, &limits) => {
+                let hints = encrypted_image_hints(&image.path, target);
+                let message = format!("{} is encrypted, not labeled{hints}", input_name(&image.path));
+                Err(CommandError::new(CliExitCode::NotFound, message))
+            }
+            result => Ok(result?),
+        }
     };
     batch.run_and_print_values(OutputFormat::Json, read_label).await
 }

@@ -13,13 +13,14 @@ use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
-use image_cloud_client::{Cluster, ImageOwnershipTerms, Job, JobError, JobOutput, JobSpec, UserRequestSigner};
+use image_cloud_client::{Cluster, ImageOwnershipTerms, Job, JobOutput, JobSpec, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_image::test_images;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
+use crate::support::formation_wait::{FORMATION_HINT, FormationWait};
 use crate::support::image_job::{ImageEncodingArgument, image_id};
 use crate::support::report::{Report, Reporter};
 use crate::support::retries::describe_retries;
@@ -64,14 +65,20 @@ pub async fn run(
     let start = now();
     let mut jobs_by_node: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut last_failure = None;
+    let formation = FormationWait::default();
     for number in 1..=requests {
-        let report = match send_one(&cluster, signer.as_ref(), &arguments, number, &directory, &limits).await? {
+        let outcome = match formation.check() {
+            Ok(()) => send_one(&cluster, signer.as_ref(), &arguments, number, &directory, &limits).await?,
+            Err(not_sent) => RequestOutcome::Failed(not_sent),
+        };
+        let report = match outcome {
             RequestOutcome::Succeeded { report, node } => {
+                formation.record_success();
                 *jobs_by_node.entry(node).or_default() += 1;
                 report
             }
             RequestOutcome::Failed(failure) => {
-                let failure = CommandError::from(failure);
+                formation.record_failure(&failure);
                 // Hints are omitted to keep each request on one line.
                 let message = without_hints(failure.message.as_deref().unwrap_or_default());
                 let report = Report::new("failed", json!({ "error": failure.to_json() }))
@@ -91,6 +98,9 @@ pub async fn run(
     let mut error = if succeeded == 0 { failure } else { CommandError::silent(CliExitCode::Failure) };
     // In both cases, the message is only a count, because each failure has been printed above.
     error.message = Some(format!("{} of {requests} requests failed", requests - succeeded));
+    if formation.check().is_err() {
+        error = error.with_hints(FORMATION_HINT);
+    }
     Err(error)
 }
 
@@ -160,7 +170,7 @@ enum RequestOutcome {
         node: NodeId,
     },
     /// The job failed. The command continues with the next request.
-    Failed(JobError),
+    Failed(CommandError),
 }
 
 /// Sends one request and writes its result. A local error, such as an unwritable file, aborts the command.
@@ -183,7 +193,7 @@ async fn send_one(
     let start = now();
     let job_output = match cluster.run(job).await {
         Ok(job_output) => job_output,
-        Err(failure) => return Ok(RequestOutcome::Failed(failure)),
+        Err(failure) => return Ok(RequestOutcome::Failed(failure.into())),
     };
     let elapsed = now().since(start);
     let path = directory.join(format!("request-{number}.png"));

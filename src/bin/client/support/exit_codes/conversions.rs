@@ -16,6 +16,7 @@ use image_cloud_client::{ClientError, JobError, NodeRequestError};
 use image_cloud_image::ImageError;
 
 use super::{CliExitCode, CommandError, exit_for_io, insert_before_hints};
+use crate::support::image_hints::{input_name, labeled_image_hint};
 
 impl CommandError {
     fn from_request_error(error: &NodeRequestError, message: String) -> Self {
@@ -269,6 +270,10 @@ impl From<BatchError> for CommandError {
         let message = error.to_string();
         let exit = match error {
             BatchError::Sharing(error) => return error.into(),
+            BatchError::Labeled { path } => {
+                let message = format!("{} is labeled, not encrypted{}", input_name(&path), labeled_image_hint(&path));
+                return CommandError::new(CliExitCode::NotFound, message);
+            }
             BatchError::Unreadable { source, .. } | BatchError::UnreadableFolder { source, .. } => exit_for_io(&source),
             BatchError::TooLarge { .. } | BatchError::AlreadySealed { .. } => CliExitCode::Failure,
             BatchError::Moved { .. } | BatchError::UnknownId { .. } | BatchError::NotInLink { .. } => {
