@@ -117,7 +117,7 @@ mod tests {
 
         let html = elections(&report).to_html().replace('\u{a0}', " ");
         for expected in [
-            "equal load, lowest ID",
+            "lowest load, then lowest ID",
             "node 1: 0.25, node 2: 0.25 (higher ID)",
             "node 2: 0.25, node 1: 0.51, node 3: 0.30 (shorter log)",
         ] {

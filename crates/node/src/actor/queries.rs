@@ -46,16 +46,8 @@ pub struct GetLastContact;
 impl Handler<GetSyncState> for NodeActor {
     type Result = MessageResult<GetSyncState>;
 
-    fn handle(&mut self, GetSyncState(request): GetSyncState, _context: &mut Self::Context) -> Self::Result {
-        let response = self.core.sync_state();
-        verbose!(
-            "node {}: StateSync request from node {} (applied: {}); sending StateSyncResponse (commit: {})",
-            self.node_id(),
-            request.node,
-            request.applied,
-            response.commit
-        );
-        MessageResult(response)
+    fn handle(&mut self, _: GetSyncState, _context: &mut Self::Context) -> Self::Result {
+        MessageResult(self.core.sync_state())
     }
 }
 
@@ -175,7 +167,8 @@ impl NodeActor {
         console::show_job(Some(node), || {
             format!("{decider}placed a job of {} on node {node}: {explanation}", format_size(*size_bytes))
         });
-        verbose!(
+        console::detail!(
+            Debug,
             "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}: {explanation}",
             self.node_id()
         );
