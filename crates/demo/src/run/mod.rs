@@ -183,7 +183,7 @@ fn collect_measurements(
     let Measurements { writes, generator_limits, pauses_ms, mut processors, .. } = measurements;
     let start_ms = result.start_unix_ms;
     // A node finds its worker limit only under load.
-    let node_warnings = node_conditions::record(&mut manifest, prepared);
+    let node_warnings = node_conditions::record(&mut manifest, &prepared.options, &prepared.observer);
     result.notes.extend(node_warnings.iter().cloned());
     manifest.warnings.extend(node_warnings);
     // A short run ends before the quota is first measured.

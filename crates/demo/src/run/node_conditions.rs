@@ -8,8 +8,8 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::reported_settings::{CURRENT_BUILD, DEBUG_BUILD, RELEASE_BUILD, ReportedSettings};
 use image_cloud_client::observe::describe_events::format_nodes;
 
-use super::options::{DemoRunOptions, FailureInjectionMode};
-use super::setup::PreparedLoadTest;
+use super::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
+use crate::cluster::observer::DemoClusterObserver;
 use crate::record::manifest::RunManifest;
 
 const NO_RANDOM_FAILURES: &str = "--failures random has no effect with --attach, because no node fails at random; \
@@ -20,21 +20,25 @@ const UNWANTED_RANDOM_FAILURES: &str = "the attached nodes fail at random, which
 type SettingsByNode = BTreeMap<NodeId, ReportedSettings>;
 
 /// Records what the nodes have reported so far, in place of their earlier reports. Returns the warnings.
-pub(super) fn record(manifest: &mut RunManifest, prepared: &PreparedLoadTest) -> Vec<String> {
-    let reported = prepared.observer.reported_settings();
+pub(super) fn record(
+    manifest: &mut RunManifest,
+    options: &DemoRunOptions,
+    observer: &DemoClusterObserver,
+) -> Vec<String> {
+    let reported = observer.reported_settings();
     manifest.details.get_or_insert_default().node_builds = list(&reported, |node| node.build.clone());
-    manifest.cluster.worker_limits = prepared.observer.worker_limits();
+    manifest.cluster.worker_limits = observer.worker_limits();
 
     let mut warnings = Vec::new();
-    if prepared.own.is_none() {
-        manifest.conditions.nodes = prepared.observer.node_conditions();
+    if matches!(options.target, ClusterTarget::Attached { .. }) {
+        manifest.conditions.nodes = observer.node_conditions();
         let details = manifest.details.get_or_insert_default();
         details.waiting_per_worker = list(&reported, |node| node.waiting_per_worker);
         details.attached_strategies = list(&reported, |node| node.strategy.clone());
 
-        let has_random_failures = fail_at_random(&reported, &prepared.options);
-        record_attached_failures(manifest, &prepared.options, has_random_failures);
-        warnings.extend(failure_warning(&prepared.options, has_random_failures).map(str::to_owned));
+        let has_random_failures = fail_at_random(&reported, options);
+        record_attached_failures(manifest, options, has_random_failures);
+        warnings.extend(failure_warning(options, has_random_failures).map(str::to_owned));
     }
     warnings.extend(build_warning(&reported, CURRENT_BUILD));
 

@@ -110,7 +110,7 @@ pub(crate) async fn prepare_run(resolved: ResolvedRun) -> Result<(PreparedLoadTe
     wait_until_ready(&mut prepared).await?;
     if prepared.own.is_none() {
         // The settings of attached nodes are known only now that the nodes have responded.
-        let warnings = node_conditions::record(&mut manifest, &prepared);
+        let warnings = node_conditions::record(&mut manifest, &prepared.options, &prepared.observer);
         prepared.run = manifest.run.clone();
         prepared.conditions = manifest.conditions.clone();
         for warning in &warnings {

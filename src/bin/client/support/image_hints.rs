@@ -1,11 +1,9 @@
 //! Names the command that reads a labeled or an encrypted image, for a user who gave it to another command.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_client::sharing::batch::is_pipe;
-
-use crate::support::cluster_selection::ClusterConnectionArguments;
 
 /// Names an input at the start of a message.
 pub fn input_name(path: &Path) -> String {
@@ -20,9 +18,9 @@ pub fn labeled_image_hint(path: &Path) -> String {
 
 /// Returns the hints to append to a message about an encrypted image. There are two, because it takes the cluster key to
 /// tell whether the image has recipients.
-pub fn encrypted_image_hints(path: &Path, target: &ClusterConnectionArguments) -> String {
+pub fn encrypted_image_hints(path: &Path, cluster_key: Option<PathBuf>) -> String {
     let (verb, input) = verb_and_input(path);
-    let key = target.local_cluster_key().and_then(|key| as_argument(&key));
+    let key = cluster_key.and_then(|key| as_argument(&key));
     let key = key.as_deref().unwrap_or("KEY_FILE");
     format!(
         "; hint: to open it and see its quotas, {verb} `client decrypt {input} --cluster-key {key}`\

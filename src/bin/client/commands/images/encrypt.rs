@@ -156,7 +156,7 @@ impl EncryptCommand {
             // Images are encrypted concurrently. Each waits for its `turn`, so that they are saved in input order.
             let saved = match resumable_batch.seal(image, fixed_output_name, turn).await {
                 Err(error @ BatchError::AlreadySealed { .. }) => {
-                    let hints = encrypted_image_hints(&image.path, &self.target);
+                    let hints = encrypted_image_hints(&image.path, self.target.local_cluster_key());
                     return Err(CommandError::from(error).with_hints(&hints));
                 }
                 result => result?,
@@ -165,7 +165,7 @@ impl EncryptCommand {
             // An encrypted image is not rejected if other software has saved it again.
             let was_sealed = image.id.is_some();
             if was_sealed {
-                let hints = encrypted_image_hints(&image.path, &self.target);
+                let hints = encrypted_image_hints(&image.path, self.target.local_cluster_key());
                 report = report.warnings([format!("{} was already encrypted{hints}", image.path.display())]);
             }
             Ok(extend_report(report, &saved))

@@ -70,7 +70,9 @@ pub async fn run(
         let is_sealed = is_sealed_input(image, &original, batch.inputs.limits());
         let start = now();
         let labeled = match labeler.embed_label(input, &original).await {
-            Err(error) if is_sealed => return Err(error.with_hints(&encrypted_image_hints(input, target))),
+            Err(error) if is_sealed => {
+                return Err(error.with_hints(&encrypted_image_hints(input, target.local_cluster_key())));
+            }
             result => result?,
         };
         let duration = now().since(start);
@@ -90,7 +92,7 @@ pub async fn run(
         let mut report = written.report("labeled").field("usernames", &labeler.label.usernames).field("quota", quota);
         // A node does not recognize an encrypted image that other software has saved again.
         if is_sealed {
-            let hints = encrypted_image_hints(input, target);
+            let hints = encrypted_image_hints(input, target.local_cluster_key());
             let warning = format!("{} is encrypted, and its labeled copy cannot be opened{hints}", input_name(input));
             report = report.warnings([warning]);
         }

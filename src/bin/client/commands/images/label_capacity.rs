@@ -30,7 +30,7 @@ pub async fn run(arguments: &LabelCapacityArguments, target: &ClusterConnectionA
     let measure = async |image: &PlannedImage| {
         let original = read_original(&image.path, &limits)?;
         if is_sealed_input(image, &original, &limits) {
-            let hints = encrypted_image_hints(&image.path, target);
+            let hints = encrypted_image_hints(&image.path, target.local_cluster_key());
             let warning = format!("{} is encrypted, so a label would destroy it{hints}", input_name(&image.path));
             batch.runner.bar.suspend(|| warn(warning));
         }

@@ -26,7 +26,7 @@ pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArgum
         let contents = read_any_image(&image.path, &limits)?;
         match image_cloud_image::read_label(&contents, &limits) {
             Err(ImageError::NoLabel) if is_sealed_input(image, &contents, &limits) => {
-                let hints = encrypted_image_hints(&image.path, target);
+                let hints = encrypted_image_hints(&image.path, target.local_cluster_key());
                 let message = format!("{} is encrypted, not labeled{hints}", input_name(&image.path));
                 Err(CommandError::new(CliExitCode::NotFound, message))
             }
