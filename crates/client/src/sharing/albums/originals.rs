@@ -77,11 +77,19 @@ pub fn name_next_to(path: &Path, file_name: &str) -> OriginalName {
     OriginalName { directory: directory_of(path).to_string_lossy().into_owned(), file_name: file_name.to_owned() }
 }
 
-/// Returns the directory that contains `path`, in canonical form if it exists.
+/// Returns the directory that contains `path`, in canonical form as far as it exists. A folder that was moved
+/// away thus keeps the path under which it was recorded, even behind a symbolic link.
 fn directory_of(path: &Path) -> PathBuf {
     let mut directory = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     directory.pop();
-    directory.canonicalize().unwrap_or(directory)
+    for ancestor in directory.ancestors() {
+        if let Ok(mut canonical) = ancestor.canonicalize() {
+            let missing_part = directory.components().skip(ancestor.components().count());
+            canonical.extend(missing_part);
+            return canonical;
+        }
+    }
+    directory
 }
 
 fn relative_path(from: &Path, to: &Path) -> PathBuf {
