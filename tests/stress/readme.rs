@@ -14,6 +14,7 @@ ip link set lo up
 trap 'kill $(cat pid-*); wait' EXIT
 cargo() { if [ "$*" = 'run --bin demo' ]; then demo --requests 4; else [[ $* =~ ^(build|test)$ ]]; fi; }
 cloud-node() {
+    [[ $1 = [0-9] ]] || { command cloud-node "$@"; return; }
     local level=; [ $1 != 2 ] || level=debug
     RUST_LOG=$level NO_COLOR=1 script -qfc "stty cols 80; echo \$\$ >pid-$1; exec cloud-node $1" /dev/null >"terminal-$1" &
     timeout 30 sh -c "until grep -qE 'waiting for|is active' terminal-$1; do sleep 0.1; done"
