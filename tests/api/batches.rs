@@ -224,6 +224,44 @@ async fn killed_encrypt_resumes_and_keeps_its_inputs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn encrypted_pipe_delays_no_earlier_image_and_no_image_is_paid_for_twice() {
+    let fixture = start_with_photos(&["trip/a.png", "trip/b.png"]).await;
+    fixture.run_ok("encrypt @trip --owner alice --to bob=9 -o @got/").await;
+    let command = |name: &str| {
+        let arguments = fixture.expand_args(&format!("{name} @got/locked_a.png - --json"));
+        fixture.cluster.client_command(&arguments)
+    };
+    let view = "view --user bob -o @opened/";
+    for name in ["inspect", "rights --user bob", view] {
+        let mut waiting = command(name).stdin(Stdio::piped()).spawn();
+        waiting.stdout_line("locked_a.png").await;
+        waiting.kill();
+    }
+
+    // The first run resumes the killed one. Each run finishes its batch, so that the next one pays again.
+    for (piped, code, expected, views_left) in [
+        ("got/locked_a.png", 0, "duplicate".to_owned(), [8, 9]),
+        ("trip/b.png", 1, "viewed".to_owned(), [7, 9]),
+        ("got/locked_b.png", 0, image_id(&fixture, "got/locked_b.png").await, [6, 8]),
+    ] {
+        let stdin = fs::File::open(fixture.path(piped)).unwrap();
+        let output = command(view).stdin(stdin).output_async().await;
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stdout).contains(&expected), "{output:?}");
+        assert_eq!(counters(&fixture, "got", "left").await, views_left, "{piped}");
+    }
+
+    let mut contents = fixture.read("got/locked_a.png");
+    fs::write(fixture.path("intact.png"), &contents).unwrap();
+    *contents.iter_mut().nth_back(40).unwrap() ^= 1;
+    fs::write(fixture.path("got/locked_a.png"), contents).unwrap();
+    let intact = fs::File::open(fixture.path("intact.png")).unwrap();
+    let output = command(view).stdin(intact).output_async().await;
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains(r#""input":"-","output""#), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn named_input_is_replaced_only_by_a_forced_command_that_succeeds() {
     let fixture = start_with_photos(&[]).await;
     for (code, command) in [

@@ -60,6 +60,7 @@ enum Counting {
 #[derive(Default)]
 struct Tally {
     succeeded: usize,
+    skipped: usize,
     failures: Vec<FailedItem>,
     /// The labels of the items that have started but are not reported yet, oldest first.
     in_progress: VecDeque<String>,
@@ -106,6 +107,19 @@ impl Batch {
         label: impl Fn(&T) -> String,
         transfer_client: Option<&Cluster>,
         work: impl AsyncFn(&'a T, Turn) -> Result<R, CommandError>,
+        show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
+    ) {
+        let never_skipping = async |item: &'a T, turn| work(item, turn).await.map(Some);
+        self.run_or_skip(items, label, transfer_client, never_skipping, show).await;
+    }
+
+    /// Like [`run`](Self::run), but `work` may return `None`, which leaves the item out of the summary.
+    pub async fn run_or_skip<'a, T, R>(
+        &self,
+        items: &'a [T],
+        label: impl Fn(&T) -> String,
+        transfer_client: Option<&Cluster>,
+        work: impl AsyncFn(&'a T, Turn) -> Result<Option<R>, CommandError>,
         mut show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
     ) {
         show_count(&self.bar, 0, items.len());
@@ -121,7 +135,8 @@ impl Batch {
             // Reports the result of the oldest item in progress. A failure does not stop the batch.
             |index, result| {
                 match result {
-                    Ok(value) => {
+                    Ok(None) => self.record_oldest_as_skipped(),
+                    Ok(Some(value)) => {
                         self.record_oldest_as_succeeded();
                         self.print(|| show(&items[index], value));
                     }
@@ -148,6 +163,11 @@ impl Batch {
     fn record_oldest_as_succeeded(&self) {
         self.tally.lock().in_progress.pop_front();
         self.tally.lock().succeeded += 1;
+    }
+
+    fn record_oldest_as_skipped(&self) {
+        self.tally.lock().in_progress.pop_front();
+        self.tally.lock().skipped += 1;
     }
 
     fn record_oldest_as_failed(&self, mut error: CommandError, transfer_client: Option<&Cluster>) {
@@ -273,7 +293,8 @@ impl Batch {
     }
 
     fn summary_text(&self, tally: &Tally) -> String {
-        let Batch { verb, noun, total, .. } = *self;
+        let Batch { verb, noun, .. } = *self;
+        let total = self.total - tally.skipped;
         let succeeded = tally.succeeded;
         let mut text = match self.counting {
             Counting::PerItem if succeeded == total => format!("{verb} all {total} {noun}"),

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, Turn, is_pipe};
+use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn, is_pipe};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -26,6 +26,7 @@ pub struct ImageBatch {
     pub inputs: BatchInputs,
     /// Runs the work on each image, shows the progress, and tallies the results for the summary.
     pub runner: Batch,
+    skip_reporter: Option<Reporter>,
 }
 
 /// Turns a [`Scan`] into an [`ImageBatch`].
@@ -62,8 +63,8 @@ impl<'a> Planner<'a> {
         if let Some(error) = catalog_error {
             runner.defer_error(error.into());
         }
-        let batch = ImageBatch { inputs, runner };
-        batch.report_skipped(self.reporter);
+        let batch = ImageBatch { inputs, runner, skip_reporter: self.reporter };
+        batch.report_skipped(&batch.inputs.skipped);
         batch.report_files_elsewhere();
         for input in failed_inputs {
             let error = batch.with_input_path(input.error.into(), &input.path);
@@ -206,13 +207,19 @@ impl ImageBatch {
                 formation.check().map_err(with_name)?;
             }
             let result = work(image, turn).await;
+            if let Some(duplicate) = self.inputs.as_duplicate(image) {
+                self.report_skipped(&[duplicate]);
+                return Ok(None);
+            }
             match &result {
                 Ok(_) => formation.record_success(),
                 Err(error) => formation.record_failure(error),
             }
-            result.map_err(with_name)
+            result.map(Some).map_err(with_name)
         };
-        self.runner.run(&self.inputs.images, PlannedImage::label, transfer_client, work_with_named_errors, show).await;
+        self.runner
+            .run_or_skip(&self.inputs.images, PlannedImage::label, transfer_client, work_with_named_errors, show)
+            .await;
     }
 
     /// Prefixes `error` with the input's path, unless the user named a single image.
@@ -228,11 +235,11 @@ impl ImageBatch {
         }
     }
 
-    fn report_skipped(&self, reporter: Option<Reporter>) {
+    fn report_skipped(&self, files: &[SkippedFile]) {
         let mut by_reason: BTreeMap<SkipReason, Vec<String>> = BTreeMap::new();
-        for skipped in &self.inputs.skipped {
+        for skipped in files {
             let input = skipped.path.display().to_string();
-            if let Some(reporter) = reporter {
+            if let Some(reporter) = self.skip_reporter {
                 let mut report = Report::new("skipped", json!({ "input": input, "reason": skip_code(skipped.reason) }));
                 if let Some(image) = skipped.image {
                     report = report.field("image", image);
@@ -246,7 +253,7 @@ impl ImageBatch {
             if reason == SkipReason::Labeled {
                 message += &labeled_image_hint(Path::new(&inputs[0]));
             }
-            warn(message);
+            self.runner.bar.suspend(|| warn(message));
         }
     }
 }

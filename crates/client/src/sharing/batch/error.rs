@@ -33,6 +33,8 @@ pub enum BatchError {
         "the encrypted image was written to {location} but is no longer there; hint: specify the path of the encrypted file"
     )]
     Moved { location: String },
+    #[error("another input holds the same image")]
+    Duplicate,
 
     #[error(
         "no file or local image ID matches {prefix}; hint: run `client images` to list your images, or specify the \

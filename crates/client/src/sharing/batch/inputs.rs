@@ -5,6 +5,8 @@
 //!
 //! The *scan* lists what the arguments refer to, and the *plan* selects the images from that list. The *catalog* is the
 //! owner's local record of the images that they sealed, with the header and the file path of each.
+//!
+//! A *late pipe* follows another image, and is read only when its turn comes. The plan therefore lacks its ID.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +17,7 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 use super::error::BatchError;
 use super::files::{canonical, read_intact, read_sealed};
 use super::other_kind::{mark_labeled_files, read_sealed_argument};
-use super::plan::{EntryKind, FailedInput, Plan, PlannedImage, SkippedFile, Wanted, plan};
+use super::plan::{EntryKind, FailedInput, Plan, PlannedImage, SkipReason, SkippedFile, Wanted, plan};
 use super::scan::{Scan, ScanOptions};
 use crate::sharing::{SealedImageFile, SharingError};
 
@@ -81,9 +83,25 @@ impl BatchInputs {
         &self.scan.options.limits
     }
 
+    /// Returns a sealed image's ID. That of a pipe is known once the pipe has been read.
+    pub fn id(&self, image: &PlannedImage) -> Option<ImageId> {
+        image.id.or_else(|| self.scan.pipes.image(&image.path))
+    }
+
+    /// Describes a late pipe as skipped, if it has turned out to hold another input's image.
+    pub fn as_duplicate(&self, image: &PlannedImage) -> Option<SkippedFile> {
+        if image.id.is_some() {
+            return None;
+        }
+        let id = self.id(image)?;
+        let mut earlier_images = self.images.iter().take_while(|other| *other != image);
+        let is_duplicate = self.ids().contains(&id) || earlier_images.any(|other| self.id(other) == Some(id));
+        is_duplicate.then(|| SkippedFile { path: image.path.clone(), reason: SkipReason::Duplicate, image: Some(id) })
+    }
+
     /// Returns a sealed image's header, which is enough for all requests about its permissions.
     pub fn header(&self, image: &PlannedImage) -> Result<SealedImageFile, BatchError> {
-        let id = image.id.ok_or(ImageError::NotSealed)?;
+        let Some(id) = image.id else { return self.read_late_pipe(image) };
         if let Some(header) = self.scan.headers.get(&id) {
             return Ok(header.clone());
         }
@@ -101,23 +119,36 @@ impl BatchInputs {
         image: &PlannedImage,
         open: impl AsyncFn(&Path, SealedImageFile) -> Result<T, BatchError>,
     ) -> Result<FromFile<T>, BatchError> {
-        let files = self.files_of(image);
+        let id = match image.id {
+            Some(id) => id,
+            None => self.read_late_pipe(image)?.image,
+        };
+        let own_files = self.files_of(image);
+        let other_pipes = self.late_pipes().filter(|pipe| !own_files.contains(pipe));
+        let mut damaged_files = Vec::new();
         let mut first_error = None;
-        for (index, path) in files.iter().enumerate() {
+        for path in own_files.iter().chain(other_pipes) {
+            if !own_files.contains(path) {
+                // All other files are damaged, so it is worth waiting for a pipe that may hold an intact copy.
+                self.scan.pipes.load(path, self.limits());
+                if self.scan.pipes.image(path) != Some(id) {
+                    continue;
+                }
+            }
             let result = match self.read(image, path) {
                 Ok(file) => open(path, file).await,
                 Err(error) => Err(error),
             };
             match result {
                 Ok(value) => {
-                    let damaged_files = &files[..index];
                     let warning = |bad: &PathBuf| format!("{} is damaged; used {}", bad.display(), path.display());
                     let warnings = damaged_files.iter().map(warning).collect();
                     // The image's label names its first file, so a fallback file is named by its own path.
-                    let input = if index == 0 { image.label() } else { path.display().to_string() };
+                    let input = if damaged_files.is_empty() { image.label() } else { path.display().to_string() };
                     return Ok(FromFile { value, input, warnings });
                 }
                 Err(error) if error.is_bad_file() => {
+                    damaged_files.push(path.clone());
                     if first_error.is_none() {
                         first_error = Some(error);
                     }
@@ -179,9 +210,22 @@ impl BatchInputs {
         }
     }
 
+    fn late_pipes(&self) -> impl Iterator<Item = &PathBuf> {
+        self.images.iter().filter(|image| image.id.is_none()).map(|image| &image.path)
+    }
+
+    /// Fails for a duplicate, so that no image is paid for twice.
+    fn read_late_pipe(&self, image: &PlannedImage) -> Result<SealedImageFile, BatchError> {
+        if self.scan.options.wanted == Wanted::Originals {
+            return Err(ImageError::NotSealed.into());
+        }
+        let file = self.scan.pipes.read(&image.path, self.limits())?;
+        if self.as_duplicate(image).is_some() { Err(BatchError::Duplicate) } else { Ok(file) }
+    }
+
     fn read(&self, image: &PlannedImage, path: &Path) -> Result<SealedImageFile, BatchError> {
-        if let Some(file) = self.scan.piped_files.get(path) {
-            return Ok(file.clone());
+        if self.scan.pipes.image(path).is_some() {
+            return self.scan.pipes.read(path, self.limits());
         }
         let moved = || BatchError::Moved { location: path.display().to_string() };
         let is_path_from_catalog = image.files.is_empty();

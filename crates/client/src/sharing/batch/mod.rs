@@ -6,7 +6,7 @@
 //! | Decide (pure) | `plan` | Images, skipped files and failed inputs |
 //! | Explain | `other_kind` | Whether an unusable image is labeled or encrypted |
 //! | Run | `runner` | A few images at a time, reported in order |
-//! | Read | `inputs` | The first intact file of an image |
+//! | Read | `inputs`, with `pipes` | The first intact file of an image |
 //! | Save | `outputs`, with `names` (pure) | A file that replaces no input and no other result |
 //! | Remember | `record` | What a repeat of an interrupted batch can reuse |
 
@@ -17,6 +17,7 @@ mod inputs;
 mod names;
 mod other_kind;
 mod outputs;
+mod pipes;
 mod plan;
 mod record;
 mod runner;

@@ -61,6 +61,10 @@ pub enum EntryKind {
         /// The hash of its original, if the catalog has it.
         original: Option<OriginalImageHash>,
     },
+    /// A pipe that should deliver a sealed file. All mentions of one pipe have the same number.
+    UnreadPipe {
+        number: usize,
+    },
     /// An argument that is an ID prefix.
     Id(ImageId),
     /// A sealed file whose header is unreadable.
@@ -84,7 +88,7 @@ pub struct Plan {
 pub struct PlannedImage {
     /// A file or an ID prefix that the user could pass to a command to select only this image.
     pub path: PathBuf,
-    /// `None` for an original.
+    /// `None` for an original, and for a pipe that the scan has left unread.
     pub id: Option<ImageId>,
     /// The inputs that hold the image, in the order in which to try them.
     pub files: Vec<PathBuf>,
@@ -189,6 +193,7 @@ struct EntryContext {
 enum ImageKey {
     Original(usize),
     Sealed(ImageId),
+    Pipe(usize),
 }
 
 enum Decision {
@@ -217,6 +222,7 @@ fn decide(kind: EntryKind, wanted: Wanted, context: EntryContext) -> Decision {
                 Decision::SelectFile(ImageKey::Sealed(image))
             }
         }
+        EntryKind::UnreadPipe { number } => Decision::SelectFile(ImageKey::Pipe(number)),
         EntryKind::Damaged(_) if skips_sealed_files => Decision::Skip(SkipReason::Sealed),
         EntryKind::Damaged(error) | EntryKind::Failed(error) => Decision::Fail(error),
         EntryKind::Id(image) => Decision::SelectId(image),
@@ -388,7 +394,7 @@ impl PlanBuilder {
 /// Describes a selected image. `routes` must be sorted best first, and must not be empty.
 fn planned_image(key: ImageKey, routes: &[(Route, PathBuf)]) -> PlannedImage {
     let id = match key {
-        ImageKey::Original(_) => None,
+        ImageKey::Original(_) | ImageKey::Pipe(_) => None,
         ImageKey::Sealed(image) => Some(image),
     };
     let file_routes = routes.iter().filter(|(route, _)| matches!(route, Route::PairedFile | Route::File));

@@ -17,7 +17,7 @@ use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix, may
 
 use super::error::BatchError;
 use super::files::{is_pipe, list_folder, read_any_image, read_prefix, read_sealed, stem, unreadable};
-use super::other_kind::read_sealed_argument;
+use super::pipes::SealedPipes;
 use super::plan::{Entry, EntryKind, SkipReason, Wanted};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash, UserIdentity};
@@ -39,8 +39,7 @@ pub struct Scan {
     pub(super) entries: Vec<Entry>,
     /// The sealed files without their contents, so that memory use does not depend on their size.
     pub(super) headers: BTreeMap<ImageId, SealedImageFile>,
-    /// The sealed files from pipes, which cannot be read again.
-    pub(super) piped_files: BTreeMap<PathBuf, SealedImageFile>,
+    pub(super) pipes: SealedPipes,
     pub(super) catalog: BTreeMap<ImageId, CatalogEntry>,
     catalog_error: Option<SecretsError>,
     /// The file names, without extension, under which each original was found. Only originals with copies are listed.
@@ -57,7 +56,7 @@ impl Scan {
             options,
             entries: Vec::new(),
             headers: BTreeMap::new(),
-            piped_files: BTreeMap::new(),
+            pipes: SealedPipes::default(),
             catalog: BTreeMap::new(),
             catalog_error: None,
             original_stems: BTreeMap::new(),
@@ -82,6 +81,16 @@ impl Scan {
             EntryKind::Original { .. } | EntryKind::Sealed { .. } | EntryKind::Id(_) => true,
             _ => self.unresolved_id(entry).is_some(),
         })
+    }
+
+    /// Waits for all pipes. A change of permissions needs this, because each input affects which copies it applies to.
+    pub fn read_pipes(&mut self) {
+        for index in 0..self.entries.len() {
+            if matches!(self.entries[index].kind, EntryKind::UnreadPipe { .. }) {
+                let path = self.entries[index].path.clone();
+                self.entries[index].kind = self.read_pipe(&path).unwrap_or_else(EntryKind::Failed);
+            }
+        }
     }
 
     /// Finds out which images `owner` has sealed from each original on this machine.
@@ -207,13 +216,21 @@ impl Scan {
         Ok(self.scan_file(path, &first_bytes))
     }
 
-    /// A pipe can be read only once. An original is left unread for the command, and a sealed file is kept in memory.
+    /// A pipe may deliver its image much later, so it is left unread if an earlier image would have to wait for it.
     fn scan_pipe(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
         if self.options.wanted == Wanted::Originals {
             return Ok(self.register_original(path));
         }
-        let file = read_sealed_argument(path, &self.options.limits)?;
-        self.piped_files.insert(path.to_owned(), file.clone());
+        let is_image = |entry: &Entry| matches!(entry.kind, EntryKind::Sealed { .. } | EntryKind::Id(_));
+        if !self.entries.iter().any(is_image) {
+            return self.read_pipe(path);
+        }
+        let first_mention = self.entries.iter().position(|entry| entry.path == path);
+        Ok(EntryKind::UnreadPipe { number: first_mention.unwrap_or(self.entries.len()) })
+    }
+
+    fn read_pipe(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
+        let file = self.pipes.read(path, &self.options.limits)?;
         Ok(self.register_sealed(file))
     }
 

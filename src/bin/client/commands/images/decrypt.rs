@@ -59,7 +59,8 @@ pub async fn run(
         let FromFile { value: unsealed, input, warnings } = batch.inputs.try_files(image, &unseal).await?;
         let output = outputs.save(&default_name(&unsealed), &unsealed.original)?.name();
         let bytes = unsealed.original.len();
-        let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": image.id });
+        let id = batch.inputs.id(image);
+        let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": id });
         let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
         Ok(Report::new("decrypted", fields)
             .message(message)

@@ -85,7 +85,8 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
         let balance = response.right;
         let remaining = format_views_left(balance);
         let json_output = json!({
-            "image": image.id, "views": views, "until": expires_at, "right": balance, "commit": response.commit
+            "image": batch.inputs.id(image), "views": views, "until": expires_at, "right": balance,
+            "commit": response.commit
         });
         let line = format!(
             "leased {} until {}: {remaining}",

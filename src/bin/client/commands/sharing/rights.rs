@@ -253,7 +253,8 @@ pub async fn returns(
 
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let BurnViewsArguments { images, yes, action: flags } = arguments;
-    let scan = images.paths().scan_sealed(&flags.user.keys.store, target)?;
+    let mut scan = images.paths().scan_sealed(&flags.user.keys.store, target)?;
+    scan.read_pipes();
     let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
     let session = flags.user.open(target).await?;
     let count = batch.inputs.images.len();
@@ -409,7 +410,8 @@ async fn scan_as_owner(
     user: &UserIdentityArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(UserSession, Scan), CommandError> {
-    let scan = images.scan_sealed(&user.keys.store, target)?;
+    let mut scan = images.scan_sealed(&user.keys.store, target)?;
+    scan.read_pipes();
     let mut scan = Planner::new(SUMMARY_VERB, target).check(scan)?;
     let session = user.open(target).await?;
     scan.match_cluster(&session).await?;

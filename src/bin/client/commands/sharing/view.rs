@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedImageFile;
@@ -85,7 +86,7 @@ pub async fn run(
     let view_one = async |image: &PlannedImage, turn| {
         // Images are opened concurrently. Each waits for its `turn`, so that they are saved in input order.
         let viewed = resumable_batch.view(image, turn).await.map_err(|error| with_repeat_hint(error.into()))?;
-        Ok(build_report(&viewed.input, image, &viewed.value).warnings(viewed.warnings))
+        Ok(build_report(&viewed.input, inputs.id(image), &viewed.value).warnings(viewed.warnings))
     };
     // Only headers are sent to the cluster, so there are no transfers to show.
     let transfer_client = None;
@@ -132,7 +133,7 @@ async fn view_single(
         Err(error) => return Err(error),
     };
     let viewed = viewer.view(prepared).await.map_err(|error| with_repeat_hint(error.into()))?;
-    Ok(build_report(&found.input, image, &viewed))
+    Ok(build_report(&found.input, image.id, &viewed))
 }
 
 /// Saves the cover for a user without keys, and returns the name of the new file. The encrypted file already looks like
@@ -162,9 +163,9 @@ async fn open_viewer(
     Ok(Viewer::Online(Box::new(session)))
 }
 
-fn build_report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
+fn build_report(input: &str, image: Option<ImageId>, viewed: &ViewedImage) -> Report {
     let output = viewed.output.name();
-    let fields = json!({ "input": input, "output": output, "output_bytes": viewed.bytes, "image": image.id });
+    let fields = json!({ "input": input, "output": output, "output_bytes": viewed.bytes, "image": image });
     let report = Report::new("viewed", fields);
     let report = report.message(format!("opened {input} as {output} ({}): ", format_size(viewed.bytes)));
     let report = match viewed.left {

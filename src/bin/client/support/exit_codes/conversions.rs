@@ -281,6 +281,7 @@ impl From<BatchError> for CommandError {
             }
             BatchError::ModifiedRecord { .. } => CliExitCode::Corrupt,
             BatchError::NoImages { .. }
+            | BatchError::Duplicate
             | BatchError::AmbiguousId { .. }
             | BatchError::AmbiguousOriginal { .. }
             | BatchError::AmbiguousLink { .. }
