@@ -1,5 +1,7 @@
 //! The upload window on generated networks. Rates are in bytes per second, and times in seconds.
 
+use std::ops::Range;
+
 use image_cloud_base::test_effort::quick_or_thorough;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -9,7 +11,7 @@ use sim::jobs::network::{MBIT, NodeLink, Reach};
 use sim::jobs::node::JobNode;
 use sim::jobs::{Balancer, JobWorld, Workload};
 
-use super::{START, for_each_seed};
+use super::{START, for_each_seed, seeds};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -25,6 +27,7 @@ struct Scenario {
     node_rates: [f64; 3],
     link: NodeLink,
     queue_delay: f64,
+    is_unsteady: bool,
     workers: u32,
     work: f64,
     workload: Workload,
@@ -43,6 +46,7 @@ impl Scenario {
             node_rates: [NodeLink::FAST.rate; 3],
             link: NodeLink::FAST,
             queue_delay: 0.1,
+            is_unsteady: false,
             workers: 2,
             work: 0.01,
             workload: Workload { clients, bytes, ..Workload::ONE_CLIENT },
@@ -79,6 +83,7 @@ impl Scenario {
             node_rates,
             link: NodeLink { round_trip: log_uniform(rng, 0.001, 0.1), loss, ..NodeLink::FAST },
             queue_delay: log_uniform(rng, 0.005, 0.3),
+            is_unsteady: false,
             workers: rng.random_range(1..=8),
             work: log_uniform(rng, 0.005, 0.5),
             workload,
@@ -93,6 +98,27 @@ impl Scenario {
         scenario.duration = (4.0 * round).max(60.0 / scenario.capacity());
         let queue = workload.clients as f64 * scenario.work / f64::from(scenario.workers);
         if scenario.time_alone().max(queue) < workload.deadline { scenario } else { Scenario::random(rng) }
+    }
+
+    /// Returns a shared link that carries 8 to 40 photos per deadline. The clients need the share `demand` of that.
+    fn hotspot(rng: &mut SmallRng, demand: Range<f64>) -> Scenario {
+        let deadline = *[10.0, 30.0, 30.0].choose(rng).unwrap();
+        let rate = *[2.0, 10.0, 50.0].choose(rng).unwrap() * MBIT;
+        let [up, down] = *[[rate, rate], [rate, rate], [rate, 4.0 * rate]].choose(rng).unwrap();
+        let photos_per_deadline = rng.random_range(8.0..40.0);
+        let clients = (rng.random_range(demand) * photos_per_deadline) as usize;
+        let bytes = rate * deadline / photos_per_deadline;
+        let mut scenario = Scenario::behind_modem(up, down, clients, bytes, 3.0 * deadline);
+        scenario.workload.deadline = deadline;
+        scenario.workers = rng.random_range(1..=2);
+        scenario.queue_delay = rng.random_range(0.005..0.2);
+        scenario
+    }
+
+    /// The latency of the last client's job, if the link serves all jobs in turn.
+    fn time_in_turn(&self) -> f64 {
+        let jobs_ahead = (self.workload.clients - 1) as f64;
+        jobs_ahead / self.capacity() + self.time_alone()
     }
 
     /// The time of the largest upload and download at the best node, without other jobs.
@@ -118,6 +144,7 @@ impl Scenario {
         let nodes = (0..3).map(|_| JobNode::new(self.workers, self.work)).collect();
         let (mut world, hosts) = (JobWorld::new(START, 0, workload, nodes), &mut FixedCoordinator::default());
         world.network.queue_delay = self.queue_delay;
+        world.network.is_unsteady = self.is_unsteady;
         for (is_before_fault, share) in [(true, 0.25), (false, 0.75)] {
             let factor = if is_before_fault && self.fault == Some(Fault::LinksDegrade) { 10.0 } else { 1.0 };
             world.network.client_link = self.client_link.map(|rate| rate * factor);
@@ -169,30 +196,83 @@ fn throughput_is_close_to_that_of_the_best_number_of_clients() {
     });
 }
 
-/// Checks each process, because each has a budget of its own.
-fn check_extra_uploads(rng: &mut SmallRng) -> Result<(), String> {
+/// The link is steady. Otherwise, a job that was sent in time can get too small a share of it.
+#[test]
+fn no_job_fails_if_serving_all_in_turn_leaves_a_fifth_of_the_deadline() {
+    for_each_seed(quick_or_thorough(4, 20), 0.0, check_servable_hotspot);
+}
+
+/// On this network, an old job gets a small share beside newer ones.
+#[test]
+fn newer_jobs_leave_enough_of_the_link_to_an_old_one() {
+    check_servable_hotspot(&mut SmallRng::seed_from_u64(357)).unwrap();
+}
+
+fn check_servable_hotspot(rng: &mut SmallRng) -> Result<(), String> {
+    let mut scenario = Scenario::hotspot(rng, 0.5..0.9);
+    while scenario.time_in_turn() > 0.8 * scenario.workload.deadline {
+        scenario.workload.clients -= 1;
+    }
+    let (_, world) = scenario.run(scenario.workload);
+    let failed = world.jobs.iter().filter(|job| job.ended_at.is_some() && job.node.is_none()).count();
+    if failed == 0 { Ok(()) } else { Err(format!("{failed} of {} failed; {scenario:.3?}", world.jobs.len())) }
+}
+
+/// Returns the number of jobs that were sent, and of their extra uploads, which include trials.
+fn count_uploads(world: &JobWorld) -> (usize, usize) {
+    let sent = world.jobs.iter().filter(|job| !job.uploads.is_empty()).count();
+    let uploads: usize = world.uploads.iter().sum();
+    (sent, uploads - sent)
+}
+
+/// Checks the sum over all seeds, because one network has too few jobs for a percentage.
+fn assert_few_extra_uploads(default_seeds: u64, run: impl Fn(&mut SmallRng) -> JobWorld) {
+    let mut all_sent = 0;
+    let mut all_extra = 0;
+    for seed in seeds(default_seeds) {
+        let (sent, extra) = count_uploads(&run(&mut SmallRng::seed_from_u64(seed)));
+        println!("NETWORK={seed}: {extra} extra uploads of {sent} jobs");
+        all_sent += sent;
+        all_extra += extra;
+    }
+    println!("all seeds: {all_extra} extra uploads of {all_sent} jobs");
+    assert!(all_extra as f64 <= 0.02 * all_sent as f64);
+}
+
+/// Runs a random network without faults or loss, and checks that each process keeps to its own retry budget.
+fn run_healthy_network(rng: &mut SmallRng) -> JobWorld {
     let scenario = Scenario::random(rng);
     let scenario = Scenario { fault: None, link: NodeLink { loss: 0.0, ..scenario.link }, ..scenario };
     // Without a deadline, nodes reject nothing.
     let processes = rng.random_range(1..=scenario.workload.clients.min(4));
     let (_, world) = scenario.run(Workload { processes, has_stall_timeout: true, ..scenario.workload });
-    world.uploads.iter().enumerate().try_for_each(|(process, uploads)| {
+    for (process, uploads) in world.uploads.iter().enumerate() {
         let sent = world.jobs.iter().filter(|job| job.process == process && !job.uploads.is_empty()).count();
-        (*uploads <= sent + sent / 20 + 10)
-            .then_some(())
-            .ok_or(format!("{uploads} uploads of {sent} jobs from one of {processes} processes; {scenario:.3?}"))
-    })
+        assert!(*uploads <= sent + sent / 20 + 10, "{uploads} uploads of {sent} jobs; {scenario:.3?}");
+    }
+    world
 }
 
 #[test]
 fn busy_links_cause_few_extra_uploads() {
-    for_each_seed(quick_or_thorough(2, 6), 0.0, check_extra_uploads);
+    assert_few_extra_uploads(quick_or_thorough(2, 6), run_healthy_network);
+}
+
+#[test]
+fn moving_transfers_on_a_hotspot_are_sent_once() {
+    assert_few_extra_uploads(quick_or_thorough(4, 20), |rng| {
+        // A deep, changing queue looks like packet loss, so many transfers run at once. With one worker, most of them
+        // also seem to wait at their node.
+        let hotspot = Scenario::hotspot(rng, 0.5..3.0);
+        let scenario = Scenario { is_unsteady: true, queue_delay: 0.2, workers: 1, ..hotspot };
+        scenario.run(scenario.workload).1
+    });
 }
 
 /// On this network, 196 clients share 1.6 Mbit/s, so that a TLS record takes seconds.
 #[test]
 fn crowded_link_is_no_failed_node() {
-    check_extra_uploads(&mut SmallRng::seed_from_u64(1156)).unwrap();
+    run_healthy_network(&mut SmallRng::seed_from_u64(1156));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //!
 //! The caller alternates between `plan`, which sets each transfer's rate, and `advance`, which moves the bytes.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use image_cloud_base::time::MonotonicTime;
@@ -26,6 +27,12 @@ const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How often a moving message is checked for packet loss.
 const CHECK_INTERVAL: Duration = RETRANSMISSION_TIMEOUT;
+
+/// How long a connection keeps its share of an unsteady link, on average: twenty round trips through a 100 ms queue.
+const SHARE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The weights of a connection whose share keeps changing.
+const CHANGING_WEIGHTS: Range<f64> = 0.3..1.7;
 
 /// Mathis's formula gives the rate of a lossy TCP connection as `segment size * C / (round trip * sqrt(loss))`. This is
 /// its numerator, with the value of `C` for delayed acknowledgments.
@@ -94,6 +101,8 @@ pub struct Network {
     pub queue_delay: f64,
     /// An exchange's round trip is longer by a random part of this.
     pub jitter: f64,
+    /// Whether shares and queues keep changing even without packet loss, as they do with BBR and Reno.
+    pub is_unsteady: bool,
     /// How each node's process treats connections.
     pub(super) hosts: Vec<Reach>,
     messages: Vec<Message>,
@@ -107,6 +116,7 @@ impl Network {
             hosts: vec![Reach::Open; nodes],
             queue_delay: 0.0,
             jitter: 0.0,
+            is_unsteady: false,
             messages: Vec::new(),
         }
     }
@@ -121,9 +131,13 @@ impl Network {
         self.close(id);
         let link = self.links[node];
         // A full link delays a message without a body. A message with a body gets a lower rate instead.
-        let queue_wait = if bytes == 0 { self.queue_wait(link, direction) } else { 0.0 };
+        let mut queue_wait = if bytes == 0 { self.queue_wait(link, direction) } else { 0.0 };
         // Seeding with the ID gives a request and its response the same jitter.
-        let jitter = self.jitter * SmallRng::seed_from_u64(id).random::<f64>();
+        let mut rng = SmallRng::seed_from_u64(id);
+        let jitter = self.jitter * rng.random::<f64>();
+        if self.is_unsteady {
+            queue_wait *= rng.random::<f64>();
+        }
         let round_trip = link.round_trip + jitter;
         let next_check_at = at + Duration::from_secs_f64(round_trip / 2.0 + queue_wait);
         self.messages.push(Message {
@@ -217,6 +231,9 @@ impl Network {
                     return false;
                 }
                 message.run_check(now, reach, link.loss, rng);
+                if self.is_unsteady && rng.random_bool(CHECK_INTERVAL.div_duration_f64(SHARE_INTERVAL)) {
+                    message.weight = rng.random_range(CHANGING_WEIGHTS);
+                }
             }
             if !message.is_moving {
                 return true;
@@ -259,7 +276,7 @@ impl Message {
 
         // With loss, a connection's share keeps changing. Without loss, it is fixed once the head has arrived.
         if loss > 0.0 {
-            self.weight = rng.random_range(0.3..1.7);
+            self.weight = rng.random_range(CHANGING_WEIGHTS);
         } else if self.delivered.is_none() {
             self.weight = rng.random_range(0.7..1.3);
         }

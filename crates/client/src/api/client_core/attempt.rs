@@ -251,8 +251,11 @@ impl ClientCore {
         let is_own_link_slow = self.transfers.window.has_queue;
         let has_shown_rate = transfer.arrived_bytes > 0 && age >= STALL_TIMEOUT;
         if has_shown_rate && !is_own_link_slow {
-            // The link's rate varies, so only half of the time at that rate counts.
-            let transfer_seconds = node.link.measured(now).transfer_time(transfer.bytes_to_come());
+            // Either rate alone may mislead: the transfer's own is low while it shares the link, and the link's
+            // latest measurement may have caught a pause.
+            let at_link_rate = node.link.measured(now).transfer_time(transfer.bytes_to_come());
+            let transfer_seconds = transfer.seconds_left_at_own_rate(now).min(at_link_rate);
+            // Rates vary, so only half of that time counts.
             return expected_stall.max(seconds(transfer_seconds / 2.0));
         }
         expected_stall

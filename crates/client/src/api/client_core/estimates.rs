@@ -157,8 +157,8 @@ impl NodeTable {
         candidate
     }
 
-    /// Returns a job's place in the node's queue, and the seconds until the job is complete. Both are zero if the job
-    /// already has a worker.
+    /// Returns a job's place in the node's queue, and the seconds until a worker has finished it. Both are zero if the
+    /// job already has a worker.
     pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, attempt_id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
         let other_clients = node.report.others;
@@ -177,10 +177,9 @@ impl NodeTable {
         candidate.backlog.jobs = jobs_ahead;
         candidate.backlog.work = JobWork(work_ahead);
         candidate.extra_load = NodeLoad::default();
-        // The upload is over, so one slow measurement of the link must not make the job change nodes. Predict with the
-        // rate of the client's fastest link instead.
-        let fastest_micros_per_mb = node.link.assumed_micros_per_mb;
-        candidate.link.micros_per_mb = candidate.link.micros_per_mb.min(fastest_micros_per_mb);
+        // `attempt.rs` judges the job's transfers by their own progress. The link's estimate is for new jobs: it covers
+        // all open transfers in full, however little is left of them.
+        candidate.link = LinkEstimate::default();
 
         let jobs_including_this = jobs_ahead.saturating_add(1);
         let place = jobs_including_this.saturating_sub(candidate.workers);

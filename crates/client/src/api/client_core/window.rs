@@ -15,6 +15,9 @@
 //! Even with room, a job waits if its response would queue on the downlink. On a *saturated* (full) link, it also waits
 //! if it would miss a time limit, or make another job miss one. Only a *hedge*, a second attempt of a slow job, can
 //! skip the window, if it spends the retry budget and goes to a much faster node.
+//!
+//! Jobs start in order, unless the link is *overloaded*: it cannot serve all of them before their deadlines. Newer jobs
+//! then overtake those that are close to their deadline, which fail without being sent.
 
 mod direction;
 mod forecast;
@@ -28,7 +31,7 @@ use image_cloud_base::time::MonotonicTime;
 pub(super) use self::direction::Mark;
 use self::direction::{Direction, MIN_GAIN};
 use self::forecast::{
-    Capacity, DOWNLOAD, EndTimes, Forecast, NO_TIME_LIMIT, RemainingJob, SAFETY_FACTOR, UPLOAD, WORK,
+    Capacity, DOWNLOAD, EndTimes, Forecast, LinkLoad, NO_TIME_LIMIT, RemainingJob, SAFETY_FACTOR, UPLOAD, WORK,
 };
 use super::health::JITTER;
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
@@ -195,12 +198,14 @@ impl Window {
 
         let is_saturated = now < self.saturated_until;
         if is_saturated {
-            let (key, job) = self.choose_by_slack(now, &forecast, waiting)?;
+            let jobs = waiting.map(|(key, demand)| (key, self.unstarted_job(now, demand)));
+            let load = forecast.link_load(self.time_for_running_jobs(&forecast), jobs.clone().map(|(_, job)| job));
+            let (key, job) = self.choose_on_full_link(&forecast, load, jobs)?;
             if has_been_idle {
                 return Some(key);
             }
             let running_jobs = running.map(|other| self.remaining_job(now, other)).collect();
-            self.fits_saturated_link(&forecast, job, running_jobs).then_some(key)
+            self.fits_saturated_link(&forecast, load, job, running_jobs).then_some(key)
         } else {
             let job = self.unstarted_job(now, first_demand);
             let may_start = has_been_idle || self.fits_downlink(&forecast, &job);
@@ -208,14 +213,26 @@ impl Window {
         }
     }
 
+    /// The seconds by which the running jobs delay the waiting ones, including the time to notice that they have ended.
+    fn time_for_running_jobs(&self, forecast: &Forecast) -> f64 {
+        let link_time = forecast.turn_time(self.backlog(), self.download_backlog());
+        link_time + self.queue_time() + self.horizon()
+    }
+
     /// Whether `new_job` may start beside the running `jobs` on a full link.
-    fn fits_saturated_link(&self, forecast: &Forecast, new_job: RemainingJob, mut jobs: Vec<RemainingJob>) -> bool {
+    fn fits_saturated_link(
+        &self,
+        forecast: &Forecast,
+        load: LinkLoad,
+        new_job: RemainingJob,
+        mut jobs: Vec<RemainingJob>,
+    ) -> bool {
         if self.should_try_another_node(forecast, &new_job, &jobs) {
             return true;
         }
         // `is_safe` expects the new job at the end of the list.
         jobs.push(new_job);
-        self.fits_downlink(forecast, &new_job) && self.fits_upload_limit(&new_job) && forecast.is_safe(&jobs)
+        self.fits_downlink(forecast, &new_job) && self.fits_upload_limit(&new_job) && forecast.is_safe(&jobs, load)
     }
 
     /// Whether the job's response would queue only briefly. Some queueing is allowed, so that new jobs can upload while
@@ -224,24 +241,28 @@ impl Window {
         self.download_wait(forecast, job) <= self.max_download_wait()
     }
 
-    /// Returns the first job that would comfortably meet its deadline, or else the one with the most time to spare.
-    /// Without that margin, overload would start each job at the last moment, and any error would waste it.
-    fn choose_by_slack<K>(
+    /// Returns the oldest job that has enough time left, or else the one with the most time to spare.
+    ///
+    /// Under overload, a job needs a wide margin. Each would otherwise start at the last moment, and any error would
+    /// waste it. Without overload, that margin would let newer jobs overtake an old one until it expires.
+    fn choose_on_full_link<K>(
         &self,
-        now: MonotonicTime,
         forecast: &Forecast,
-        waiting: impl Iterator<Item = (K, Demand)>,
+        load: LinkLoad,
+        waiting: impl Iterator<Item = (K, RemainingJob)>,
     ) -> Option<(K, RemainingJob)> {
         let mut best = None;
         let mut best_slack = 0.0;
-        for (key, demand) in waiting {
-            let job = self.unstarted_job(now, demand);
+        for (key, job) in waiting {
             let time_alone = forecast.alone(&job).completion;
             let time_with_waits = time_alone + self.queue_time() + self.max_download_wait();
-            // Sharing the link may double the time.
-            let comfortable_time = 2.0 * SAFETY_FACTOR * time_with_waits;
+            let time_needed = match load {
+                LinkLoad::Servable => time_alone,
+                // Sharing the link may double the time.
+                LinkLoad::Overloaded => 2.0 * SAFETY_FACTOR * time_with_waits,
+            };
             let time_left = job.limits.completion;
-            if time_left >= comfortable_time {
+            if time_left >= time_needed {
                 return Some((key, job));
             }
             let slack = time_left - time_alone;
@@ -333,6 +354,11 @@ impl Window {
 
     fn backlog(&self) -> f64 {
         (self.up.backlog + self.reserved_bytes) as f64
+    }
+
+    /// Includes the responses that have not started.
+    fn download_backlog(&self) -> f64 {
+        self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio()
     }
 
     /// The number of transfers that may run, however large they are.
@@ -438,8 +464,7 @@ impl Window {
         // Predict how much of the earlier responses is left when the new response is ready.
         let upload_time = self.bytes_carried_during_upload(job) / forecast.capacities[UPLOAD].rate;
         let ready_in = upload_time.max(forecast.alone(job).upload) + self.queue_time() + job.amounts[WORK];
-        let backlog_now = self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio();
-        let backlog_when_ready = backlog_now - down.rate * ready_in;
+        let backlog_when_ready = self.download_backlog() - down.rate * ready_in;
 
         // Downloads share the link equally, so each earlier response competes with at most the size of the new one.
         let earlier_responses = (self.down.transfers + self.awaited_jobs) as f64;

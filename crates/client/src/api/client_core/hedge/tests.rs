@@ -236,6 +236,28 @@ fn upload_stays_if_the_weak_reception_is_that_of_the_client() {
 }
 
 #[test]
+fn moving_upload_is_not_judged_by_the_other_transfers_to_its_node() {
+    for other_transfers in 1..8 {
+        let mut photo = Photo { jobs_ahead: 1, ..Photo::on_fast_link() };
+        photo.core.nodes[B].link.record_progress(at(3000), ALL, Duration::from_secs(1));
+        for time in (500..=3000).step_by(500) {
+            photo.probe(time, 320 * time);
+        }
+        photo.core.nodes[A].link.competing_bytes = other_transfers * ALL;
+        assert_eq!(photo.verdict(3000), (Status::Slow, Hedge::No), "beside {other_transfers} transfers");
+    }
+}
+
+#[test]
+fn nearly_complete_upload_outweighs_one_slow_measurement_of_its_link() {
+    let mut photo = Photo::on_fast_link();
+    photo.core.nodes[B].link.record_progress(at(3000), ALL, Duration::from_secs(1));
+    photo.probe(1000, HALF).probe(2000, 950_000).probe(3000, 980_000);
+    photo.core.nodes[A].link.record_progress(at(3000), 30_000, Duration::from_secs(1));
+    assert_eq!(photo.verdict(3000), (Status::Slow, Hedge::No));
+}
+
+#[test]
 fn paused_upload_is_stuck_after_one_second_or_nine_on_a_congested_link() {
     assert_eq!(Photo::on_fast_link().probe(100, HALF).probe(1100, HALF).verdict(1100), (Status::Stuck, Hedge::Paid));
 

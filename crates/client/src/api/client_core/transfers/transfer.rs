@@ -156,6 +156,12 @@ impl Transfer {
         self.bytes_left() + response_bytes
     }
 
+    /// The time for the [`bytes_to_come`](Self::bytes_to_come), at the mean rate of the current phase.
+    pub fn seconds_left_at_own_rate(&self, now: MonotonicTime) -> f64 {
+        let seconds_per_byte = now.since(self.phase_started_at).as_secs_f64() / self.arrived_bytes.max(1) as f64;
+        self.bytes_to_come() as f64 * seconds_per_byte
+    }
+
     /// All bytes that the node's link has carried in this transfer's current direction, including other transfers.
     pub(super) fn bytes_carried_by_link(&self, nodes: &NodeTable) -> u64 {
         let link = &nodes[self.node].link;

@@ -66,10 +66,17 @@ pub struct EndTimes {
     pub completion: f64,
 }
 
+/// Whether a link can serve all waiting jobs before their deadlines.
+#[derive(Clone, Copy, Debug)]
+pub enum LinkLoad {
+    Servable,
+    Overloaded,
+}
+
 impl Forecast {
     /// Whether a new job would meet its limits, without making a running job miss its own. `jobs` lists the running
     /// jobs, followed by the new one.
-    pub fn is_safe(&self, jobs: &[RemainingJob]) -> bool {
+    pub fn is_safe(&self, jobs: &[RemainingJob], load: LinkLoad) -> bool {
         let Some((new_job, running)) = jobs.split_last() else { return true };
 
         // No simulation is needed if each job could wait for all transfers and still meet its limits.
@@ -90,16 +97,34 @@ impl Forecast {
             let alone = self.alone(job);
             let before = ends_before[index];
             let after = ends_after[index];
-            if is_made_late(alone.upload, before.upload, after.upload, job.limits.upload) {
+            if is_made_late(alone.upload, before.upload, after.upload, job.limits.upload, load) {
                 return false;
             }
-            if is_made_late(alone.completion, before.completion, after.completion, job.limits.completion) {
+            if is_made_late(alone.completion, before.completion, after.completion, job.limits.completion, load) {
                 return false;
             }
         }
         // `is_made_late` ignores a job that would be late anyway, but a new job in that state should not start.
         let new_ends = ends_after[running.len()];
         new_ends.completion <= new_job.limits.completion
+    }
+
+    /// Predicts whether the last of the `waiting` jobs meets its deadline, if they run in turn from `first_start`.
+    pub fn link_load(&self, first_start: f64, waiting: impl Iterator<Item = RemainingJob>) -> LinkLoad {
+        let mut start = first_start;
+        let mut is_last_in_time = true;
+        for job in waiting {
+            is_last_in_time = start + self.alone(&job).completion <= job.limits.completion;
+            start += self.turn_time(job.amounts[UPLOAD], job.amounts[DOWNLOAD]);
+        }
+        if is_last_in_time { LinkLoad::Servable } else { LinkLoad::Overloaded }
+    }
+
+    /// How long these bytes delay the next job. Uploads overlap with downloads, so the slower direction decides.
+    pub fn turn_time(&self, upload_bytes: f64, download_bytes: f64) -> f64 {
+        let upload = upload_bytes / self.capacities[UPLOAD].rate;
+        let download = download_bytes / self.capacities[DOWNLOAD].rate;
+        upload.max(download)
     }
 
     /// The time for a job's upload and download at the link's full rate.
@@ -170,13 +195,19 @@ fn time_to_complete_stage(amounts: &[f64; STAGES], paces: &[f64; STAGES]) -> Opt
 
 /// Whether adding a new job would cause a job to miss its `limit`. That job ends at `alone` if it has the link to
 /// itself, at `before` without the new job, and at `after` with the new job.
-fn is_made_late(alone: f64, before: f64, after: f64, limit: f64) -> bool {
+fn is_made_late(alone: f64, before: f64, after: f64, limit: f64, load: LinkLoad) -> bool {
     let is_delayed = after > before * MIN_DELAY_FACTOR;
     // A job that was already far beyond its limit is not worth protecting.
     let had_a_chance = before < SAFETY_FACTOR * limit;
     // Only the time that sharing adds is uncertain, so the safety factor applies only to that part.
     let sharing_delay = after - alone;
-    let safety_margin = (SAFETY_FACTOR - 1.0) * sharing_delay;
+    let safety_factor = match load {
+        // No job has to fail, so allow for the worst case: this job's rate swings down while the others' swing up.
+        LinkLoad::Servable => SAFETY_FACTOR * SAFETY_FACTOR,
+        // Jobs fail anyway, and an idle link would cost more of them than a rare late one.
+        LinkLoad::Overloaded => SAFETY_FACTOR,
+    };
+    let safety_margin = (safety_factor - 1.0) * sharing_delay;
     let may_miss_limit = after + safety_margin > limit;
     is_delayed && had_a_chance && may_miss_limit
 }

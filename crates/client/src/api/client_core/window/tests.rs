@@ -124,3 +124,16 @@ fn loss_from_a_full_link_does_not_widen_the_window() {
         assert_eq!(window.width(&window.up), window.up.width());
     }
 }
+
+/// The link carries one photo per second. The oldest photo is close to its deadline, and all others have 30 s.
+#[test]
+fn oldest_job_is_overtaken_only_under_overload_or_if_it_cannot_finish() {
+    let window = full_link(MBIT, MBIT);
+    let with_time_left = |seconds| Demand { deadline: Some(NOW + Duration::from_secs(seconds)), ..photo(MBIT) };
+    for (seconds_left, newer_jobs, expected) in [(3, 1, 0), (3, 25, 0), (6, 25, 0), (6, 35, 1), (1, 1, 1)] {
+        let mut waiting = vec![with_time_left(seconds_left)];
+        waiting.resize(1 + newer_jobs, with_time_left(30));
+        let chosen = window.choose(NOW, waiting.into_iter().enumerate(), [].into_iter(), false);
+        assert_eq!(chosen, Some(expected), "{seconds_left} s left, {newer_jobs} newer jobs");
+    }
+}
