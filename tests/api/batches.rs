@@ -238,11 +238,12 @@ async fn encrypted_pipe_delays_no_earlier_image_and_no_image_is_paid_for_twice()
         waiting.kill();
     }
 
-    // The first run resumes the killed one. Each run finishes its batch, so that the next one pays again.
+    // The killed batch stays unfinished until the pipe delivers an image. Only a run after that pays again.
+    fs::write(fixture.path("empty"), "").unwrap();
     for (piped, code, expected, views_left) in [
+        ("empty", 1, "viewed".to_owned(), [8, 9]),
         ("got/locked_a.png", 0, "duplicate".to_owned(), [8, 9]),
-        ("trip/b.png", 1, "viewed".to_owned(), [7, 9]),
-        ("got/locked_b.png", 0, image_id(&fixture, "got/locked_b.png").await, [6, 8]),
+        ("got/locked_b.png", 0, image_id(&fixture, "got/locked_b.png").await, [7, 8]),
     ] {
         let stdin = fs::File::open(fixture.path(piped)).unwrap();
         let output = command(view).stdin(stdin).output_async().await;
@@ -259,6 +260,12 @@ async fn encrypted_pipe_delays_no_earlier_image_and_no_image_is_paid_for_twice()
     let output = command(view).stdin(intact).output_async().await;
     assert!(output.status.success(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains(r#""input":"-","output""#), "{output:?}");
+    assert_eq!(counters(&fixture, "got", "left").await, [6, 8]);
+
+    // The damaged image waits for the pipe, but the image before it does not.
+    let arguments = fixture.expand_args(&format!("{view} @got/locked_b.png @got/locked_a.png - --json"));
+    let waiting = fixture.cluster.client_command(&arguments).stdin(Stdio::piped()).spawn();
+    waiting.stdout_line("locked_b.png").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

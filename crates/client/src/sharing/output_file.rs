@@ -503,15 +503,18 @@ pub fn truncate_file_name(name: &str) -> String {
 /// Returns whether `path` denotes an output directory: either an existing directory, or a path with a trailing slash,
 /// which is created.
 pub fn ensure_output_directory(path: &Path) -> Result<bool, OutputWriteError> {
-    let last_byte = path.as_os_str().as_encoded_bytes().last();
-    let has_trailing_slash = last_byte.is_some_and(|byte| is_separator(char::from(*byte)));
-    if !has_trailing_slash {
+    if !has_trailing_slash(path) {
         return Ok(path.is_dir());
     }
     let create_error =
         |source| OutputWriteError::Io { what: "create", path: path.to_owned(), source, instead: "directory" };
     fs::create_dir_all(path).map_err(create_error)?;
     Ok(true)
+}
+
+pub fn has_trailing_slash(path: &Path) -> bool {
+    let last_byte = path.as_os_str().as_encoded_bytes().last();
+    last_byte.is_some_and(|byte| is_separator(char::from(*byte)))
 }
 
 /// Resolves symbolic links, even if the final target does not exist.

@@ -38,7 +38,7 @@ pub struct Batch {
     verb: &'static str,
     noun: &'static str,
     total: usize,
-    /// The indexes of the items that read a pipe.
+    /// The indexes of the items that may wait for a pipe.
     pub pipes: BTreeSet<usize>,
     counting: Counting,
     is_json: bool,
@@ -266,7 +266,9 @@ impl Batch {
     /// Prints the summary if all items succeeded. Otherwise, returns one error that covers all failures.
     fn summarize_items(&self, mut tally: Tally) -> Result<(), CommandError> {
         // A lone error needs no summary. With `Counting::ByCommand`, even one item can have several failures.
-        if self.has_at_most_one_item() && tally.failures.len() == 1 {
+        // If skipping has left one item, its error is already printed, but JSON output still needs it.
+        let item_count = if self.is_json { self.total - tally.skipped } else { self.total };
+        if item_count <= 1 && tally.failures.len() == 1 {
             return Err(tally.failures.remove(0).error);
         }
         if !tally.failures.is_empty() {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn, is_pipe};
+use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -59,7 +59,7 @@ impl<'a> Planner<'a> {
         let catalog_error = scan.take_catalog_error();
         let (inputs, failed_inputs) = BatchInputs::plan(scan);
         let mut runner = Batch::new(self.verb, "images", inputs.total(), self.target);
-        runner.pipes = (0..inputs.images.len()).filter(|index| is_pipe(&inputs.images[*index].path)).collect();
+        runner.pipes = inputs.pipe_readers();
         if let Some(error) = catalog_error {
             runner.defer_error(error.into());
         }

@@ -7,7 +7,9 @@ use image_cloud_base::id::{ImageId, NodeId};
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::sharing::batch::{BatchInputs, BatchOutputs, read_prefix};
-use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy, ensure_output_directory};
+use image_cloud_client::sharing::output_file::{
+    OutputDestination, OverwritePolicy, ensure_output_directory, has_trailing_slash,
+};
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits};
 use serde_json::json;
 
@@ -67,6 +69,10 @@ pub struct ImageOutputArguments {
 }
 
 impl ImageOutputArguments {
+    pub fn names_one_file(&self) -> bool {
+        self.output.as_ref().is_some_and(|path| !path.is_dir() && !has_trailing_slash(path))
+    }
+
     /// Returns where the results of `inputs` go, validated before any work starts. If `-o` names one file for several
     /// images, the error suggests `directory_in_hint` instead.
     pub fn resolve(&self, inputs: &BatchInputs, directory_in_hint: &str) -> Result<BatchOutputs, CommandError> {

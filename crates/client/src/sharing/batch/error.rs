@@ -35,6 +35,9 @@ pub enum BatchError {
     Moved { location: String },
     #[error("another input holds the same image")]
     Duplicate,
+    /// A pipe that was read during the batch delivered no image, perhaps because Ctrl-C ended its writer.
+    #[error(transparent)]
+    LatePipe(Box<BatchError>),
 
     #[error(
         "no file or local image ID matches {prefix}; hint: run `client images` to list your images, or specify the \
@@ -81,7 +84,7 @@ impl BatchError {
     /// A denied or damaged image is not pending, because it would fail again.
     pub(super) fn leaves_image_pending(&self) -> bool {
         let BatchError::Sharing(error) = self else {
-            return matches!(self, BatchError::Unreadable { .. });
+            return matches!(self, BatchError::Unreadable { .. } | BatchError::LatePipe(_));
         };
         match error {
             // An error has a problem code only if a node rejected the request.

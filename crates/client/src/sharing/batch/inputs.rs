@@ -15,7 +15,7 @@ use image_cloud_base::id::ImageId;
 use image_cloud_image::{ImageError, ImageSizeLimits};
 
 use super::error::BatchError;
-use super::files::{canonical, read_intact, read_sealed};
+use super::files::{canonical, is_pipe, read_intact, read_sealed};
 use super::other_kind::{mark_labeled_files, read_sealed_argument};
 use super::plan::{EntryKind, FailedInput, Plan, PlannedImage, SkipReason, SkippedFile, Wanted, plan};
 use super::scan::{Scan, ScanOptions};
@@ -81,6 +81,18 @@ impl BatchInputs {
 
     pub fn limits(&self) -> &ImageSizeLimits {
         &self.scan.options.limits
+    }
+
+    /// Returns the indexes of the images that may wait for a pipe.
+    pub fn pipe_readers(&self) -> BTreeSet<usize> {
+        if self.scan.options.wanted == Wanted::Originals {
+            return (0..self.images.len()).filter(|index| is_pipe(&self.images[*index].path)).collect();
+        }
+        // Any damaged image looks for an intact copy in the late pipes.
+        match self.images.iter().rposition(|image| image.id.is_none()) {
+            Some(last_pipe) => (0..=last_pipe).collect(),
+            None => BTreeSet::new(),
+        }
     }
 
     /// Returns a sealed image's ID. That of a pipe is known once the pipe has been read.
@@ -219,7 +231,8 @@ impl BatchInputs {
         if self.scan.options.wanted == Wanted::Originals {
             return Err(ImageError::NotSealed.into());
         }
-        let file = self.scan.pipes.read(&image.path, self.limits())?;
+        let contents = self.scan.pipes.read(&image.path, self.limits());
+        let file = contents.map_err(|error| BatchError::LatePipe(Box::new(error)))?;
         if self.as_duplicate(image).is_some() { Err(BatchError::Duplicate) } else { Ok(file) }
     }
 

@@ -83,7 +83,8 @@ impl Scan {
         })
     }
 
-    /// Waits for all pipes. A change of permissions needs this, because each input affects which copies it applies to.
+    /// Waits for all pipes. For commands that must know all images first, such as changes of permissions, where each
+    /// input affects which copies are selected.
     pub fn read_pipes(&mut self) {
         for index in 0..self.entries.len() {
             if matches!(self.entries[index].kind, EntryKind::UnreadPipe { .. }) {
@@ -221,8 +222,7 @@ impl Scan {
         if self.options.wanted == Wanted::Originals {
             return Ok(self.register_original(path));
         }
-        let is_image = |entry: &Entry| matches!(entry.kind, EntryKind::Sealed { .. } | EntryKind::Id(_));
-        if !self.entries.iter().any(is_image) {
+        if !self.has_candidates() {
             return self.read_pipe(path);
         }
         let first_mention = self.entries.iter().position(|entry| entry.path == path);

@@ -46,7 +46,11 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let keys = read_key_ring(&arguments.cluster_key)?;
-    let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
+    let mut scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
+    if arguments.output.names_one_file() {
+        // That is valid only if all inputs hold the same image.
+        scan.read_pipes();
+    }
     let batch = Planner::new("decrypted", target).with_reporter(reporter).plan(scan)?;
     let directory_in_hint = "decrypted/";
     let outputs = arguments.output.resolve(&batch.inputs, directory_in_hint)?;

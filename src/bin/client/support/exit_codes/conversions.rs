@@ -270,6 +270,7 @@ impl From<BatchError> for CommandError {
         let message = error.to_string();
         let exit = match error {
             BatchError::Sharing(error) => return error.into(),
+            BatchError::LatePipe(error) => return (*error).into(),
             BatchError::Labeled { path } => {
                 let message = format!("{} is labeled, not encrypted{}", input_name(&path), labeled_image_hint(&path));
                 return CommandError::new(CliExitCode::NotFound, message);

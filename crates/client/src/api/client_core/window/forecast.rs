@@ -110,11 +110,14 @@ impl Forecast {
     }
 
     /// Predicts whether the last of the `waiting` jobs meets its deadline, if they run in turn from `first_start`.
+    /// That job shows whether the queue is too long. An older one may be late only because of an earlier outage.
     pub fn link_load(&self, first_start: f64, waiting: impl Iterator<Item = RemainingJob>) -> LinkLoad {
         let mut start = first_start;
         let mut is_last_in_time = true;
         for job in waiting {
-            is_last_in_time = start + self.alone(&job).completion <= job.limits.completion;
+            if job.limits.completion < NO_TIME_LIMIT {
+                is_last_in_time = start + self.alone(&job).completion <= job.limits.completion;
+            }
             start += self.turn_time(job.amounts[UPLOAD], job.amounts[DOWNLOAD]);
         }
         if is_last_in_time { LinkLoad::Servable } else { LinkLoad::Overloaded }
