@@ -16,10 +16,11 @@ use rand::{RngExt, SeedableRng};
 use testkit::{TestCluster, test_png, wait_for};
 
 use crate::scenarios::{JobKind, Scenario, Testbed};
-use crate::support::{Call, quantile, run_closed_loop};
+use crate::summary::Summary;
+use crate::support::run_closed_loop;
 
 const SEED: u64 = 42;
-/// Requests in this initial period are not measured.
+/// Requests that end in this initial period are not measured.
 const WARM_UP: Duration = Duration::from_secs(3);
 
 /// How a request reaches a node.
@@ -33,11 +34,7 @@ pub enum Route {
 }
 
 pub struct Measurement {
-    /// Successful requests per second, after the warm-up.
-    pub throughput: f64,
-    pub p95_ms: f64,
-    pub p99_ms: f64,
-    pub failed: usize,
+    pub summary: Summary,
     /// Jobs that the nodes ran, divided by the successful requests.
     pub jobs_per_response: f64,
 }
@@ -130,22 +127,8 @@ impl Workload {
         };
         testbed.heal(follower);
         let jobs = wait_until_idle(cluster).await - jobs_before;
-        summarize(samples, end, jobs)
-    }
-}
-
-fn summarize(samples: Vec<Call<bool>>, window_end: Duration, jobs: u64) -> Measurement {
-    let (successes, failures): (Vec<_>, Vec<_>) = samples.into_iter().partition(|sample| sample.result);
-    assert!(!successes.is_empty(), "all {} requests failed", failures.len());
-    let measured = successes.iter().filter(|sample| sample.sent >= WARM_UP);
-    let latencies: Vec<f64> = measured.map(|sample| sample.latency().as_secs_f64() * 1000.0).collect();
-    let in_window = successes.iter().filter(|sample| (WARM_UP..window_end).contains(&sample.finished)).count();
-    Measurement {
-        throughput: in_window as f64 / (window_end - WARM_UP).as_secs_f64(),
-        p95_ms: quantile(&latencies, 0.95),
-        p99_ms: quantile(&latencies, 0.99),
-        failed: failures.len(),
-        jobs_per_response: jobs as f64 / successes.len() as f64,
+        let successes = samples.iter().filter(|sample| sample.result).count();
+        Measurement { summary: Summary::new(&samples, WARM_UP..end), jobs_per_response: jobs as f64 / successes as f64 }
     }
 }
 

@@ -5,11 +5,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
+mod curl_loops;
 mod hung_node;
 mod load_generator;
 mod proxy;
 mod saturated_link;
 mod scenarios;
+mod summary;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -19,6 +21,7 @@ use std::time::Duration;
 use load_generator::{Measurement, Route, Workload};
 use proxy::{PROXIES, Proxy};
 use scenarios::{SCENARIOS, Scenario, Testbed};
+use summary::Summary;
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
 
 const HELP: &str = "\
@@ -31,8 +34,13 @@ cargo bench --bench balancing [-- OPTIONS]
                  slow-link-1, slow-link-8, moving-link, far-node, lan, separate-lan,
                  failover, hotspot-2, hotspot-10, hotspot-50 (default: all)
 
-A round of all rows takes about 13 minutes. The hotspot rows run once, for six
-minutes each, and need tc and either root or user namespaces.
+Options of the hotspot rows:
+  --tcp NAME      congestion control (default: cubic, or reno if that is missing)
+  --clients LIST  numbers of our clients (default: 6,20,50,200)
+  --loops LIST    numbers of curl's loops (default: 4,8,16,24)
+
+A round of all rows takes about 13 minutes. The hotspot rows run once, for 17
+minutes each, and need curl, tc and either root or user namespaces.
 Requires haproxy (Debian) and traefik 3.6 or later (conda-forge) in PATH.";
 
 /// Targets, relative to the best proxy.
@@ -92,25 +100,32 @@ async fn run_round(scenario: &Scenario, workload: &Workload, duration: Duration)
 }
 
 fn print_results(scenario: &Scenario, rounds: &[Vec<Measurement>]) {
-    let median = |column: usize, value: fn(&Measurement) -> f64| {
-        quantile(&rounds.iter().map(|round| value(&round[column])).collect::<Vec<_>>(), 0.5)
+    let jobs_per_response = |system: usize| {
+        let values: Vec<f64> = rounds.iter().map(|round| round[system].jobs_per_response).collect();
+        quantile(&values, 0.5)
     };
-    let throughput = |column| median(column, |result| result.throughput);
-    let tail = |column| [median(column, |result| result.p95_ms), median(column, |result| result.p99_ms)];
-    let jobs_per_response = |column| median(column, |result| result.jobs_per_response);
-    let failed = |column: usize| rounds.iter().map(|round| round[column].failed).sum::<usize>();
     println!("\n{}: {}", scenario.name, scenario.description);
-    println!("  {:12}{:>8}{:>10}{:>10}{:>8}{:>15}", "", "req/s", "p95 ms", "p99 ms", "failed", "jobs/response");
-    for (column, name) in ["ours"].into_iter().chain(PROXIES.map(|(_, name)| name)).enumerate() {
-        let ([p95, p99], rate, jobs) = (tail(column), throughput(column), jobs_per_response(column));
-        println!("  {name:12}{rate:8.1}{p95:10.0}{p99:10.0}{:8}{jobs:15.2}", failed(column));
+    println!("{}{:>15}", Summary::header(), "jobs/response");
+    let mut summaries = Vec::new();
+    for (system, name) in ["ours"].into_iter().chain(PROXIES.map(|(_, name)| name)).enumerate() {
+        let own_rounds: Vec<&Summary> = rounds.iter().map(|round| &round[system].summary).collect();
+        let summary = Summary::of_rounds(&own_rounds);
+        println!("{}{:15.2}", summary.row(name), jobs_per_response(system));
+        summaries.push(summary);
     }
-    let tail_sum = |column| tail(column).iter().sum::<f64>();
-    let throughput_ratio = throughput(0) / (1..=PROXIES.len()).map(throughput).fold(0.0, f64::max);
-    let tail_ratio = tail_sum(0) / (1..=PROXIES.len()).map(tail_sum).fold(f64::INFINITY, f64::min);
-    let verdict = format_verdict(&format!("≥ {MIN_THROUGHPUT_RATIO} and ≤ {MAX_TAIL_RATIO}, no failures"), || {
-        let is_frugal = scenario.fault.is_some() || jobs_per_response(0) <= MAX_JOBS_PER_RESPONSE;
-        throughput_ratio >= MIN_THROUGHPUT_RATIO && tail_ratio <= MAX_TAIL_RATIO && failed(0) == 0 && is_frugal
+
+    let (ours, proxies) = summaries.split_first().unwrap();
+    let throughput = ours.throughput / proxies.iter().map(|proxy| proxy.throughput).fold(0.0, f64::max);
+    let ratio = |figure: fn(&Summary) -> f64| figure(ours) / proxies.iter().map(figure).fold(f64::MAX, f64::min);
+    let mean = ratio(|summary| summary.mean_ms);
+    let p99 = ratio(|summary| summary.p99_ms);
+    let max = ratio(|summary| summary.max_ms);
+    println!("  ours / best proxy: throughput {throughput:.2}, mean {mean:.2}, p99 {p99:.2}, max {max:.2}");
+
+    let is_frugal = scenario.fault.is_some() || jobs_per_response(0) <= MAX_JOBS_PER_RESPONSE;
+    let throughput_verdict = format_verdict(&format!("throughput ≥ {MIN_THROUGHPUT_RATIO}, no failures"), || {
+        throughput >= MIN_THROUGHPUT_RATIO && ours.failed == 0 && is_frugal
     });
-    println!("  ours / best proxy: throughput {throughput_ratio:.2}, p95 + p99 {tail_ratio:.2}; {verdict}");
+    let tail_verdict = format_verdict(&format!("p99 ≤ {MAX_TAIL_RATIO}"), || p99 <= MAX_TAIL_RATIO);
+    println!("  {throughput_verdict}; {tail_verdict}");
 }

@@ -243,7 +243,7 @@ impl NetworkNamespaceCluster {
 
     /// Runs the `client` binary on the control host against the given nodes.
     pub fn run_client(&self, nodes: &[u16], arguments: &[&str]) -> Output {
-        let client = Program::new("client", self.path("secrets/operator")).args(arguments);
+        let client = Program::new("client", self.operator_directory()).args(arguments);
         client
             .args(["--nodes", &self.urls(nodes).join(",")])
             .words("--ca ca.pem --admin-token-file admin.token")
@@ -269,15 +269,19 @@ impl NetworkNamespaceCluster {
     }
 
     /// Puts the control host behind a gateway that limits each direction to `mbit` Mbit/s, with a queue of 100 ms.
-    pub fn limit_control_link(&self, mbit: u32) {
+    /// Both ends of its new connections use the congestion control algorithm `tcp`.
+    pub fn limit_control_link(&self, mbit: u32, tcp: &str) {
         let host = address(CONTROL_HOST);
+        for node in NODES {
+            ip(&format!("-n machine{node} route add {host}/32 dev cable{node} congctl {tcp}"));
+        }
         for command in [
             "netns add gateway",
             "link set control netns gateway",
             "link add wifi type veth peer name hotspot netns gateway",
             &format!("addr add {host}/32 dev wifi"),
             "link set wifi up",
-            "route add 10.77.0.0/16 via 10.78.0.1 dev wifi onlink",
+            &format!("route add 10.77.0.0/16 via 10.78.0.1 dev wifi onlink congctl {tcp}"),
             "-n gateway addr add 10.78.0.1/32 dev hotspot",
             "-n gateway link set hotspot up",
             "-n gateway link set control up",
@@ -294,9 +298,14 @@ impl NetworkNamespaceCluster {
         }
     }
 
+    /// The directory with the operator's credentials.
+    pub fn operator_directory(&self) -> PathBuf {
+        self.path("secrets/operator")
+    }
+
     /// Creates a library client on the control host for the given nodes.
     pub fn library_client(&self, nodes: &[u16]) -> Cluster {
-        let operator = self.path("secrets/operator");
+        let operator = self.operator_directory();
         let nodes = self.urls(nodes).iter().map(|url| url.parse().unwrap()).collect();
         let mut settings = ClientSettings::new(nodes, 1);
         let ca_certificates = read_certificates(&operator.join("ca.pem")).unwrap();
