@@ -61,7 +61,7 @@ fn unknown_config_key_and_missing_file_are_usage_errors() {
     assert_exit(&cloud_node(&["1", "--config", "no/such/file.toml"]), 2, &["no/such/file.toml"]);
 }
 
-/// With the bundle layout from docs/security.md, the node loads the configuration next to its bundle and warns if there
+/// With the layout of docs/several-computers.md, the node loads the configuration next to its bundle and warns if there
 /// is none.
 #[test]
 fn config_next_to_bundle_is_loaded() {

@@ -20,7 +20,7 @@ async fn parse_problem(response: reqwest::Response) -> ProblemDetails {
     serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
 }
 
-/// The commands in docs/store.md produce the documented output and exit codes.
+/// The commands in the README and docs/store.md produce the documented output and exit codes.
 #[tokio::test(flavor = "multi_thread")]
 async fn kv_commands_behave_as_documented() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;

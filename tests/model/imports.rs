@@ -1,4 +1,4 @@
-//! Checks the dependency rules of ARCHITECTURE.md: layers, no import cycles, confined frameworks and pure cores.
+//! Checks the dependency rules of docs/invariants.md: layers, no import cycles, confined frameworks and pure cores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -392,10 +392,10 @@ fn pure_modules_have_no_clock_or_io() {
 /// Comments cite invariants by number.
 #[test]
 fn invariants_are_numbered_consecutively() {
-    let page = read("ARCHITECTURE.md");
-    let section = page.split("\n## Invariants\n").nth(1).unwrap().split("\n## ").next().unwrap();
-    let numbers: Vec<usize> =
-        section.lines().filter_map(|line| line.split_once(". ").and_then(|(number, _)| number.parse().ok())).collect();
+    let page = read("docs/invariants.md");
+    let parse_number = |line: &str| line.strip_prefix("- **")?.split_once(".** ")?.0.parse().ok();
+    let mut numbers: Vec<usize> = page.lines().filter_map(parse_number).collect();
+    numbers.sort_unstable();
     assert_eq!(numbers, (1..=numbers.len()).collect::<Vec<_>>());
     assert!(numbers.len() > 20, "{}", numbers.len());
 }

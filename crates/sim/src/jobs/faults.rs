@@ -1,5 +1,5 @@
 //! Runs a light load on equal nodes, injects random faults into workers and client links, and checks the job invariants
-//! of ARCHITECTURE.md: jobs complete promptly, and each node gets its share.
+//! of docs/invariants.md: jobs complete promptly, and each node gets its share.
 //!
 //! A client's *retry budget* limits the extra copies of jobs that it sends. Such a copy either rescues a slow job, or
 //! is a *trial*, which measures whether a slow node has recovered.
