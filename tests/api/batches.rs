@@ -13,6 +13,7 @@ use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use serde_json::{Value, json};
 use testkit::program::CommandOutcome;
+use testkit::signals::Signal;
 use testkit::{SharingFixture, test_png, wait_for};
 
 async fn start_with_photos(paths: &[&str]) -> SharingFixture {
@@ -236,6 +237,16 @@ async fn encrypted_pipe_delays_no_earlier_image_and_no_image_is_paid_for_twice()
         let mut waiting = command(name).stdin(Stdio::piped()).spawn();
         waiting.stdout_line("locked_a.png").await;
         waiting.kill();
+    }
+
+    if cfg!(unix) {
+        // In a terminal, Ctrl-C ends both sides of the pipe.
+        let (reader, writer) = std::io::pipe().unwrap();
+        let waiting = command(view).stdin(reader).spawn();
+        waiting.stdout_line("locked_a.png").await;
+        waiting.signal(Signal::INT);
+        drop(writer);
+        assert_eq!(waiting.wait_async().await.status.code(), Some(130));
     }
 
     // The killed batch stays unfinished until the pipe delivers an image. Only a run after that pays again.

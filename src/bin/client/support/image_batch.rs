@@ -9,7 +9,7 @@ use std::path::Path;
 
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn};
+use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn, is_pipe};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -20,6 +20,7 @@ use crate::support::formation_wait::FormationWait;
 use crate::support::image_hints::labeled_image_hint;
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
 use crate::support::report::{Report, Reporter, notify, warn};
+use crate::support::signals::EXIT_TIMEOUT;
 
 /// The images that a command processes.
 pub struct ImageBatch {
@@ -210,6 +211,11 @@ impl ImageBatch {
             if let Some(duplicate) = self.inputs.as_duplicate(image) {
                 self.report_skipped(&[duplicate]);
                 return Ok(None);
+            }
+            let has_waited_for_pipe = image.id.is_none() && is_pipe(&image.path);
+            if has_waited_for_pipe && result.is_err() {
+                // Ctrl-C also ends the pipe's writer. Let the signal end the command, instead of reporting a failure.
+                tokio::time::sleep(EXIT_TIMEOUT).await;
             }
             match &result {
                 Ok(_) => formation.record_success(),
