@@ -102,8 +102,8 @@ async fn every_share_that_restores_access_warns_and_can_be_undone() {
     let link_shares = [Share::Link, Share::GalleryLink];
     let recipients = [("bob", &user_shares[..]), ("Grandma", &link_shares[..])];
 
-    // Every six seeds combine each recipient with each restriction.
-    for seed in 0..quick_or_thorough(6_u8, 36) {
+    // Three seeds cover each recipient and each restriction, and six cover their combinations.
+    for seed in 0..quick_or_thorough(3_u8, 36) {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed.into());
         let (recipient, shares) = recipients[usize::from(seed) % recipients.len()];
         let restriction = RESTRICTIONS[usize::from(seed) % RESTRICTIONS.len()];

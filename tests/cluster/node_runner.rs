@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use futures::future::join_all;
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::NodeProcesses;
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening};
@@ -229,9 +230,9 @@ async fn client_rejects_foreign_cluster_on_same_port() {
 #[tokio::test]
 #[cfg_attr(windows, ignore = "a directory with open files cannot be moved")]
 async fn runner_exits_when_any_part_of_its_data_is_gone() {
-    for (part, leaves_directory) in
-        [("data", false), ("data/run", false), ("data/node-1", false), ("data/node-1", true)]
-    {
+    let cases = [("data", false), ("data/run", false), ("data/node-1", false), ("data/node-1", true)];
+    // Each case mostly waits for a periodic check, so they run together.
+    let checks = cases.map(async |(part, leaves_directory)| {
         let cluster = TestCluster::configure(1, "");
         let _guard = ClusterShutdownGuard(&cluster);
         let runner = cluster.command("cloud-node up").spawn();
@@ -247,7 +248,8 @@ async fn runner_exits_when_any_part_of_its_data_is_gone() {
         assert!(!is_listening(&cluster, 1), "{part}");
         assert!(log.contains("which otherwise starts"), "{part}: {log}");
         assert_eq!(cluster.directory().join("data/node-1/node.toml").exists(), part == "data/run", "{part}");
-    }
+    });
+    join_all(checks).await;
 }
 
 /// Three nodes must fit into a lab server's limit of 256 threads, however many workers they have.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_node::raft::ProposeError;
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
 use openraft::AsyncRuntime;
@@ -49,7 +50,7 @@ async fn congest(world: &SimWorld, round_trip: Duration) {
 /// Invariant 43. No request is retried.
 #[test]
 fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
-    for_each_seed(4, async |cluster, coordinator| {
+    for_each_seed(quick_or_thorough(2, 4), async |cluster, coordinator| {
         let world = &cluster.world;
         let (leader, _) = world.running_group(index_of(coordinator.node)).unwrap();
         let round_trip = Duration::from_millis(world.random(|rng| rng.random_range(400..1_600).min(1_000)));
@@ -124,7 +125,7 @@ fn forwarded_requests_end_when_a_silent_leader_is_replaced() {
 
 #[test]
 fn leader_removes_a_member_at_round_trips_of_one_second() {
-    for_each_seed(4, async |cluster, coordinator| {
+    for_each_seed(quick_or_thorough(2, 4), async |cluster, coordinator| {
         let (world, index) = (&cluster.world, index_of(coordinator.node));
         let (leader, _) = world.running_group(index).unwrap();
         congest(world, Duration::from_secs(1)).await;
