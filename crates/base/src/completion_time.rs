@@ -55,8 +55,8 @@ const MIN_WARM_UP_JOBS: u64 = 3;
 const MAX_WARM_UP_BACKLOG: u64 = 3;
 
 /// Differences in [`Candidate::extra_load`] below this value, in hundredths of a job per worker, are noise. A node's
-/// load rises by this much if it is starved of CPU for another 5% of the time, which is half of [`RELATIVE_NOISE`].
-const LOAD_NOISE: u32 = 25;
+/// load rises by this much if it is starved of CPU for another 5% of the time, which is half of `RELATIVE_NOISE`.
+pub const LOAD_NOISE: u32 = 25;
 
 /// The size of a job, for the workers and for the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -306,6 +306,29 @@ fn lossy_link_is_used_like_by_independent_connections() {
     assert!(ratio >= 0.8, "{ratio:.2}");
 }
 
+/// Each node has its own link, and uploads are too short for probes to follow. Single runs vary, so the mean counts.
+#[test]
+fn fast_links_upload_and_download_at_the_same_time() {
+    let mut utilizations = Vec::new();
+    for seed in seeds(quick_or_thorough(2, 10)) {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let rate = rng.random_range(20.0..200.0) * MBIT;
+        let upload_time = rng.random_range(0.02..0.06);
+        let clients = rng.random_range(12..=15);
+        let scenario = Scenario {
+            node_rates: [rate; 3],
+            queue_delay: 0.005,
+            work: 0.1 * upload_time,
+            warm_up: 2.0,
+            ..Scenario::behind_modem(100.0 * rate, 100.0 * rate, clients, rate * upload_time, 100.0 * upload_time)
+        };
+        let (throughput, _) = scenario.run(scenario.workload);
+        utilizations.push(throughput / scenario.capacity());
+    }
+    let mean = utilizations.iter().sum::<f64>() / utilizations.len() as f64;
+    assert!(mean >= 0.9, "{utilizations:.2?}");
+}
+
 #[test]
 fn small_jobs_do_not_idle_the_link() {
     let scenario = Scenario::behind_modem(5.0 * MBIT, 5.0 * MBIT, 12, 2e6, 100.0);

@@ -290,6 +290,21 @@ fn slow_link_is_avoided_even_if_it_changes() {
 }
 
 #[test]
+fn photos_on_workers_are_not_mistaken_for_uploads() {
+    let scenario =
+        Scenario { workers: [1, 2, 8], clients: 11, job_ms: |_, _| 200.0, link: |_, _| (200.0, 2), ..SLOW_LINK };
+    // Each client can have its own worker, so no job should take as long as two.
+    check(Scenario { seconds: quick_or_thorough(8, 15), ..scenario }, |ours| ours.p99_ms < 400.0);
+}
+
+#[test]
+fn idle_uplink_neither_outweighs_a_load_nor_makes_jobs_wait_for_the_coordinator() {
+    let scenario = Scenario { seconds: 4, link: |_, _| (200.0, 2), ..SLOW_LINK };
+    check(Scenario { clients: 3, extra_load: [0.0, 0.0, 2.0], ..scenario }, |ours| ours.placed[2] == 0);
+    check(Scenario { clients: 12, workers: [8; 3], ..scenario }, |ours| ours.by_coordinator == 0);
+}
+
+#[test]
 fn short_jobs_avoid_a_distant_node_and_do_not_wait_for_the_coordinator() {
     let link = |node, _| (1e5, [10, 10, 80][node]);
     check(Scenario { link, job_ms: |_, _| 10.0, clients: 2, ..EQUAL }, |ours| {

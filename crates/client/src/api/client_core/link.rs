@@ -60,7 +60,7 @@ pub(super) struct Link {
     pub slowed_at: MonotonicTime,
     /// The `micros_per_mb` of the client's fastest link, which is assumed until this link is known to be slower.
     pub assumed_micros_per_mb: u32,
-    /// The bytes of this client's transfers with which another job would share the link. Zero without congestion.
+    /// The bytes of this client's transfers with which another job would share the link. Zero if they are unknown.
     pub competing_bytes: u64,
     /// All bytes that the node has received from this client.
     pub uploaded: u64,
@@ -209,13 +209,16 @@ impl Link {
         }
     }
 
-    /// Raises the estimate's round trip to cover the time for the `competing_bytes`, and the time for which a
-    /// request has been unanswered.
-    pub fn with_delays(&self, now: MonotonicTime, estimate: LinkEstimate, unanswered_for: Duration) -> LinkEstimate {
-        let competing_micros = (self.measured(now).transfer_time(self.competing_bytes) * 1e6) as u32;
-        let round_trip_micros = estimate.round_trip_micros.max(competing_micros).max(micros(unanswered_for));
-        LinkEstimate { round_trip_micros, ..estimate }
+    /// Raises the estimate's round trip to cover the time for the `competing_bytes`.
+    pub fn with_competition(&self, estimate: LinkEstimate) -> LinkEstimate {
+        let competing_micros = (estimate.transfer_time(self.competing_bytes) * 1e6) as u32;
+        LinkEstimate { round_trip_micros: estimate.round_trip_micros.max(competing_micros), ..estimate }
     }
+}
+
+/// Raises the estimate's round trip to the time for which a request has been unanswered.
+pub(super) fn with_wait(estimate: LinkEstimate, unanswered_for: Duration) -> LinkEstimate {
+    LinkEstimate { round_trip_micros: estimate.round_trip_micros.max(micros(unanswered_for)), ..estimate }
 }
 
 fn micros(time: Duration) -> u32 {

@@ -146,13 +146,13 @@ impl Transfers {
         self.waiting.is_empty() && self.window.has_room()
     }
 
-    /// Computes the bytes that a new job would compete with on each link. Without congestion, they count as
-    /// zero, because fast transfers are not tracked closely enough.
+    /// Computes the bytes that a new job would compete with on each link. They steer it to an idle uplink. Otherwise,
+    /// the jobs of a link tend to upload together and then download together, which leaves one direction idle.
     pub fn update_competing_bytes(&self, now: MonotonicTime, nodes: &mut NodeTable) {
         for node in &mut nodes.all {
             node.link.competing_bytes = 0;
         }
-        if !nodes.is_congested(now) {
+        if !self.are_bytes_left_known(now, nodes) {
             return;
         }
         for transfer in self.open.values().filter(|transfer| transfer.phase != Phase::Admitted) {
@@ -164,6 +164,17 @@ impl Transfers {
             // Upload bytes count three times: sharing the uplink delays the new upload, this upload, and its response.
             nodes[transfer.node].link.competing_bytes += 3 * upload_bytes_left + response;
         }
+    }
+
+    /// Whether the bytes that seem to be left of the uploads are really still on their links.
+    ///
+    /// Probes follow the slow uploads of a congested link. A fast upload ends between two probes, so it seems to last
+    /// until its response begins. That is close enough only if jobs spend less time at their nodes than uploading.
+    fn are_bytes_left_known(&self, now: MonotonicTime, nodes: &NodeTable) -> bool {
+        if nodes.is_congested(now) {
+            return true;
+        }
+        nodes.all.iter().all(|node| self.window.is_upload_longer_than_time_at_node(node.link.measured(now)))
     }
 
     /// Accounts for the time since the last step. Call it before changing any transfer.

@@ -26,6 +26,7 @@ mod tests;
 
 use std::time::Duration;
 
+use image_cloud_base::protocol::placement::LinkEstimate;
 use image_cloud_base::time::MonotonicTime;
 
 pub(super) use self::direction::Mark;
@@ -151,6 +152,12 @@ impl Window {
     /// The seconds that recent jobs have spent in a node's queue.
     pub fn queue_time(&self) -> f64 {
         self.mean_per_job(self.recent_jobs.queue_seconds)
+    }
+
+    /// Whether uploading the recent jobs over `link` would take longer than they have spent at their nodes.
+    pub fn is_upload_longer_than_time_at_node(&self, link: LinkEstimate) -> bool {
+        let RecentJobs { uploaded, queue_seconds, work_seconds, .. } = self.recent_jobs;
+        link.transfer_time(uploaded as u64) > queue_seconds + work_seconds
     }
 
     /// Records that the link is full: a transfer was slow, or an upload found the `size` used up. Only on a full link
