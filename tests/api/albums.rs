@@ -294,6 +294,32 @@ async fn names_match_in_either_unicode_normalization() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn replaced_file_stays_revoked_under_each_of_its_linked_names() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    write_image(&fixture, "trip/a.png", &test_png(1));
+    fs::hard_link(fixture.path("trip/a.png"), fixture.path("trip/b.png")).unwrap();
+    #[cfg(unix)]
+    std::os::unix::fs::symlink("a.png", fixture.path("trip/c.png")).unwrap();
+    let output = fixture.run_ok("album Trip @trip @trip/a.png --to bob=2 --user alice").await;
+    assert!(!output.contains("a.png: it is a duplicate"), "{output}");
+    fixture.run_ok("revoke @trip/b.png bob --user alice").await;
+
+    let links: &[&str] = if cfg!(unix) { &["trip/b.png", "trip/c.png"] } else { &["trip/b.png"] };
+    for (seed, link) in (2..).zip(links) {
+        fs::remove_file(fixture.path(link)).unwrap();
+        write_image(&fixture, link, &test_png(seed));
+        let output = fixture.run_ok("album Trip @trip --user alice").await;
+        assert!(!output.contains("offered to bob"), "{link}: {output}");
+    }
+
+    // A new link to an edited photo comes first in the folder.
+    write_image(&fixture, "trip/a.png", &test_png(9));
+    fs::hard_link(fixture.path("trip/a.png"), fixture.path("trip/0.png")).unwrap();
+    let output = fixture.run_ok("album Trip @trip --user alice").await;
+    assert!(!output.contains("offered to bob"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
     write_image(&fixture, "trip/a.png", &test_png(1));

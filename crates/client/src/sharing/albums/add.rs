@@ -10,7 +10,7 @@ use image_cloud_base::id::ImageId;
 use tokio::sync::Mutex;
 
 use super::observe::AlbumContext;
-use super::originals::name_next_to;
+use super::originals::{name_next_to, without_repeated_names};
 use super::plan::Changes;
 use super::plan::names::{Input, Namesake, revoked_without_names};
 use super::record::{NamesByImage, OriginalName};
@@ -60,7 +60,7 @@ impl AlbumContext<'_> {
         let sharer_without_expiry = Sharer::new(self.sharer.session, &request, &|_event| ());
         let names: NamesByImage = self.record.images().map(|image| (image, self.names_of(image))).collect();
         let known = self.known_images(&names);
-        let sources = ImageSource::distinct(sources);
+        let sources = without_repeated_names(sources);
         let new_images = Mutex::default();
         let seal_source =
             async |source: &&'s ImageSource| self.seal_image(source, &sharer_without_expiry, &known, &new_images).await;

@@ -8,6 +8,7 @@ use image_cloud_base::id::ImageId;
 use super::observe::AlbumContext;
 use super::record::OriginalName;
 use crate::keystore::CatalogEntry;
+use crate::sharing::ImageSource;
 use crate::sharing::names::fold_name;
 
 impl AlbumContext<'_> {
@@ -30,7 +31,9 @@ impl AlbumContext<'_> {
             return Vec::new();
         }
         names.retain(|name| name.path().exists());
-        let selected_file = Path::new(selector).canonicalize().ok();
+        // Only the directory is resolved, because a symbolic link is a name of its own.
+        let path = Path::new(selector);
+        let selected_file = path.file_name().map(|file_name| directory_of(path).join(file_name));
         let is_selected = |name: &&OriginalName| {
             Some(name.path()) == selected_file || fold_name(&name.file_name) == fold_name(selector)
         };
@@ -70,6 +73,23 @@ impl AlbumContext<'_> {
     pub async fn file_holds_image(&self, path: &Path, image: ImageId) -> bool {
         self.sharer.read_sealed(path).await.is_some_and(|file| file.image == image)
     }
+}
+
+/// Keeps the first mention of each path. Links to one file are all kept, because the album must learn each name: an
+/// editor that replaces one of them creates a new version, which has to inherit the revocations.
+pub fn without_repeated_names(sources: &[ImageSource]) -> Vec<&ImageSource> {
+    let mut seen = BTreeSet::new();
+    let mut kept = Vec::new();
+    for source in sources {
+        let is_new = match source.path() {
+            Some(path) => seen.insert((directory_of(path), path.file_name())),
+            None => true,
+        };
+        if is_new {
+            kept.push(source);
+        }
+    }
+    kept
 }
 
 /// Returns the name of `file_name` in the directory that contains `path`.

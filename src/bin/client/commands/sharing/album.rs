@@ -14,14 +14,14 @@ use image_cloud_base::id::ImageId;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::albums::{Album, AlbumEdit};
-use image_cloud_client::sharing::batch::is_pipe;
+use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
 use image_cloud_client::sharing::names::fold_name;
 use image_cloud_client::sharing::{
-    LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
+    ImageSource, LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
 };
 use image_cloud_image::PreviewKind;
 
-use crate::commands::sharing::share::{PreviewSharpnessArgument, image_sources};
+use crate::commands::sharing::share::PreviewSharpnessArgument;
 use crate::commands::sharing::share_output::SharePrinter;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
@@ -118,17 +118,30 @@ pub async fn run(
     let name = existing.map_or(name, |album| album.name);
     let planner = Planner::new("shared", target).with_reporter(reporter);
     let batch = planner.plan_for_owner(paths.scan_originals(target), &session).await?;
-    let output_directory = None;
-    edit.add = image_sources(&batch.inputs, output_directory)?;
+    edit.add = sources_with_all_names(&batch.inputs);
     let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner);
-    show_count(&batch.runner.bar, 0, edit.add.len());
+    show_count(&batch.runner.bar, 0, batch.inputs.images.len());
 
     // The edit runs with two wrappers: one prints a summary if it is interrupted, and one shows the transferred bytes.
     let editing = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
     let editing = printer.runner.with_interrupt_summary(editing);
     let outcome = with_transfers(&batch.runner.bar, &session.cluster, editing).await?;
 
-    finish_edit(printer, outcome, edit.add.len(), &name, repair, reporter)
+    finish_edit(printer, outcome, batch.inputs.images.len(), &name, repair, reporter)
+}
+
+/// Returns the images to add. An original appears once per link to its file, so that the album records each name.
+fn sources_with_all_names(inputs: &BatchInputs) -> Vec<ImageSource> {
+    let mut sources = Vec::new();
+    for image in &inputs.images {
+        let is_original = image.id.is_none();
+        if is_original {
+            sources.extend(image.files.iter().map(ImageSource::file));
+        } else {
+            sources.push(ImageSource::file(inputs.best_path(image)));
+        }
+    }
+    sources
 }
 
 /// Prints the outcome of an edit to the album `name`. An incomplete edit is an error only with `--repair`.

@@ -147,7 +147,7 @@ fn notify_availability(is_stored: bool, target: &ClusterConnectionArguments) {
 }
 
 /// Returns the images to share. Without `output`, each is encrypted next to its original.
-pub fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Vec<ImageSource>, CommandError> {
+fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Vec<ImageSource>, CommandError> {
     let paths = inputs.images.iter().map(|image| inputs.best_path(image));
     if output.is_none() {
         return Ok(paths.map(ImageSource::file).collect());
