@@ -296,7 +296,7 @@ fn response_may_take_three_seconds_to_begin_on_a_congested_link() {
 fn next_photo_avoids_the_laptop_whose_link_is_backed_up() {
     // Both links carry 0.5 Mbit/s, and laptop B has the slower processor.
     let mut photo = Photo::on_slow_link(1000);
-    photo.core.nodes[B].link.record_progress(at(1000), 60_000, Duration::from_secs(1));
+    photo.core.nodes.measure_link(at(1000), B, |link| link.record_progress(at(1000), 60_000, Duration::from_secs(1)));
     photo.report(at(1000), A);
     photo.job_ms = 5000;
     photo.report(at(1000), B);
