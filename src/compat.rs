@@ -22,8 +22,9 @@ pub mod client {
             NodeRestartOutcome as Restarted, NodeStatusResult as NodeReport, ReadConsistency as Consistency,
             RemainingVoters as VotersLeft, RunningNode as Living, SimulatedFailureTarget as FailTarget,
             UserRequestSigner as Signer, VersionedValue as Value, confirmed_coordinator, find_scheme,
-            is_node_at as node_runs_at, is_reachable as is_reached, new_request_id as fresh_id,
+            is_reachable as is_reached, new_request_id as fresh_id,
         };
+        pub use image_cloud_client::deprecated::is_node_at as node_runs_at;
     }
 
     pub mod jobs {
@@ -100,9 +101,10 @@ pub mod config {
         HttpTlsMode as HttpTls, JobsConfig as JobNumbers, LimitsConfig as LimitNumbers,
         RecoveryConfig as RecoveryNumbers, SettingOrigins as Origins, SettingWithOrigin as Setting,
         SettingsByKey as Settings, expand_tilde as from_home, format_settings as as_file,
-        max_supported_version as newest_level, parse_arguments, parse_with_command as parse_as,
-        with_build_id as with_build, with_tilde_expansion as with_home,
+        max_supported_version as newest_level, parse_with_command as parse_as, with_build_id as with_build,
+        with_tilde_expansion as with_home,
     };
+    pub use image_cloud_base::deprecated::parse_arguments;
     pub use image_cloud_base::fs::{create_directory, create_private_directory, sync_parent_directory as sync_name};
     pub use image_cloud_base::terminal::terminal_width;
 
@@ -281,8 +283,9 @@ pub mod demo {
     pub mod cluster {
         pub use image_cloud_demo::cluster::local_cluster::{
             LocalCluster as OwnCluster, LocalClusterError as ClusterError, LocalClusterSettings as ClusterPlan,
-            NODE_ARGUMENT, NodeLogEcho as Echo, SharedLocalCluster as SharedCluster, run_as_node,
+            NODE_ARGUMENT, NodeLogEcho as Echo, SharedLocalCluster as SharedCluster,
         };
+        pub use image_cloud_demo::deprecated::run_as_node;
     }
 
     pub mod compare {
@@ -310,9 +313,8 @@ pub mod demo {
     }
 
     pub mod load {
-        pub use image_cloud_demo::run::load_phase::{
-            LoadTestResult as LoadResult, LoadTestResult as Loaded, run_load as load,
-        };
+        pub use image_cloud_demo::deprecated::run_load as load;
+        pub use image_cloud_demo::run::load_phase::{LoadTestResult as LoadResult, LoadTestResult as Loaded};
     }
 
     pub mod machine {
@@ -402,7 +404,8 @@ pub mod demo {
         };
 
         pub mod hdr {
-            pub use image_cloud_demo::render::hdr_histogram::{encode_hlog as hlog, format_hgrm as hgrm};
+            pub use image_cloud_demo::deprecated::encode_hlog as hlog;
+            pub use image_cloud_demo::render::hdr_histogram::format_hgrm as hgrm;
         }
 
         pub mod html {
@@ -425,13 +428,15 @@ pub mod demo {
         }
 
         pub mod svg {
-            pub use image_cloud_demo::render::svg::{
-                STYLE, escape, node_color as node_colour, render_chart as chart, render_svg_file as picture,
-            };
+            pub use image_cloud_demo::deprecated::render_chart as chart;
+            pub use image_cloud_demo::deprecated::render_svg_file as picture;
+            pub use image_cloud_demo::render::svg::{STYLE, escape, node_color as node_colour};
         }
 
         pub mod text {
             pub use image_cloud_demo::console::terminal::{ColorMode as Colour, TerminalTextStyle as Style, paint};
+            pub use image_cloud_demo::deprecated::render_body as body;
+            pub use image_cloud_demo::deprecated::render_text as page;
             pub use image_cloud_demo::format::{
                 format_count as plural, format_offset as moment, format_percent as share, format_significant as figure,
                 format_thousands as grouped, wrap_text as wrapped,
@@ -439,9 +444,7 @@ pub mod demo {
             pub use image_cloud_demo::render::sections::{
                 format_rights_summary as rights_in_short, format_threshold_value as value,
             };
-            pub use image_cloud_demo::render::text::{
-                election, render_body as body, render_header as header, render_text as page,
-            };
+            pub use image_cloud_demo::render::text::{election, render_header as header};
         }
     }
 
@@ -450,8 +453,8 @@ pub mod demo {
     }
 
     pub mod run_directory {
+        pub use image_cloud_demo::deprecated::write_report as write;
         pub use image_cloud_demo::record::run_directory::{REPORT_FILES as FILES, create, run_id, update_latest_link};
-        pub use image_cloud_demo::render::files::write_report as write;
     }
 
     pub mod scenario {
@@ -521,7 +524,7 @@ pub mod demo {
 }
 
 pub mod http {
-    pub use image_cloud_node::JobAdmissionResult as Reservation;
+    pub use image_cloud_node::deprecated::JobAdmissionResult as Reservation;
     pub use image_cloud_node::http::{
         AdminTokenFile as TokenFile, HttpAccessPolicy as Access, HttpListener as Door,
         HttpServerSettings as ServerSettings, MemoryReservationGuard as Sending, RunningHttpServer as Server,
@@ -553,9 +556,9 @@ pub mod identity {
 }
 
 pub mod image {
+    pub use image_cloud_image::deprecated::downscale as smaller;
     pub use image_cloud_image::lsb_label::label;
     pub use image_cloud_image::probe_header::probe;
-    pub use image_cloud_image::resize::downscale as smaller;
     pub use image_cloud_image::seal::seal;
     pub use image_cloud_image::unseal::unseal;
     pub use image_cloud_image::{
@@ -640,7 +643,8 @@ pub mod image {
     }
 
     pub mod smaller {
-        pub use image_cloud_image::resize::{MAX_SIDE as SIDE, PreviewKind as Preview, downscale as smaller, preview};
+        pub use image_cloud_image::deprecated::downscale as smaller;
+        pub use image_cloud_image::resize::{MAX_SIDE as SIDE, PreviewKind as Preview, preview};
     }
 
     pub mod unseal {
@@ -654,7 +658,6 @@ pub mod image {
 
 pub mod node {
     pub use super::upkeep::{data_dir, init, key_command, reset};
-    pub use image_cloud_node::JobAdmissionResult as Reservation;
     pub use image_cloud_node::actor::{
         ElectionMessageReceived as ElectionArrived, GetStatus as StatusAsked, GetSyncState as SyncAsked,
         HeartbeatReceived as HeartbeatArrived, NodeActor, NodeActorComponents as Parts,
@@ -662,6 +665,7 @@ pub mod node {
     };
     pub use image_cloud_node::admin::NodeError;
     pub use image_cloud_node::daemon::{NodeOptions, init_logging, is_rust_log_set, run};
+    pub use image_cloud_node::deprecated::JobAdmissionResult as Reservation;
     pub use image_cloud_node::jobs::{
         JobAdmissionRequest as JobOrder, JobQueue as Desk, WorkerContext as Tools, start_workers,
     };
@@ -679,7 +683,8 @@ pub mod node {
     };
 
     pub mod backup {
-        pub use image_cloud_node::services::backup::{BackupStream as Backup, start_backup as make};
+        pub use image_cloud_node::deprecated::start_backup as make;
+        pub use image_cloud_node::services::backup::BackupStream as Backup;
     }
 
     pub mod cores {
@@ -1204,7 +1209,8 @@ pub mod upkeep {
     }
 
     pub mod restore {
-        pub use image_cloud_node::admin::restore::{DisasterRecoveryPlan as SoleMember, verify_backup as rehearse};
+        pub use image_cloud_node::admin::restore::DisasterRecoveryPlan as SoleMember;
+        pub use image_cloud_node::deprecated::verify_backup as rehearse;
     }
 
     pub mod restore_error {

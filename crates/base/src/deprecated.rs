@@ -1,5 +1,7 @@
-//! Forwarders that keep the released names of renamed methods working. New code must not call them.
+//! Code that only programs written against earlier releases call, such as the old names of renamed methods. New code
+//! must not call it.
 
+use crate::config::parse_with_command;
 use crate::config::secrets::{
     AdminToken, CertificateAuthority, CertificateValidity, NodeTlsCredentials, SecretDirectory, SecretsError,
     UserIdentityFile,
@@ -24,6 +26,7 @@ use crate::protocol::rights::{ImageAuditEntry, ImageRightsAction, ImageRightsCom
 use crate::protocol::state_sync::SimulateFailureRequest;
 use crate::protocol::status::StaleData;
 use crate::protocol::user::{BodyHash, PublicKey};
+use clap::Parser;
 use core::net::SocketAddr;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use rustls::sign::CertifiedKey;
@@ -265,4 +268,10 @@ impl BodyHash {
     forward! {
         fn of(body: &[u8]) -> BodyHash => from_body;
     }
+}
+
+/// Parses the command-line arguments, expanding `~` in every path.
+pub fn parse_arguments<A: Parser>() -> A {
+    let (arguments, _) = parse_with_command(A::command());
+    arguments
 }

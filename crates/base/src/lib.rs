@@ -48,7 +48,8 @@ pub mod buffers;
 pub mod cli;
 pub mod completion_time;
 pub mod config;
-mod deprecated;
+#[doc(hidden)]
+pub mod deprecated;
 pub mod dns;
 pub mod fs;
 pub mod id;

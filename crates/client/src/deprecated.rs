@@ -1,7 +1,9 @@
-//! Forwarders that keep the released names of renamed methods working. New code must not call them.
+//! Code that only programs written against earlier releases call, such as the old names of renamed methods. New code
+//! must not call it.
 //!
 //! Those that `examples/library.rs` calls are hidden instead of deprecated, so that it compiles without warnings.
 
+use crate::api::send_liveness_probe;
 use crate::api::{
     ClientCredentials, ClientError, ClientSettings, Cluster, NetworkLinkFaults, NodeAddress, NodeRequestError,
     NodeStatusResult, RemainingVoters, RunningNode, SimulatedFailureTarget, UserRequestSigner,
@@ -54,7 +56,7 @@ use image_cloud_image::error::ImageError;
 use image_cloud_image::limits::ImageSizeLimits;
 use reqwest::{Response, Upgraded};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -203,6 +205,30 @@ impl KeyStore {
             -> Result<Option<ClusterConnectionDetails>, SecretsError> => find_cluster;
         fn remember(self: &Self, cluster: &Cluster, identity: &ClusterIdentityResponse)
             -> Result<(), SecretsError> => remember_cluster;
+    }
+
+    /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. If
+    /// `urls` is not empty, only those addresses are tried. Blocks for up to two seconds per cluster.
+    ///
+    /// If no node responds, falls back to the first administered cluster whose record is the only one that lists any of
+    /// the tried addresses.
+    pub fn find_administered(
+        &self,
+        clusters: &[ClusterConnectionDetails],
+        urls: &[String],
+    ) -> Option<AdministeredCluster> {
+        let mut fallback = None;
+        for record in clusters {
+            let Some(directory) = self.admin_directory(record.cluster) else { continue };
+            let tried_urls = if urls.is_empty() { &record.nodes } else { urls };
+            if let Some(nodes) = self.refresh_member_urls(record, tried_urls) {
+                return Some(AdministeredCluster { nodes, directory });
+            }
+            if fallback.is_none() && is_only_cluster_at(tried_urls, record, clusters) {
+                fallback = Some(AdministeredCluster { nodes: record.nodes.clone(), directory });
+            }
+        }
+        fallback
     }
 }
 
@@ -496,4 +522,37 @@ impl PlacementPolicy {
     pub const fn policy(self) -> PlacementPolicy {
         self
     }
+}
+
+/// Whether the record of `candidate` lists one of `urls`, and no other record in `clusters` does.
+fn is_only_cluster_at(
+    urls: &[String],
+    candidate: &ClusterConnectionDetails,
+    clusters: &[ClusterConnectionDetails],
+) -> bool {
+    let lists_any_url = |cluster: &ClusterConnectionDetails| urls.iter().any(|url| cluster.nodes.contains(url));
+    let mut others = clusters.iter().filter(|cluster| *cluster != candidate);
+    lists_any_url(candidate) && !others.any(lists_any_url)
+}
+
+/// A cluster whose admin token is in the key store.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AdministeredCluster {
+    /// The URLs of its members.
+    pub nodes: Vec<String>,
+    /// The directory with its `ca.pem` and `admin.token`.
+    pub directory: PathBuf,
+}
+
+/// The maximum number of bytes read from a response to a probe.
+const MAX_RESPONSE_BYTES: u64 = 4096;
+
+/// Returns whether a node without TLS is running at a local address, as opposed to another program using the same port.
+pub fn is_node_at(host: &str) -> bool {
+    let Some(stream) = send_liveness_probe(host) else { return false };
+    let mut response = Vec::new();
+    let result = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
+    // A node responds with the body "live", which follows the empty line after the headers.
+    result.is_ok() && response.ends_with(b"\r\n\r\nlive\n")
 }

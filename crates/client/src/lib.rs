@@ -21,7 +21,8 @@
 extern crate image_cloud_base;
 
 pub mod api;
-mod deprecated;
+#[doc(hidden)]
+pub mod deprecated;
 pub mod jobs;
 pub mod joining;
 pub mod keystore;

@@ -1,7 +1,9 @@
-//! Forwarders that keep the released names of renamed methods working. New code must not call them.
+//! Code that only programs written against earlier releases call, such as the old names of renamed methods. New code
+//! must not call it.
 
 use crate::election::Election;
 use crate::job_admission::{AdmissionController, JobAdmissionDecision};
+use crate::job_placement::{JobPlacementEffect, NodeLoadTable};
 use crate::leader_redirect::KnownLeader;
 use crate::ledger::{
     InboxRecord, InboxTable, Ledger, MajorityClock, OfferBlobTable, ShareLinkRecord, WithdrawnBlobTable,
@@ -9,14 +11,17 @@ use crate::ledger::{
 use crate::membership::connection_policy::{AckedLogPositions, AdmissionContext};
 use crate::membership::{InvalidMembershipChangeError, Membership, ValidatedMembershipChange};
 use crate::network_faults::{LinkFaultTable, MessageDirection};
+use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::forward;
 use image_cloud_base::id::{ImageId, LogPosition, MemberId, NodeId, RequestId, Term, UserId};
 use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::ledger::{LedgerError, LedgerTime, LedgerWriteCommand};
+use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeRequest};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest};
+use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::rights::{ImageRightsRecord, UnwrappedAccessTerms};
 use image_cloud_base::protocol::status::ClockSkew;
 use image_cloud_base::protocol::user::UnixMillis;
@@ -129,5 +134,23 @@ impl LinkFaultTable {
 impl KnownLeader {
     forward! {
         fn leader_after(self: &Self, leader_hint: Option<NodeId>) -> Option<NodeId> => redirect_target;
+    }
+}
+
+impl NodeLoadTable {
+    /// Like `place_with_reason`, but returns only the node.
+    pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<NodeId> {
+        self.place_with_reason(now, job, hints).map(|choice| choice.node)
+    }
+
+    /// Handles the inputs `Place` and `PlaceWork`.
+    pub(crate) fn place_without_hints(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
+        // `bytes` serves only to predict the transfer time. Without hints, the speed of the client's links is unknown,
+        // so the value does not matter.
+        let job = JobSize { work, bytes: 0 };
+        match self.place(now, job, &mut PlacementHints::default()) {
+            Some(node) => JobPlacementEffect::Placed(node),
+            None => JobPlacementEffect::NoActiveNode,
+        }
     }
 }

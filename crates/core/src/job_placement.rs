@@ -1,7 +1,8 @@
 //! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first.
 //!
-//! A client *announces* its jobs to the coordinator, which picks a node for each one with [`NodeLoadTable::place`].
-//! [`image_cloud_base::completion_time`] predicts the completion times from two sources:
+//! A client *announces* its jobs to the coordinator, which picks a node for each one with
+//! [`NodeLoadTable::place_with_reason`]. [`image_cloud_base::completion_time`] predicts the completion times from two
+//! sources:
 //!
 //! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that report only
 //!   their load, as in a cluster that runs an older release, count as equally fast.
@@ -89,13 +90,13 @@ pub enum JobPlacementInput {
     Nodes(BTreeSet<NodeId>),
     /// A node is suspected of having failed.
     Lost(NodeId),
-    /// A client requests a node for a job of unknown size.
+    /// Places a job of unknown size. Only released programs send this; nodes call `place_with_reason`.
     Place,
     /// Imports another coordinator's table, including its pending placements, from a `StateSync`.
     Adopt(Vec<PlacementLoadEntry>),
     /// A node's backlog and speed. Supplements the node's latest `Report`, and is valid until the next one.
     Work(NodeId, WorkReport),
-    /// A client requests a node for a job of the given size.
+    /// Places a job of the given size. Only released programs send this; nodes call `place_with_reason`.
     PlaceWork(JobWork),
 }
 
@@ -145,12 +146,6 @@ impl NodeLoadTable {
 
     /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when
     /// the announcement's next job is placed. Returns `None` if no node is Active.
-    pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<NodeId> {
-        self.place_with_reason(now, job, hints).map(|choice| choice.node)
-    }
-
-    /// Like [`NodeLoadTable::place`], and also returns why the node was chosen.
-    #[doc(hidden)]
     pub fn place_with_reason(
         &mut self,
         now: MonotonicTime,
@@ -173,16 +168,6 @@ impl NodeLoadTable {
             hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
         }
         Some(choice)
-    }
-
-    fn place_without_hints(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
-        // `bytes` serves only to predict the transfer time. Without hints, the speed of the client's links is unknown,
-        // so the value does not matter.
-        let job = JobSize { work, bytes: 0 };
-        match self.place(now, job, &mut PlacementHints::default()) {
-            Some(node) => JobPlacementEffect::Placed(node),
-            None => JobPlacementEffect::NoActiveNode,
-        }
     }
 
     /// Returns the best node for a job.
@@ -426,13 +411,17 @@ mod tests {
         placement
     }
 
+    fn place_one(placement: &mut NodeLoadTable, now: MonotonicTime) -> Option<NodeId> {
+        let job = JobSize { work: JobWork(1000), bytes: 1000 };
+        let choice = placement.place_with_reason(now, job, &mut PlacementHints::default())?;
+        Some(choice.node)
+    }
+
     fn place(placement: &mut NodeLoadTable, count: usize) -> BTreeMap<u16, usize> {
         let mut counts = BTreeMap::new();
         for _ in 0..count {
-            match placement.step(MonotonicTime(5), JobPlacementInput::Place)[..] {
-                [JobPlacementEffect::Placed(node)] => *counts.entry(node.0).or_default() += 1,
-                ref other => panic!("{other:?}"),
-            }
+            let node = place_one(placement, MonotonicTime(5)).unwrap();
+            *counts.entry(node.0).or_default() += 1;
         }
         counts
     }
@@ -466,7 +455,7 @@ mod tests {
     fn pending_placement_expires() {
         let mut placement = table([report(1, 0.0, 0)]);
         place(&mut placement, 3);
-        placement.step(MonotonicTime::from_millis(1100), JobPlacementInput::Place);
+        place_one(&mut placement, MonotonicTime::from_millis(1100));
         assert_eq!(placement.entries()[0].uncovered, 1);
     }
 
@@ -476,7 +465,7 @@ mod tests {
         place(&mut placement, 10);
         for accepted in 1..=110 {
             let now = MonotonicTime::from_millis(10 * accepted);
-            placement.step(now, JobPlacementInput::Place);
+            place_one(&mut placement, now);
             placement.step(now, report(1, 0.0, accepted));
         }
         assert_eq!(placement.entries()[0].uncovered, 0);
@@ -486,7 +475,7 @@ mod tests {
     fn suspected_and_recovering_nodes_get_no_jobs() {
         let mut placement = table([report(1, 0.0, 0), report(2, 9.0, 0)]);
         placement.step(MonotonicTime(1), JobPlacementInput::Lost(NodeId(1)));
-        assert_eq!(placement.step(MonotonicTime(1), JobPlacementInput::Place), [JobPlacementEffect::Placed(NodeId(2))]);
+        assert_eq!(place_one(&mut placement, MonotonicTime(1)), Some(NodeId(2)));
         let recovering = JobPlacementInput::Report {
             node: NodeId(2),
             state: NodeState::Recovering,
@@ -495,7 +484,7 @@ mod tests {
             jobs_accepted: 0,
         };
         placement.step(MonotonicTime(2), recovering);
-        assert_eq!(placement.step(MonotonicTime(2), JobPlacementInput::Place), [JobPlacementEffect::NoActiveNode]);
+        assert_eq!(place_one(&mut placement, MonotonicTime(2)), None);
     }
 
     /// Node 1 reports that it has accepted ten jobs, of which four are open. Node 2 has two.
@@ -505,7 +494,7 @@ mod tests {
         let job = JobSize { work: JobWork(1000), bytes: 1000 };
         let hints = PlacementHints { nodes: vec![hint], ..PlacementHints::default() };
         [hints, PlacementHints::default()]
-            .map(|mut hints| placement.place(MonotonicTime(5), job, &mut hints).unwrap().0)
+            .map(|mut hints| placement.place_with_reason(MonotonicTime(5), job, &mut hints).unwrap().node.0)
     }
 
     #[test]
@@ -523,6 +512,15 @@ mod tests {
         assert_eq!(place_with_hint(NodeHint { open_jobs: u32::MAX, open_work: JobWork(u64::MAX), ..hint }), [1, 2]);
         assert_eq!(place_with_hint(NodeHint { avoided_from: Some(JobWork(1000)), ..hint }), [1, 2]);
         assert_eq!(place_with_hint(NodeHint { avoided_from: Some(JobWork(1001)), ..hint }), [2, 2]);
+    }
+
+    #[test]
+    fn released_inputs_still_place_jobs() {
+        for input in [JobPlacementInput::Place, JobPlacementInput::PlaceWork(JobWork(1000))] {
+            assert_eq!(table([]).step(MonotonicTime(5), input.clone()), [JobPlacementEffect::NoActiveNode]);
+            let mut placement = table([report(1, 4.0, 0), report(2, 0.0, 0)]);
+            assert_eq!(placement.step(MonotonicTime(5), input), [JobPlacementEffect::Placed(NodeId(2))]);
+        }
     }
 
     #[test]

@@ -98,6 +98,7 @@ pub(crate) fn read_and_warn(run: &Path) -> Result<RunReport, RecordedRunError> {
 }
 
 /// Formats one row per metric, followed by the conditions that differ, and what limits the verdicts.
+// Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
 pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
     let before = Side::single("RUN_A".to_owned(), before.0.clone());
     let after = Side::single("RUN_B".to_owned(), after.0.clone());

@@ -1,26 +1,39 @@
-//! Forwarders that keep the released names of renamed methods working. New code must not call them.
+//! Code that only programs written against earlier releases call, such as the old names of renamed methods. New code
+//! must not call it.
 
 use crate::analyze::in_memory::ReportInputs;
 use crate::analyze::in_memory::ResponseTimestamps;
-use crate::analyze::report::{LoadTestReport, ThresholdResult};
+use crate::analyze::report::{LoadTestReport, RunReport, ThresholdResult};
 use crate::analyze::statistics::RequestStatistics;
 use crate::analyze::threshold::MetricThreshold;
-use crate::cluster::local_cluster::{LocalCluster, LocalClusterError};
+use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, run_node_process};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
+use crate::console::interrupt::ShutdownSignalWatcher;
 use crate::console::progress::{ProgressDisplay, RequestRateMeter};
 use crate::load::input_images::InputImage;
-use crate::load::request_record::LoadRequestRecord;
+use crate::load::request_record::{LoadRequestRecord, in_completion_order};
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
 use crate::load::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
 use crate::record::metrics::LoadTestMetrics;
+use crate::record::run_record::write_events;
 use crate::record::settings::ToolVersion;
+use crate::render::files::write_report_files;
+use crate::render::hdr_histogram::write_hlog;
+use crate::render::svg::RunTimeline;
+use crate::render::text::{render_run_report, render_run_report_body};
+use crate::run::load_phase::{LoadTestResult, RecordedLoad, run_load_into};
+use crate::run::nodes_down::NodesDown;
 use crate::run::options::DemoRunOptions;
+use crate::run::setup::PreparedLoadTest;
 use anyhow::Result;
 use image_cloud_base::forward;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_client::api::Cluster;
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
 use std::time::Duration;
 
 impl LocalCluster {
@@ -43,6 +56,19 @@ impl DemoClusterObserver {
             self: &Self, expected: usize, on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>
         ) -> Result<PolledClusterState, LocalClusterError> => wait_until_settled.await;
         fn begin_load(self: &Self) => start_measuring;
+    }
+
+    /// Polls until the cluster has settled with at least `expected` nodes. Passes each poll's new events to
+    /// `on_poll`, which can abort the wait by returning an error.
+    ///
+    /// # Errors
+    /// Returns [`LocalClusterError::NotReady`] after 30 seconds, or the error from `on_poll`.
+    pub async fn wait_until_settled(
+        &self,
+        expected: usize,
+        on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
+    ) -> Result<PolledClusterState, LocalClusterError> {
+        self.wait_until(|state| state.is_settled(expected), on_poll).await
     }
 }
 
@@ -118,4 +144,75 @@ impl MetricThreshold {
     forward! {
         fn is_kept(self: &Self, metrics: &LoadTestMetrics) -> bool => is_met;
     }
+}
+
+/// Writes all report files, including the events.
+///
+/// # Errors
+/// Fails if a file cannot be written.
+pub fn write_report(
+    directory: &Path,
+    report: &LoadTestReport,
+    statistics: &RequestStatistics,
+    records: &[LoadRequestRecord],
+    events: &[NodeEvent],
+) -> Result<()> {
+    let report = LoadTestReport { latencies: statistics.all.clone(), ..report.clone() };
+    write_report_files(directory, &RunReport::from(&report), in_completion_order(records).into_iter())?;
+    write_events(directory, events)?;
+    Ok(())
+}
+
+/// Encodes the interval log in microseconds. Each second has one histogram for all successful requests, one per
+/// operation and one per node.
+///
+/// # Errors
+/// Fails if serialization fails, which should not happen for latency histograms.
+pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    write_hlog(&mut bytes, in_completion_order(records), start_unix_ms).map_err(|error| error.to_string())?;
+    Ok(bytes)
+}
+
+/// Renders the `<svg>` element.
+pub fn render_chart(report: &LoadTestReport) -> String {
+    RunTimeline::new(&RunReport::from(report)).draw().into_element()
+}
+
+/// Renders the chart as a standalone file, which needs no stylesheet.
+pub fn render_svg_file(report: &LoadTestReport) -> String {
+    RunTimeline::new(&RunReport::from(report)).draw().into_file()
+}
+
+/// Renders the contents of `report.txt`.
+pub fn render_text(report: &LoadTestReport) -> String {
+    render_run_report(&RunReport::from(report))
+}
+
+/// Renders the report without its header.
+pub fn render_body(report: &LoadTestReport) -> String {
+    render_run_report_body(&RunReport::from(report))
+}
+
+/// Sends the planned requests until all complete or the user interrupts, keeping every record in memory.
+///
+/// # Errors
+/// Fails if a thread cannot be spawned or a task panics.
+pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
+    let down = NodesDown::begin(prepared).await?;
+    let in_memory_sink = Vec::new();
+    let RecordedLoad { mut result, sink, measurements, .. } =
+        run_load_into(prepared, signals, down, in_memory_sink).await?;
+    result.records = sink;
+    result.records.retain(|record| !record.is_warm_up);
+    result.records.sort_by_key(|record| record.index);
+    result.writes = measurements.writes.iter().map(|group| group.slowest).collect();
+    Ok(result)
+}
+
+/// Runs this process as a node. Called when the first argument is `NODE_ARGUMENT`. `arguments` are the remaining
+/// ones: node ID, seed, the directory and an optional cover image.
+pub fn run_as_node(arguments: &[String]) -> ExitCode {
+    let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
+    run_node_process(&arguments)
 }

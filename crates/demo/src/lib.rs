@@ -21,7 +21,8 @@ pub mod cli;
 pub mod cluster;
 pub mod compare_runs;
 pub mod console;
-mod deprecated;
+#[doc(hidden)]
+pub mod deprecated;
 pub mod format;
 pub mod lesson;
 pub mod load;

@@ -131,11 +131,6 @@ impl ImageFileFormat {
         let matching = self.extensions().iter().find(|known| known.eq_ignore_ascii_case(extension));
         matching.unwrap_or(&self.extensions()[0])
     }
-
-    /// Returns the extension for an image sealed with this media type, or `bin` for an unknown media type.
-    pub fn extension_for_media_type(media_type: &str, name: &str) -> &'static str {
-        ImageFileFormat::from_media_type(media_type).map_or("bin", |format| format.extension(name))
-    }
 }
 
 impl fmt::Display for ImageFileFormat {

@@ -70,7 +70,8 @@ pub mod cluster_keys;
 mod color_space;
 pub mod cover;
 mod decode;
-mod deprecated;
+#[doc(hidden)]
+pub mod deprecated;
 pub mod encrypt;
 pub mod error;
 pub mod file_format;
@@ -105,7 +106,7 @@ pub use limits::ImageSizeLimits;
 pub use lsb_label::{LabelCapacity, capacity, estimate_label_memory, has_label_prefix, label, read_label};
 pub use metadata::strip_metadata;
 pub use probe_header::{ImageInfo, detect_corruption, probe};
-pub use resize::{DownscaledImage, EncodedPhoto, PreviewKind, downscale, preview};
+pub use resize::{DownscaledImage, EncodedPhoto, PreviewKind, preview};
 pub use seal::{SealKeys, SealOptions, estimate_seal_memory, seal, seal_with_header};
 pub use seal_header::{DataKey, ImageAccessTerms, ImageKeyWrap, PublicSealHeader, SealedImageHeader};
 pub use unseal::{

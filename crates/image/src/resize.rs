@@ -66,15 +66,7 @@ pub enum PreviewKind {
     Sharp,
 }
 
-/// Creates a downscaled JPEG copy. Returns `None` for animations and for formats that cannot be decoded, such as HEIC.
-///
-/// # Errors
-/// Fails if the image is corrupt or exceeds the limits.
-pub fn downscale(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<Vec<u8>>, ImageError> {
-    Ok(decode_still(file, limits)?.map(|image| image.to_jpeg()))
-}
-
-/// Creates a JPEG preview. Returns `None` in the same cases as [`downscale`].
+/// Creates a JPEG preview. Returns `None` for animations and for formats that cannot be decoded, such as HEIC.
 ///
 /// # Errors
 /// Fails if the image is corrupt or exceeds the limits.
@@ -82,7 +74,7 @@ pub fn preview(file: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> Resu
     Ok(decode_still(file, limits)?.map(|image| image.preview(kind)))
 }
 
-fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<DownscaledImage>, ImageError> {
+pub(crate) fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<DownscaledImage>, ImageError> {
     match EncodedPhoto::parse(file, limits) {
         Ok(photo) if photo.info.animated => Ok(None),
         Ok(photo) => Ok(Some(photo.decode()?)),

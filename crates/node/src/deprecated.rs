@@ -1,9 +1,11 @@
-//! Forwarders that keep the released names of renamed or replaced methods working. New code must not call them.
+//! Code that only programs written against earlier releases call, such as the old names of renamed methods. New code
+//! must not call it.
 
 use crate::actor::node_core::{KnownPeers, NodeCore, NodeCoreEffect};
 use crate::admin::NodeError;
-use crate::admin::restore::DisasterRecoveryPlan;
+use crate::admin::restore::{DisasterRecoveryPlan, check_backup};
 use crate::admin::restore_error::DisasterRecoveryError;
+use crate::admin::restore_images::ImageRestoreOptions;
 use crate::data_dir::{DataDir, DataDirError};
 use crate::jobs::{Admission, JobAdmissionRequest, JobQueue, ResponseMemoryGuard};
 use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
@@ -13,6 +15,7 @@ use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::stall_timer::StallTimer;
 use crate::raft::{AppliedWrite, ExportedState, MembershipError, RaftNode};
 use crate::services::BlobStoreError;
+use crate::services::backup::{BackupStream, start_backup_with_references};
 use crate::services::{
     AuthenticatedUser, BlobService, BlobStore, BlobTransferPermit, BlobWriter, LedgerService, MembershipService, Node,
     RightsService, ShareLinkBaseUrl, SignedImageHeader,
@@ -408,4 +411,22 @@ impl PeerTlsFailure {
     forward! {
         fn of(error: &io::Error) -> Option<PeerTlsFailure> => from_io_error;
     }
+}
+
+/// Like [`check_backup`] with the default configuration, but returns a single text.
+///
+/// # Errors
+/// Returns the [`DisasterRecoveryError`] that a restore from this file would fail with.
+pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
+    let (summary, images) = check_backup(file, &ClusterConfig::default(), secrets, &ImageRestoreOptions::default())?;
+    Ok(format!("{summary}{images}.\n"))
+}
+
+/// Starts a backup of all state committed before the call. The cluster keeps accepting commands, which are not
+/// included.
+///
+/// # Errors
+/// Fails if the read barrier cannot reach a quorum.
+pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
+    start_backup_with_references(node).await.map(|(chunks, _)| chunks)
 }

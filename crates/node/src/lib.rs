@@ -27,7 +27,8 @@ pub mod cluster_upgrade;
 mod console;
 pub mod daemon;
 pub mod data_dir;
-mod deprecated;
+#[doc(hidden)]
+pub mod deprecated;
 pub mod http;
 pub mod jobs;
 mod panic_injection;
@@ -37,5 +38,3 @@ pub mod services;
 pub mod state;
 mod supervisor;
 pub mod transport;
-
-pub use deprecated::JobAdmissionResult;

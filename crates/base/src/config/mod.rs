@@ -33,7 +33,7 @@ pub use http::{HttpConfig, HttpTlsMode};
 pub use joined_node::{JoinStage, JoinedNode};
 pub use sections::{ElectionConfig, ElectionStrategyName, FailureConfig, JobsConfig, LimitsConfig, RecoveryConfig};
 pub use setting_origins::SettingOrigins;
-pub use tilde::{expand_tilde, parse_arguments, parse_with_command, with_tilde_expansion};
+pub use tilde::{expand_tilde, parse_with_command, with_tilde_expansion};
 
 #[cfg(test)]
 mod tests;

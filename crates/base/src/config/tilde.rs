@@ -23,14 +23,8 @@ pub fn expand_tilde(path: PathBuf) -> PathBuf {
     }
 }
 
-/// Parses the command-line arguments, expanding `~` in every path.
-pub fn parse_arguments<A: Parser>() -> A {
-    let (arguments, _) = parse_with_command(A::command());
-    arguments
-}
-
-/// Like [`parse_arguments`], for a customized version of `A`'s command. Also returns the matches, which record the
-/// source of each argument.
+/// Parses the command-line arguments with `A`'s command, which may be customized, and expands `~` in every path. Also
+/// returns the matches, which record the source of each argument.
 pub fn parse_with_command<A: Parser>(command: Command) -> (A, ArgMatches) {
     let command = with_build_id(with_tilde_expansion(command));
     let matches = command.try_get_matches().unwrap_or_else(|error| exit_with_parser_message(&error));

@@ -12,9 +12,6 @@ use super::settings::NodeAddress;
 /// Timeout for connecting, and for each read. Reads need one because a node that simulates a failure never responds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The maximum number of bytes read from a response to a probe.
-const MAX_RESPONSE_BYTES: u64 = 4096;
-
 #[derive(PartialEq)]
 enum Scheme {
     Http,
@@ -33,15 +30,6 @@ pub fn detect_scheme(nodes: &mut [NodeAddress]) {
             }
         }
     }
-}
-
-/// Returns whether a node without TLS is running at a local address, as opposed to another program using the same port.
-pub fn is_node_at(host: &str) -> bool {
-    let Some(stream) = send_liveness_probe(host) else { return false };
-    let mut response = Vec::new();
-    let result = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
-    // A node responds with the body "live", which follows the empty line after the headers.
-    result.is_ok() && response.ends_with(b"\r\n\r\nlive\n")
 }
 
 /// Returns whether a node's URL accepts TCP connections.
@@ -65,7 +53,7 @@ fn probe_scheme(host: &str) -> Option<Scheme> {
 }
 
 /// Sends a plaintext liveness request and returns the connection, or `None` if no server is listening.
-fn send_liveness_probe(host: &str) -> Option<TcpStream> {
+pub(crate) fn send_liveness_probe(host: &str) -> Option<TcpStream> {
     let mut stream = connect(host)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT)).ok()?;
     // Send the request in a single write, because a second write would fail if the server closed the connection after

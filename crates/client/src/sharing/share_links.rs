@@ -100,6 +100,7 @@ impl UserSession {
     }
 
     /// Adds images to an existing share link without changing its URL.
+    // Only released programs call this. It is not in `deprecated.rs`, because it needs a private function.
     pub async fn add_to_share_link(
         &self,
         link: &DecryptedShareLink,

@@ -74,6 +74,7 @@ impl ViewOutputTarget {
     }
 
     /// Creates an output that uses the original file name in `directory`.
+    // Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
     pub fn with_original_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutputTarget {
         let base_path = directory.join(ViewOutputTarget::DEFAULT_STEM);
         ViewOutputTarget {
@@ -247,11 +248,12 @@ mod tests {
         assert!(default_named.open_writer(COVER).is_ok(), "a cover from an earlier denial should be replaceable");
         std::fs::write(directory.path().join("cat.png"), "mine").unwrap();
         assert!(default_named.open_writer(COVER).is_ok(), "the image should get a numeric suffix");
-        let original_named = ViewOutputTarget::with_original_name(
-            directory.path(),
+        let original_named = ViewOutputTarget::new(
+            Some(directory.path()),
             OverwritePolicy::Refuse,
             &directory.path().join("locked.png"),
-        );
+        )
+        .unwrap();
         for name in ["holiday.jpg", "holiday-2.jpg"] {
             let destination = original_named
                 .write(original_named.open_writer(COVER).unwrap(), b"\xff\xd8\xff", &view_key, COVER)

@@ -403,12 +403,6 @@ fn remove_directory(directory: &Path) {
 
 /// Runs this process as a node. Called when the first argument is [`NODE_ARGUMENT`]. `arguments` are the remaining
 /// ones: node ID, seed, the directory and an optional cover image.
-pub fn run_as_node(arguments: &[String]) -> ExitCode {
-    let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
-    run_node_process(&arguments)
-}
-
-/// Like [`run_as_node`], for paths that need not be UTF-8.
 pub(crate) fn run_node_process(arguments: &[OsString]) -> ExitCode {
     let default_level = None;
     daemon::init_logging(default_level);

@@ -180,20 +180,8 @@ impl DemoClusterObserver {
         let _ = tokio::time::timeout(COMPLETION_TIMEOUT, collect_missing).await;
     }
 
-    /// Polls until the cluster has settled with at least `expected` nodes. Passes each poll's new events to
-    /// `on_poll`, which can abort the wait by returning an error.
-    ///
-    /// # Errors
-    /// Returns [`LocalClusterError::NotReady`] after 30 seconds, or the error from `on_poll`.
-    pub async fn wait_until_settled(
-        &self,
-        expected: usize,
-        on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
-    ) -> Result<PolledClusterState, LocalClusterError> {
-        self.wait_until(|state| state.is_settled(expected), on_poll).await
-    }
-
-    /// Like [`wait_until_settled`](Self::wait_until_settled), but polls until `is_ready` accepts the cluster's state.
+    /// Polls until `is_ready` accepts the cluster's state, for at most [`STARTUP_TIMEOUT`]. Passes each poll's new
+    /// events to `on_poll`, which can abort the wait by returning an error.
     pub(crate) async fn wait_until(
         &self,
         is_ready: impl Fn(&PolledClusterState) -> bool,

@@ -5,31 +5,12 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 
 use anyhow::Result;
-use image_cloud_base::protocol::event::NodeEvent;
 
 use super::{hdr_histogram, html, json, svg, text};
-use crate::analyze::report::{LoadTestReport, RunReport};
-use crate::analyze::statistics::RequestStatistics;
-use crate::load::request_record::{LoadRequestRecord, in_completion_order};
+use crate::analyze::report::RunReport;
+use crate::load::request_record::LoadRequestRecord;
 use crate::record::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
-use crate::record::run_record::{write_events, write_file};
-
-/// Writes all report files, including the events.
-///
-/// # Errors
-/// Fails if a file cannot be written.
-pub fn write_report(
-    directory: &Path,
-    report: &LoadTestReport,
-    statistics: &RequestStatistics,
-    records: &[LoadRequestRecord],
-    events: &[NodeEvent],
-) -> Result<()> {
-    let report = LoadTestReport { latencies: statistics.all.clone(), ..report.clone() };
-    write_report_files(directory, &RunReport::from(&report), in_completion_order(records).into_iter())?;
-    write_events(directory, events)?;
-    Ok(())
-}
+use crate::record::run_record::write_file;
 
 /// Writes the files that are derived from a run's record. `report.json` comes last, and marks the run as complete.
 pub(crate) fn write_report_files(

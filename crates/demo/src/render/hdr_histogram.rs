@@ -11,7 +11,7 @@ use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, IntervalLogWriterError, Tag};
 
 use crate::analyze::statistics::LatencyDistribution;
-use crate::load::request_record::{LoadRequestRecord, in_completion_order};
+use crate::load::request_record::LoadRequestRecord;
 
 /// The number of lines of the percentile distribution for each halving of the distance to 100%.
 const TICKS_PER_HALF_DISTANCE: u32 = 5;
@@ -45,18 +45,8 @@ pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
     text
 }
 
-/// Encodes the interval log in microseconds. Each second has one histogram for all successful requests, one per
-/// operation and one per node.
-///
-/// # Errors
-/// Fails if serialization fails, which should not happen for latency histograms.
-pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    write_hlog(&mut bytes, in_completion_order(records), start_unix_ms).map_err(|error| error.to_string())?;
-    Ok(bytes)
-}
-
-/// Like [`encode_hlog`], for a stream of requests in order of completion. Holds only one second's histograms.
+/// Writes the interval log for requests in order of completion. Each second has one histogram for all successful
+/// requests, one per operation and one per node. Holds only one second's histograms in memory.
 ///
 /// # Errors
 /// Fails if `out` cannot be written.
@@ -111,7 +101,8 @@ mod tests {
             test_fixtures::success_record(1, 2, 0, 700),
             test_fixtures::success_record(2, 2, 2000, 2400),
         ];
-        let bytes = encode_hlog(&records, test_fixtures::START_UNIX_MS).unwrap();
+        let mut bytes = Vec::new();
+        write_hlog(&mut bytes, records, test_fixtures::START_UNIX_MS).unwrap();
         let lines: Vec<(u64, String, f64)> = IntervalLogIterator::new(&bytes)
             .filter_map(|entry| match entry.unwrap() {
                 LogEntry::Interval(line) => {

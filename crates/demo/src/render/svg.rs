@@ -57,18 +57,8 @@ pub fn node_color(position: usize) -> &'static str {
     NODE_COLORS[position % NODE_COLORS.len()]
 }
 
-/// Renders the `<svg>` element.
-pub fn render_chart(report: &LoadTestReport) -> String {
-    RunTimeline::new(&RunReport::from(report)).draw().into_element()
-}
-
-/// Renders the chart as a standalone file, which needs no stylesheet.
-pub fn render_svg_file(report: &LoadTestReport) -> String {
-    RunTimeline::new(&RunReport::from(report)).draw().into_file()
-}
-
 /// Draws the charts that share the run's time axis.
-pub(super) struct RunTimeline<'a> {
+pub(crate) struct RunTimeline<'a> {
     report: &'a LoadTestReport,
     /// The end of the time axis, in seconds since the start of the load.
     end_s: f64,
@@ -88,7 +78,7 @@ struct Lane {
 }
 
 impl<'a> RunTimeline<'a> {
-    pub(super) fn new(report: &'a RunReport) -> RunTimeline<'a> {
+    pub(crate) fn new(report: &'a RunReport) -> RunTimeline<'a> {
         let parts = chart_columns(report, &report.additions.narrow_columns);
         // Each column stacks one bar per node.
         let max_columns = (MAX_BARS / report.nodes.len().max(1)).clamp(1, MAX_COLUMNS);
@@ -128,7 +118,7 @@ impl<'a> RunTimeline<'a> {
     }
 
     /// Draws node states, throughput and latency.
-    pub(super) fn draw(&self) -> Canvas {
+    pub(crate) fn draw(&self) -> Canvas {
         let report = self.report;
         let lane_height = if self.has_compact_lanes() { COMPACT_LANE_HEIGHT } else { LANE_HEIGHT };
         let lanes_bottom = LANES_TOP + lane_height * report.nodes.len() as f64;
@@ -495,6 +485,10 @@ mod tests {
     use crate::analyze::columns::narrow_columns;
     use crate::load::request_record::LoadRequestRecord;
     use crate::test_fixtures::{build_report, sample_report, success_record};
+
+    fn render_chart(report: &LoadTestReport) -> String {
+        RunTimeline::new(&RunReport::from(report)).draw().into_element()
+    }
 
     #[test]
     fn chart_marks_failures_and_elections_and_is_well_formed() {

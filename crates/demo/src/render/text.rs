@@ -1,7 +1,4 @@
 //! The full report as plain text, at most 80 columns wide except for commands and paths.
-//!
-//! The public functions take a [`LoadTestReport`]. Their crate-internal counterparts take a `RunReport`, which is
-//! that report (`base`) with further fields (`additions`), such as the command line.
 
 use image_cloud_base::cli::ShellSyntax;
 
@@ -12,7 +9,7 @@ use super::summary::render_run_summary;
 use super::table::{Block, Section};
 use super::utilization::utilization;
 use crate::analyze::leadership::Election;
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::console::terminal::ColorMode;
 use crate::format::{format_offset, format_rate, printable, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
@@ -58,12 +55,7 @@ fn render_conditions(tool_name: &str, run_id: &str, list: &ConditionList) -> Str
 }
 
 /// Renders the contents of `report.txt`.
-pub fn render_text(report: &LoadTestReport) -> String {
-    render_run_report(&RunReport::from(report))
-}
-
-/// Like [`render_text`], for a [`RunReport`].
-pub(super) fn render_run_report(report: &RunReport) -> String {
+pub(crate) fn render_run_report(report: &RunReport) -> String {
     let header = render_conditions(report.tool.name, &report.run.id, &report.additions.effective_conditions);
     let header_section =
         Section { title: "Conditions", blocks: vec![Block::List(header.lines().map(str::to_owned).collect())] };
@@ -71,11 +63,6 @@ pub(super) fn render_run_report(report: &RunReport) -> String {
 }
 
 /// Renders the report without its header.
-pub fn render_body(report: &LoadTestReport) -> String {
-    render_run_report_body(&RunReport::from(report))
-}
-
-/// Like [`render_body`], for a [`RunReport`].
 pub(crate) fn render_run_report_body(report: &RunReport) -> String {
     plain_summary(report) + &details(report)
 }
@@ -165,14 +152,14 @@ mod tests {
     #[test]
     fn text_report_matches_snapshot() {
         let report = sample_report();
-        let text = render_text(&report);
+        let text = render_run_report(&RunReport::from(&report));
         let expected = include_str!("text_snapshot.txt");
         assert!(text == expected, "the report changed; if that is intended, update text_snapshot.txt to:\n{text}");
     }
 
     #[test]
     fn lines_fit_80_columns() {
-        for line in render_text(&sample_report()).lines() {
+        for line in render_run_report(&RunReport::from(&sample_report())).lines() {
             assert!(line.chars().count() <= 80, "{} columns: {line}", line.chars().count());
         }
     }

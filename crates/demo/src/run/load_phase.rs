@@ -82,23 +82,8 @@ pub(crate) struct RecordedLoad<S> {
     pub warnings: Vec<String>,
 }
 
-/// Sends the planned requests until all complete or the user interrupts, keeping every record in memory.
-///
-/// # Errors
-/// Fails if a thread cannot be spawned or a task panics.
-pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
-    let down = NodesDown::begin(prepared).await?;
-    let in_memory_sink = Vec::new();
-    let RecordedLoad { mut result, sink, measurements, .. } =
-        run_load_into(prepared, signals, down, in_memory_sink).await?;
-    result.records = sink;
-    result.records.retain(|record| !record.is_warm_up);
-    result.records.sort_by_key(|record| record.index);
-    result.writes = measurements.writes.iter().map(|group| group.slowest).collect();
-    Ok(result)
-}
-
-/// Like [`run_load`], but passes the records to `sink` as they arrive. The nodes of `--down` must already have failed.
+/// Sends the planned requests until all complete or the user interrupts, and passes their records to `sink` as they
+/// arrive. The nodes of `--down` must already have failed.
 pub(crate) async fn run_load_into<S: RecordSink>(
     prepared: &mut PreparedLoadTest,
     signals: &ShutdownSignalWatcher,

@@ -61,15 +61,6 @@ struct LocalPeer {
     replica: ExportedState,
 }
 
-/// Like [`check_backup`] with the default configuration, but returns a single text.
-///
-/// # Errors
-/// Returns the [`DisasterRecoveryError`] that a restore from this file would fail with.
-pub fn verify_backup(file: &Path, secrets: &Path) -> Result<String, NodeError> {
-    let (summary, images) = check_backup(file, &ClusterConfig::default(), secrets, &ImageRestoreOptions::default())?;
-    Ok(format!("{summary}{images}.\n"))
-}
-
 /// Verifies a backup and its images against the cluster's `secrets` without changing anything. Returns a human-readable
 /// summary of the state, and where the images that it references are.
 ///

@@ -22,16 +22,8 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 /// A backup as a stream of chunks. An error terminates the stream.
 pub type BackupStream = BoxStream<'static, io::Result<Bytes>>;
 
-/// Starts a backup of all state committed before the call. The cluster keeps accepting commands, which are not
-/// included.
-///
-/// # Errors
-/// Fails if the read barrier cannot reach a quorum.
-pub async fn start_backup(node: &Node) -> Result<BackupStream, ProblemDetails> {
-    start_backup_with_references(node).await.map(|(chunks, _)| chunks)
-}
-
-/// Like [`start_backup`], but also returns the blobs that the backup references.
+/// Starts a backup of all state committed before the call, and returns it with the blobs that it references. The
+/// cluster keeps accepting commands, which are not included.
 pub(crate) async fn start_backup_with_references(
     node: &Node,
 ) -> Result<(BackupStream, BTreeSet<BlobRef>), ProblemDetails> {

@@ -73,7 +73,8 @@ impl Hosts for FixedCoordinator {
             } else if client_choice.is_some() {
                 client_choice
             } else {
-                self.table.place(now, JobSize::new(request.operation, request.size_bytes), &mut hints)
+                let size = JobSize::new(request.operation, request.size_bytes);
+                self.table.place_with_reason(now, size, &mut hints).map(|choice| choice.node)
             };
             responses.push(EncryptionResponse {
                 request_id: request.request_id,

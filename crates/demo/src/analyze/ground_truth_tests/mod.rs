@@ -7,10 +7,10 @@ use std::ops::Range;
 
 use self::world::{Fault, TrueFailure, World};
 use super::failure::NodeRole;
-use super::report::LoadTestReport;
+use super::report::{LoadTestReport, RunReport};
 use super::run_analysis::analyze;
 use crate::format::seconds_since;
-use crate::render::text::render_text;
+use crate::render::text::render_run_report;
 use crate::test_fixtures::START_UNIX_MS;
 
 fn seconds(at_ms: u64) -> f64 {
@@ -38,7 +38,7 @@ fn check(seed: u64) -> usize {
         let skew = world.skews[usize::from(clock.node.0) - 1];
         assert!(clock.offset_ms.abs_diff(skew) <= clock.error_ms, "{clock:?} should be {skew}; seed {seed}");
     }
-    let text = render_text(&report);
+    let text = render_run_report(&RunReport::from(&report));
     let has_negative_number =
         text.split(" -").skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_digit()));
     assert!(!has_negative_number, "seed {seed}: {text}");

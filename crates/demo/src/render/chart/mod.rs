@@ -157,7 +157,7 @@ impl Canvas {
     }
 
     /// Returns the chart as an `<svg>` element for a page, with the proportions of a file. It needs [`STYLE`].
-    pub(super) fn into_element(self) -> String {
+    pub(crate) fn into_element(self) -> String {
         let root = self.root_attributes();
         let height = self.height;
         let elements = figure::render_shapes(&self.shapes, height);

@@ -1,11 +1,12 @@
 //! Tests what the core passes from one state machine to another, where a whole cluster would soon make up for a loss.
 
+use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{Incarnation, LogPosition};
 use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId};
 use image_cloud_base::protocol::load::{JobWork, ServiceTime};
+use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
 use image_cloud_base::protocol::status::ElectedCoordinator;
-use image_cloud_core::job_placement::{JobPlacementEffect, JobPlacementInput};
 
 use super::*;
 use crate::jobs::LoadSample;
@@ -71,6 +72,12 @@ fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
     );
 }
 
+fn place(core: &mut NodeCore, now: MonotonicTime) -> Option<NodeId> {
+    let job = JobSize { work: JobWork(1000), bytes: 1000 };
+    let choice = core.placement.place_with_reason(now, job, &mut PlacementHints::default())?;
+    Some(choice.node)
+}
+
 #[test]
 fn placement_gets_each_nodes_state_speed_and_instantaneous_load() {
     for (state, expected) in [(NodeState::Active, 3), (NodeState::Stopping, 2)] {
@@ -78,7 +85,7 @@ fn placement_gets_each_nodes_state_speed_and_instantaneous_load() {
         hear(&mut core, 2, NodeState::Active, 900);
         hear(&mut core, 3, state, 10);
         assert!(core.sync_state().placements.iter().map(|entry| entry.load.hundredths()).eq([20, 40, 40]));
-        assert_eq!(core.placement.step(NOW, JobPlacementInput::Place), [JobPlacementEffect::Placed(NodeId(expected))]);
+        assert_eq!(place(&mut core, NOW), Some(NodeId(expected)));
     }
 }
 
@@ -105,7 +112,7 @@ fn peer_gets_jobs_until_it_is_suspected() {
     for millis in (0..300).step_by(5) {
         let now = NOW + Duration::from_millis(millis);
         core.on_tick(now, 1, &LoadSample::default(), RaftTimings::default());
-        let is_placed = core.placement.step(now, JobPlacementInput::Place) == [JobPlacementEffect::Placed(NodeId(2))];
+        let is_placed = place(&mut core, now) == Some(NodeId(2));
         assert_eq!(is_placed, !core.election.suspects(NodeId(2)), "after {millis} ms");
     }
     assert!(core.election.suspects(NodeId(2)));

@@ -123,6 +123,7 @@ impl BlobService {
     }
 
     /// Converts a download to a local file, storing the blob first if necessary.
+    // Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
     pub(crate) async fn download_to_file(
         &self,
         download: BlobDownload,

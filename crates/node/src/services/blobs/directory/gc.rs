@@ -68,6 +68,7 @@ impl BlobStore {
     ///
     /// # Errors
     /// Fails if the directory cannot be read.
+    // Only released programs call this. It is not in `deprecated.rs`, because it needs private methods.
     #[deprecated = "nodes collect garbage automatically"]
     pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
         let claims =
