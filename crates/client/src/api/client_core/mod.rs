@@ -12,7 +12,8 @@
 //! | Question | Module |
 //! |---|---|
 //! | How is each open attempt doing? | `attempt` |
-//! | Does the call start an attempt, and does that spend the `budget`? | `hedge` |
+//! | Does the call wait, start an attempt or give up? | `next_action` |
+//! | Is a second attempt worthwhile, and does it spend the `budget`? | `hedge` |
 //! | Does the link have room? | `window`, fed by `transfers` |
 //! | Which node gets a job? | `placement`, with an `announcer` per node and the predictions of `estimates` |
 //!
@@ -33,6 +34,7 @@ mod hedge;
 mod link;
 mod link_status;
 mod messages;
+mod next_action;
 mod nodes;
 mod outcome;
 mod placement;

@@ -7,6 +7,7 @@ use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::upload_progress::UploadReport;
 
 use super::*;
+use crate::api::client_core::next_action::Action;
 use crate::api::client_core::window::Demand;
 use crate::api::client_core::{
     AnnouncedJob, CallId, CallKind, CallSpec, ClientInput, Progress, ResponseHead, RetryRules,
