@@ -32,7 +32,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "base",
         &[
             "platform",
-            "buffers id time fs logging task test_effort thread_scheduling terminal units",
+            "buffers exit_code id time fs logging task test_effort thread_scheduling terminal units",
             "output",
             "cli signals timer protocol",
             "load_formula",

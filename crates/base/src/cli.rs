@@ -14,6 +14,7 @@ use clap_complete::aot::Shell;
 
 pub use shell_syntax::ShellSyntax;
 
+use crate::exit_code;
 use crate::logging::invalid_filters_in_env;
 use crate::output::{deferred_error, flush_queues, print_parser_message, print_result, write_diagnostic};
 use crate::platform::console;
@@ -50,7 +51,7 @@ pub fn exit_at_thread_limit(report: impl Fn(&'static str) + Send + Sync + 'stati
         if let Some(message) = threads::limit_message(info) {
             report(message);
             flush_queues();
-            std::process::exit(1);
+            std::process::exit(exit_code::FAILURE.into());
         }
         previous_hook(info);
     }));
@@ -62,7 +63,7 @@ pub fn exit_with_parser_message(message: &clap::Error) -> ! {
     print_parser_message(message);
     if let Some(error) = deferred_error() {
         print_error(error);
-        std::process::exit(1);
+        std::process::exit(exit_code::FAILURE.into());
     }
     std::process::exit(message.exit_code())
 }

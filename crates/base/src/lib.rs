@@ -51,6 +51,7 @@ pub mod config;
 #[doc(hidden)]
 pub mod deprecated;
 pub mod dns;
+pub mod exit_code;
 pub mod fs;
 pub mod id;
 pub mod identity;

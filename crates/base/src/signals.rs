@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::exit_code;
 use crate::platform::process::{Signal, SignalKind};
 use crate::time::{MonotonicTime, now};
 
@@ -24,8 +25,8 @@ impl ShutdownSignal {
     /// Returns the exit code for a process interrupted by this signal: by convention, 128 plus the signal's number.
     pub const fn exit_code(self) -> u8 {
         match self {
-            ShutdownSignal::Interrupted => 130,
-            ShutdownSignal::Terminated => 143,
+            ShutdownSignal::Interrupted => exit_code::INTERRUPTED,
+            ShutdownSignal::Terminated => exit_code::TERMINATED,
         }
     }
 }

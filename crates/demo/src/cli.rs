@@ -24,6 +24,7 @@ use image_cloud_base::cli::{
 };
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::output::{QueuedStderr, wait_for_diagnostics};
 use image_cloud_base::platform::process::raise_open_file_limit;
@@ -154,7 +155,7 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
 fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
     let error = paths.iter().find_map(|path| sweep::not_a_run_error(path))?;
     print_error(error);
-    Some(ExitCode::from(sweep::EXIT_RUN_NOT_FOUND))
+    Some(ExitCode::from(exit_code::NOT_FOUND))
 }
 
 /// Performs a single run or a sweep, and returns the exit code.

@@ -4,13 +4,14 @@
 
 use image_cloud_base::cli::print_error;
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use tokio::runtime;
 
 use crate::local_cluster::{
-    ClusterPathArguments, EXIT_FAILED, NodeSelector, RunnerReply, cluster_with_runtime, node_ids, send_to_runner,
+    ClusterPathArguments, NodeSelector, RunnerReply, cluster_with_runtime, node_ids, send_to_runner,
 };
 use crate::unused_changes::warn_about_runner;
 
@@ -58,7 +59,7 @@ pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError>
         let selected = arguments.paths.select_cluster()?;
         if let Some(message) = quorum_error(&selected, nodes.as_deref())? {
             print_error(message);
-            return Ok(EXIT_FAILED);
+            return Ok(exit_code::FAILURE);
         }
     }
     run_control_request(&arguments.paths, &RunnerControlRequest::Restart(nodes))
@@ -108,7 +109,7 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
         if stops_all_nodes {
             control_socket::wait_for_exit(&directory).await;
         }
-        Ok(if reply == RunnerReply::Succeeded { 0 } else { EXIT_FAILED })
+        Ok(if reply == RunnerReply::Succeeded { 0 } else { exit_code::FAILURE })
     })
 }
 
@@ -122,5 +123,5 @@ fn report_missing_runner(request: &RunnerControlRequest) -> u8 {
         return 0;
     }
     print_error("no nodes started by `cloud-node up` are running; hint: run `cloud-node up` to start them");
-    EXIT_FAILED
+    exit_code::FAILURE
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use image_cloud_base::cli::{fit_terminal, print_error};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
@@ -26,7 +27,7 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::start_over::StoppedCluster;
 use image_cloud_node::transport::lan_addresses::plausible_addresses;
 
-use crate::local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE};
+use crate::local_cluster::ClusterPathArguments;
 
 const DEFAULT_CODE_TTL: Duration = Duration::from_hours(1);
 
@@ -214,7 +215,7 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
             print_error(&error);
             flush_queues();
             // The node is not a member, so it needs no graceful shutdown.
-            let exit_code = if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED };
+            let exit_code = if error.is_usage_error() { exit_code::USAGE } else { exit_code::FAILURE };
             std::process::exit(exit_code.into());
         }
     });

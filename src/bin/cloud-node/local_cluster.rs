@@ -13,15 +13,6 @@ use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress
 use image_cloud_node::admin::NodeError;
 use tokio::runtime;
 
-/// Exit code when the request fails, fully or in part.
-pub const EXIT_FAILED: u8 = 1;
-
-/// Exit code when the arguments are invalid for this machine or its configuration.
-pub const EXIT_USAGE: u8 = 2;
-
-/// Exit code when a node is not ready.
-pub const EXIT_NOT_READY: u8 = 4;
-
 /// Paths that select the cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterPathArguments {

@@ -32,6 +32,7 @@ use image_cloud_base::cli::{
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
+use image_cloud_base::exit_code;
 use image_cloud_base::id::{KeyId, NodeId};
 use image_cloud_base::output::print_result;
 use image_cloud_client::joining::JoinError;
@@ -41,13 +42,7 @@ use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_command_logging;
 
-use local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE, NodeSelector};
-
-/// Exit code when the node has been removed from the cluster.
-const EXIT_REMOVED: u8 = 5;
-
-/// Exit code when data is corrupt.
-const EXIT_CORRUPT: u8 = 6;
+use local_cluster::{ClusterPathArguments, NodeSelector};
 
 #[cfg(feature = "dist")]
 #[global_allocator]
@@ -346,13 +341,13 @@ fn report_node_result(result: Result<(), NodeError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     print_error(&error);
     let code = if error.is_usage() {
-        EXIT_USAGE
+        exit_code::USAGE
     } else if error.is_removal() {
-        EXIT_REMOVED
+        exit_code::NODE_REMOVED
     } else if error.is_corruption() {
-        EXIT_CORRUPT
+        exit_code::CORRUPT
     } else {
-        EXIT_FAILED
+        exit_code::FAILURE
     };
     ExitCode::from(code)
 }
@@ -363,12 +358,12 @@ fn report_runner_result(result: Result<u8, NodeRunnerError>) -> ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             print_error(&error);
-            ExitCode::from(if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED })
+            ExitCode::from(if error.is_usage_error() { exit_code::USAGE } else { exit_code::FAILURE })
         }
     }
 }
 
 fn report_join_error(error: &JoinError) -> ExitCode {
     print_error(error);
-    ExitCode::from(if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED })
+    ExitCode::from(if error.is_usage_error() { exit_code::USAGE } else { exit_code::FAILURE })
 }

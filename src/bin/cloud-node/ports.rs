@@ -4,10 +4,11 @@ use std::process::ExitCode;
 
 use image_cloud_base::cli::print_error;
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_client::node_runner::move_ports;
 
-use crate::local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE};
+use crate::local_cluster::ClusterPathArguments;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -28,7 +29,7 @@ pub fn ports(arguments: &MovePortsArguments) -> ExitCode {
         Ok(moved) => moved,
         Err(error) => {
             print_error(&error);
-            return ExitCode::from(if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED });
+            return ExitCode::from(if error.is_usage_error() { exit_code::USAGE } else { exit_code::FAILURE });
         }
     };
     let config = &moved.selected.config;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use image_cloud_base::cli::{print_warning, split_hints};
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::blobs::BlobStatus;
@@ -25,7 +26,7 @@ use image_cloud_client::selection::{ClusterOptions, OtherUser};
 use image_cloud_client::{ClientError, Cluster, NodeRequestError};
 use tokio::time::{sleep, timeout};
 
-use crate::local_cluster::{ClusterPathArguments, EXIT_NOT_READY, NodeSelector, cluster_with_runtime};
+use crate::local_cluster::{ClusterPathArguments, NodeSelector, cluster_with_runtime};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -154,7 +155,7 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
         if states.values().any(NodeReadiness::is_unreachable) && config.secrets.is_none() {
             diagnostic!("hint: run `cloud-node up` to start the nodes");
         }
-        Ok(EXIT_NOT_READY)
+        Ok(exit_code::UNAVAILABLE)
     })
 }
 

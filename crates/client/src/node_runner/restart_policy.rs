@@ -2,21 +2,14 @@
 
 use std::time::Duration;
 
+use image_cloud_base::exit_code;
+
 /// The number of consecutive failed starts after which a node is not restarted. A start fails if the node exits before
 /// becoming ready.
 const MAX_FAILED_STARTS: u32 = 5;
 
 /// The delay after the first failed start. It doubles with each further failure.
 const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(100);
-
-/// The exit code of a node that was stopped.
-const STOPPED_EXIT_CODE: i32 = 0;
-
-/// The exit code of a node with invalid arguments or an invalid configuration.
-const USAGE_EXIT_CODE: i32 = 2;
-
-/// The exit code of a node that was removed from the cluster or replaced.
-pub const REMOVED_EXIT_CODE: i32 = 5;
 
 /// Tracks one node's consecutive failed starts.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,7 +37,8 @@ impl RestartPolicy {
     /// Records an exit and decides whether to restart. `code` is `None` if the node was killed by a signal.
     pub fn on_exit(&mut self, code: Option<i32>) -> RestartDecision {
         // `cloud-node --help` lists these exit codes.
-        if matches!(code, Some(STOPPED_EXIT_CODE | USAGE_EXIT_CODE | REMOVED_EXIT_CODE)) {
+        let code = code.and_then(|code| u8::try_from(code).ok());
+        if matches!(code, Some(exit_code::SUCCESS | exit_code::USAGE | exit_code::NODE_REMOVED)) {
             return RestartDecision::StayDown;
         }
         self.failed_starts += 1;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::Ticker;
@@ -20,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use super::address_holder::{AddressHolder, is_listening};
 use super::builds::{Build, RunnerBuilds};
 use super::node_data::{has_data, has_formed_cluster};
-use super::restart_policy::{REMOVED_EXIT_CODE, RestartDecision, RestartPolicy};
+use super::restart_policy::{RestartDecision, RestartPolicy};
 use super::{CombinedNodeLog, NodeProcesses, NodeRunnerError};
 use crate::observe::ClusterOverview;
 use crate::{ClientSettings, Cluster};
@@ -277,7 +278,7 @@ impl NodeRunner {
 
     /// Applies the restart policy to a node that exited unexpectedly, and logs the decision.
     fn handle_unexpected_exit(&self, node: NodeId, status: ExitStatus, supervised: &mut SupervisedNode) {
-        supervised.is_removed = status.code() == Some(REMOVED_EXIT_CODE);
+        supervised.is_removed = status.code() == Some(exit_code::NODE_REMOVED.into());
         supervised.has_failed = !supervised.is_removed;
         let (action, phase) = match supervised.restart_policy.on_exit(status.code()) {
             RestartDecision::RestartAfter(delay) if self.options.restarts => {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use image_cloud_base::cli::print_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, FailureConfig, JobsConfig};
+use image_cloud_base::exit_code;
 use image_cloud_base::fs::mark_temporary;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
@@ -42,7 +43,6 @@ const LOCK_FILE: &str = "demo.lock";
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node's seed is the run's seed times this factor, plus the node's ID.
 const NODE_SEED_FACTOR: u64 = 1_000_003;
-const EXIT_USAGE: u8 = 2;
 
 /// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
@@ -408,7 +408,7 @@ pub(crate) fn run_node_process(arguments: &[OsString]) -> ExitCode {
     daemon::init_logging(default_level);
     let Some(NodeArguments { id, seed, directory, cover }) = NodeArguments::parse(arguments) else {
         print_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead"));
-        return ExitCode::from(EXIT_USAGE);
+        return ExitCode::from(exit_code::USAGE);
     };
     mark_temporary(directory);
     let code = run_node(directory, id, seed, cover);
@@ -446,7 +446,7 @@ fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> 
         Ok(loaded) => loaded,
         Err(error) => {
             print_error(&error);
-            return ExitCode::from(EXIT_USAGE);
+            return ExitCode::from(exit_code::USAGE);
         }
     };
     // The paths in the file may have been converted lossily, so use the exact ones from the arguments.

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use image_cloud_base::cli::{print_error, print_warning};
+use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_base::time::unix_millis;
 
@@ -22,9 +23,6 @@ use crate::record::run_record::RecordedRunError;
 use crate::render::files::write_report_files;
 use crate::render::summary::render_run_summary;
 use crate::run::setup::SetupError;
-
-const EXIT_FAILED: u8 = 1;
-const EXIT_USAGE: u8 = 2;
 
 /// Combine concurrent runs from several client machines
 #[derive(Clone, Debug, clap::Parser)]
@@ -62,9 +60,9 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     } else if let Some(error) = error.downcast_ref::<SetupError>() {
         error.exit_code()
     } else if error.is::<MergeError>() {
-        EXIT_USAGE
+        exit_code::USAGE
     } else {
-        EXIT_FAILED
+        exit_code::FAILURE
     }
 }
 

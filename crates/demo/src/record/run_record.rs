@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use image_cloud_base::exit_code;
 use image_cloud_base::fs::{Staging, replace_file_with};
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::units::format::pluralize;
@@ -26,10 +27,6 @@ pub const SCHEMA_VERSION: u32 = 1;
 /// The longest run that can be read, which bounds the memory of its timeline.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(31 * 86_400);
 const CHECKSUM_MISMATCH: &str = "it is incomplete or was modified";
-
-const EXIT_FAILURE: u8 = 1;
-const EXIT_NOT_FOUND: u8 = 3;
-const EXIT_INVALID_DATA: u8 = 6;
 
 /// A recorded run.
 pub(crate) struct RunRecord {
@@ -126,9 +123,9 @@ impl RecordedRunError {
 
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            RecordedRunError::NotFound(_) => EXIT_NOT_FOUND,
-            RecordedRunError::File { .. } => EXIT_FAILURE,
-            RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => EXIT_INVALID_DATA,
+            RecordedRunError::NotFound(_) => exit_code::NOT_FOUND,
+            RecordedRunError::File { .. } => exit_code::FAILURE,
+            RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => exit_code::CORRUPT,
         }
     }
 }

@@ -26,6 +26,7 @@ pub mod team_arguments;
 use std::path::Path;
 
 use anyhow::Result;
+use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
@@ -50,10 +51,6 @@ use crate::record::run_record::RunRecord;
 use crate::record::{earlier_run, run_directory};
 use crate::render::files::write_report_files;
 use crate::render::{headline, summary, text};
-
-const EXIT_SUCCESS: u8 = 0;
-const EXIT_FAILURE: u8 = 1;
-const EXIT_THRESHOLD_MISSED: u8 = 99;
 
 const DIFFERENT_REPLICAS: &str = "the replicas differ although they applied the same log entries, which is a bug in the \
                                   nodes; hint: see `replicas` in report.json, and the node logs";
@@ -224,10 +221,10 @@ fn describes_state(event: &NodeEvent) -> bool {
 
 pub(crate) fn exit_code(arguments: &DemoArguments, report: &RunReport, all_recovered: bool) -> u8 {
     if report.additions.replicas.are_different() {
-        return EXIT_FAILURE;
+        return exit_code::FAILURE;
     }
     if !report.meets_thresholds() {
-        return EXIT_THRESHOLD_MISSED;
+        return exit_code::THRESHOLD_MISSED;
     }
     // A success rate threshold overrides the default of zero failures. Incorrect responses are never tolerated.
     let tolerates_failures =
@@ -235,7 +232,7 @@ pub(crate) fn exit_code(arguments: &DemoArguments, report: &RunReport, all_recov
     let is_success_rate_acceptable = report.totals.failed == 0 || tolerates_failures;
     let are_view_counts_valid = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
     let is_correct = are_view_counts_valid && report.totals.wrong == 0;
-    if is_correct && is_success_rate_acceptable && all_recovered { EXIT_SUCCESS } else { EXIT_FAILURE }
+    if is_correct && is_success_rate_acceptable && all_recovered { exit_code::SUCCESS } else { exit_code::FAILURE }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Why a run cannot start.
 
 use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::exit_code;
 use thiserror::Error;
 
 /// An error that prevents a run from starting. Each variant has its own exit code.
@@ -30,8 +31,8 @@ impl SetupError {
     /// Returns the exit code documented in `demo --help`.
     pub const fn exit_code(&self) -> u8 {
         match self {
-            SetupError::Usage(_) => 2,
-            SetupError::Unavailable(_) => 4,
+            SetupError::Usage(_) => exit_code::USAGE,
+            SetupError::Unavailable(_) => exit_code::UNAVAILABLE,
         }
     }
 }

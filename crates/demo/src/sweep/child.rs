@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use image_cloud_base::exit_code;
 use image_cloud_base::platform::process::own_program;
 use image_cloud_base::platform::process::threads::explain_limit;
 use tokio::process::Command;
@@ -24,9 +25,6 @@ const SPEC_VARIABLE: &str = "IMAGE_CLOUD_SWEEP_RUN";
 pub const LOG_FILE: &str = "demo.log";
 /// How much of the log is read to find its last line.
 const LOG_TAIL_BYTES: u64 = 1024;
-/// A process that exits because of a signal returns this plus the signal's number.
-const SIGNAL_EXIT_BASE: u8 = 128;
-const EXIT_FAILED: u8 = 1;
 
 /// Returns the run that this process is to perform for a sweep, if any.
 pub fn inherited_spec() -> anyhow::Result<Option<RunSpec>> {
@@ -79,14 +77,14 @@ fn remove_earlier_run(directory: &Path) -> io::Result<()> {
 fn exit_code(status: ExitStatus, signal: Option<ShutdownSignal>) -> u8 {
     let child_code = status.code().and_then(|code| u8::try_from(code).ok());
     if let Some(code) = child_code
-        && code < SIGNAL_EXIT_BASE
+        && code < exit_code::SIGNAL_BASE
     {
         return code;
     }
     match signal {
         Some(signal) => signal.exit_code(),
         // A child that was killed or interrupted by someone else is a failed run.
-        None => EXIT_FAILED,
+        None => exit_code::FAILURE,
     }
 }
 

@@ -32,6 +32,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_base::time::{now, unix_millis};
 
@@ -52,8 +53,6 @@ use crate::run::setup::SetupError;
 const SUMMARY_FILE: &str = "sweep.json";
 /// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
 const RUN_OVERHEAD: Duration = Duration::from_secs(2);
-const EXIT_FAILURE: u8 = 1;
-pub const EXIT_RUN_NOT_FOUND: u8 = 3;
 const LINE_WIDTH: usize = 80;
 
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
@@ -79,7 +78,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
 
         let measurements = read_measurements(&run_path, &progress);
         // A run without a report has failed, even if it exited with 0.
-        let exit_code = if measurements.is_none() && child_code == 0 { EXIT_FAILURE } else { child_code };
+        let exit_code = if measurements.is_none() && child_code == 0 { exit_code::FAILURE } else { child_code };
         let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
         print_outcome(sweep, &outcome, &run_path, &progress);
         let has_error = ended_with_error(sweep, &outcome);

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use serde::Serialize;
 
@@ -18,9 +19,6 @@ use crate::analyze::comparison::median;
 use crate::analyze::judge::MeasuredLoad;
 use crate::analyze::noise::Estimate;
 use crate::analyze::report::Bottleneck;
-
-/// The exit code of a run that missed a `--threshold`.
-const EXIT_THRESHOLD_MISSED: u8 = 99;
 
 /// A sweep and its runs so far.
 #[derive(Clone, Debug)]
@@ -95,7 +93,7 @@ impl RunOutcome {
         match self.exit_code {
             0 if run.disturbances.failed_nodes.is_empty() => "ok",
             0 => "unplanned failure",
-            EXIT_THRESHOLD_MISSED => "threshold missed",
+            exit_code::THRESHOLD_MISSED => "threshold missed",
             _ if run.totals.failed > 0 => "failed requests",
             _ => "check failed",
         }

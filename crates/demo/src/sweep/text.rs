@@ -2,6 +2,8 @@
 //!
 //! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*.
 
+use image_cloud_base::exit_code;
+
 use super::axis::Axis;
 use super::conditions;
 use super::findings::findings;
@@ -69,7 +71,7 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
     }
     parts.extend(run.disturbances.describe());
     // Failed requests, which are listed above, already explain exit code 1.
-    let is_explained = outcome.exit_code == 1 && run.totals.failed > 0;
+    let is_explained = outcome.exit_code == exit_code::FAILURE && run.totals.failed > 0;
     if outcome.exit_code != 0 && !is_explained {
         parts.push(outcome.status().to_owned());
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use futures::future::join_all;
 use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::exit_code;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{now, unix_millis};
 
@@ -32,7 +33,6 @@ use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
 use crate::run::spec::RunSpec;
 use crate::run::{FinishedRun, announce_replacement, exit_code};
 
-const EXIT_FAILURE: u8 = 1;
 /// How long the lead waits for its assistants without `--wait`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
 /// The time from announcing the start to starting. It lets every assistant read the announcement several times.
@@ -83,7 +83,7 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
     let _ = board.flush().await;
     match run_end? {
         RunEnd::Reported { exit_code } => Ok(exit_code),
-        RunEnd::InterruptedBeforeStart => Ok(signals.received().map_or(EXIT_FAILURE, ShutdownSignal::exit_code)),
+        RunEnd::InterruptedBeforeStart => Ok(signals.received().map_or(exit_code::FAILURE, ShutdownSignal::exit_code)),
     }
 }
 

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use image_cloud_base::cli::print_error;
+use image_cloud_base::exit_code;
 use image_cloud_base::output::{print_result, wait_for_diagnostics};
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::keystore::KeyStore;
@@ -22,8 +23,6 @@ use steps::DemoTourContext;
 use transcript::TourNarrator;
 
 const NODES: u16 = 3;
-const EXIT_CHECK_FAILED: u8 = 1;
-const EXIT_UNAVAILABLE: u8 = 4;
 /// Key store for the tour's users. It is inside the cluster directory and is removed with it.
 const KEYS_DIRECTORY: &str = "keys";
 
@@ -58,7 +57,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
         Err(error) => {
             print_error(format_args!("{error:#}"));
             wait_for_diagnostics();
-            ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { EXIT_CHECK_FAILED })
+            ExitCode::from(if error.is::<LocalClusterError>() { exit_code::UNAVAILABLE } else { exit_code::FAILURE })
         }
     }
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use image_cloud_base::cli::{ShellSyntax, format_error};
+use image_cloud_base::exit_code;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::terminal::{StandardStream, escape_for};
@@ -21,19 +22,19 @@ use serde_json::json;
 
 use crate::support::output_format::OutputFormat;
 
-/// Exit codes shared by all Image Cloud binaries.
+/// The exit codes that `client` uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum CliExitCode {
-    Success = 0,
-    Failure = 1,
-    Usage = 2,
-    NotFound = 3,
-    Unavailable = 4,
-    Denied = 5,
-    Corrupt = 6,
-    Interrupted = 130,
-    Terminated = 143,
+    Success = exit_code::SUCCESS,
+    Failure = exit_code::FAILURE,
+    Usage = exit_code::USAGE,
+    NotFound = exit_code::NOT_FOUND,
+    Unavailable = exit_code::UNAVAILABLE,
+    Denied = exit_code::DENIED,
+    Corrupt = exit_code::CORRUPT,
+    Interrupted = exit_code::INTERRUPTED,
+    Terminated = exit_code::TERMINATED,
 }
 
 impl CliExitCode {

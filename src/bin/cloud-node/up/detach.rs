@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::Daemon;
 use image_cloud_base::time::now;
@@ -19,7 +20,7 @@ use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, Selected
 use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
 use super::{StartNodesArguments, finish_background_start};
 use crate::lan;
-use crate::local_cluster::{EXIT_FAILED, RunnerReply, cluster_for, send_to_runner};
+use crate::local_cluster::{RunnerReply, cluster_for, send_to_runner};
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,7 +55,7 @@ pub(super) async fn detach(
         }
         if now() >= deadline || runner.has_exited()? {
             print_error(describe_runner_failure(&log_path(selected), old_log_length));
-            return Ok(EXIT_FAILED);
+            return Ok(exit_code::FAILURE);
         }
         tokio::time::sleep(RUNNER_POLL_INTERVAL).await;
     };

@@ -12,6 +12,7 @@ use clap::value_parser;
 use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::diagnostic;
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config};
@@ -23,9 +24,7 @@ use self::detach::detach;
 use self::runner::{run_as_daemon, run_in_foreground};
 use crate::lan::{self, ServeLanArgument, format_addresses};
 use crate::link_address::{self, LinkAddressArgument};
-use crate::local_cluster::{
-    ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, RunnerReply, node_ids, send_to_runner,
-};
+use crate::local_cluster::{ClusterPathArguments, NodeSelector, RunnerReply, node_ids, send_to_runner};
 use crate::unused_changes::{warn_about_runner, warn_about_settings};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -78,7 +77,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         Ok(lock) => lock,
         Err(error) => {
             print_error(error);
-            return Ok(EXIT_FAILED);
+            return Ok(exit_code::FAILURE);
         }
     };
     let selected = match count {
@@ -111,7 +110,7 @@ fn check_and_start(arguments: &StartNodesArguments, selected: SelectedCluster) -
             Ok(addresses) => home_addresses = Some(addresses),
             Err(error) => {
                 print_error(&error);
-                return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
+                return Ok(if error.is_usage() { exit_code::USAGE } else { exit_code::FAILURE });
             }
         }
     }
@@ -139,7 +138,7 @@ async fn start_nodes(
         let reply = send_to_runner(&selected.directory(), &restart_all).await?;
         if reply == RunnerReply::Failed {
             print_error("not all nodes use the new link address yet; hint: run `cloud-node restart all`");
-            return Ok(EXIT_NOT_READY);
+            return Ok(exit_code::UNAVAILABLE);
         }
     }
 
@@ -173,7 +172,7 @@ fn finish_delegated_start(
                  start them with --home",
                 format_addresses(home_addresses)
             ));
-            return EXIT_FAILED;
+            return exit_code::FAILURE;
         }
         if let Some(notice) = lan::update_marker_and_describe(selected, Some(home_addresses)) {
             diagnostic!("{notice}");
@@ -190,7 +189,7 @@ fn finish_delegated_start(
 /// Prints the follow-up commands if the nodes have started in the background, and returns the exit code.
 fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArguments, reply: RunnerReply) -> u8 {
     if reply != RunnerReply::Succeeded {
-        return EXIT_NOT_READY;
+        return exit_code::UNAVAILABLE;
     }
     if let Some(notice) = link_address::startup_notice(&selected.config) {
         diagnostic!("{notice}");

@@ -11,6 +11,7 @@ use std::time::Duration;
 use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
+use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::platform::process::leave_terminal;
@@ -26,7 +27,6 @@ use tokio::sync::mpsc::channel;
 use super::StartNodesArguments;
 use crate::lan;
 use crate::link_address;
-use crate::local_cluster::EXIT_FAILED;
 
 /// The number of progress lines that can be queued while nodes start or stop.
 const PROGRESS_CAPACITY: usize = 64;
@@ -108,7 +108,7 @@ pub(super) async fn run_as_daemon(
         Ok(exit_code) => Ok(exit_code),
         Err(error) => {
             writeln!(error_output, "{}", format_error(error))?;
-            Ok(EXIT_FAILED)
+            Ok(exit_code::FAILURE)
         }
     }
 }
@@ -124,7 +124,7 @@ async fn supervise(
         let message =
             format!("another runner has just started in {}; hint: run the command again", directory.display());
         writeln!(error_output, "{}", format_error(message))?;
-        return Ok(EXIT_FAILED);
+        return Ok(exit_code::FAILURE);
     };
 
     let mut signals = ShutdownSignalListener::listen()?;
@@ -153,7 +153,7 @@ async fn supervise(
     while Arc::strong_count(runner) > 1 && now() < deadline {
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
-    Ok(if is_success { 0 } else { EXIT_FAILED })
+    Ok(if is_success { 0 } else { exit_code::FAILURE })
 }
 
 /// Builds a runner once the system clock is set. A machine without an RTC battery boots in 1970, before any certificate

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::exit_code;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use thiserror::Error;
@@ -13,7 +14,7 @@ use crate::compare_runs::side::Side;
 use crate::compare_runs::{names, read_and_warn};
 use crate::format::{format_count, printable};
 use crate::record::run_record::{RecordedRunError, read_json};
-use crate::sweep::{EXIT_RUN_NOT_FOUND, SUMMARY_FILE, directory_of};
+use crate::sweep::{SUMMARY_FILE, directory_of};
 
 #[derive(Debug, Error)]
 pub enum SideError {
@@ -40,7 +41,7 @@ impl SideError {
     pub fn exit_code(&self) -> u8 {
         match self {
             SideError::Unreadable(error) => error.exit_code(),
-            _ => EXIT_RUN_NOT_FOUND,
+            _ => exit_code::NOT_FOUND,
         }
     }
 }
