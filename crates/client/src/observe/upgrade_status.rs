@@ -102,6 +102,13 @@ impl ClusterUpgradeStatus {
         outdated.into_iter().map(|software| software.node).collect()
     }
 
+    /// Returns the release to install on outdated nodes. Several releases can share a cluster version, so this is the
+    /// one that an upgraded node runs.
+    fn target_release(&self) -> String {
+        let upgraded = self.node_versions.iter().find(|software| software.max_cluster_version == self.newest);
+        upgraded.map_or_else(|| self.newest.to_string(), |software| software.release.clone())
+    }
+
     /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
     pub fn blocker(&self) -> Option<String> {
         let outdated = self.nodes_not_supporting(self.newest);
@@ -131,10 +138,11 @@ impl ClusterUpgradeStatus {
         let incompatible = self.nodes_not_supporting(*version);
         let outdated = self.nodes_not_supporting(*newest);
         let releases = self.releases();
+        let target = self.target_release();
         if let Some(node) = incompatible.first() {
             return Some(format!(
                 "node {node} is incompatible: {releases}, and the cluster version is {version}; hint: install \
-                 {version} on node {node}"
+                 {target} on node {node}"
             ));
         }
         if version == newest {
@@ -146,7 +154,7 @@ impl ClusterUpgradeStatus {
         let next_step = if let Some(node) = self.unreachable.first() {
             format!("start node {node}, and do not stop another node until it is ready")
         } else if let Some(node) = outdated.first() {
-            format!("restart node {node} with release {newest}")
+            format!("restart node {node} with release {target}")
         } else {
             "verify the cluster, then run `client upgrade finish`".to_owned()
         };
@@ -214,6 +222,22 @@ mod tests {
             blocker.starts_with("cannot finish the upgrade: nodes 3 and 2 run a release older than 0.2.0;"),
             "{blocker}"
         );
+    }
+
+    #[test]
+    fn release_without_its_own_cluster_version_needs_no_finish() {
+        let upgraded = upgrade(13, &[(1, "0.8.0", 13), (2, "0.8.0", 13)]);
+        assert!(upgraded.is_finished());
+        assert_eq!(upgraded.describe(), None);
+        assert_eq!(upgraded.releases(), "all nodes run release 0.8.0");
+    }
+
+    #[test]
+    fn advice_names_the_release_of_the_upgraded_nodes() {
+        for (version, advice) in [(12, "restart node 1 with release 0.8.0"), (13, "install 0.8.0 on node 1")] {
+            let description = upgrade(version, &[(1, "0.6.0", 12), (2, "0.8.0", 13)]).describe().unwrap();
+            assert!(description.ends_with(advice), "{description}");
+        }
     }
 
     /// With one node down, stopping a second would lose quorum.

@@ -6,6 +6,7 @@
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::join::RELEASE;
 use image_cloud_client::observe::{ClusterOverview, ClusterUpgradeStatus};
 use serde_json::json;
 
@@ -73,21 +74,17 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "level": version, "is_finished": true }))?);
     }
-    diagnostic!("cluster version set to {version}");
+    diagnostic!("cluster version set to {version}; the upgrade is finished");
     Ok(())
 }
 
-/// Returns a message if the upgrade has not started, i.e. all nodes run an older release than this client.
+/// Returns a message if the upgrade has not started, i.e. no node supports this client's cluster version.
 fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
-    let client_version = ClusterVersion::NEWEST;
-    if upgrade.newest >= client_version {
+    if upgrade.newest >= ClusterVersion::NEWEST {
         return None;
     }
     let releases = upgrade.releases();
-    Some(format!(
-        "{releases}, but this client is version {client_version}; hint: install {client_version} on one machine at a \
-         time"
-    ))
+    Some(format!("{releases}, but this client is version {RELEASE}; hint: install {RELEASE} on one machine at a time"))
 }
 
 fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result<(), CommandError> {
