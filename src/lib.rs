@@ -65,7 +65,9 @@ pub use image_cloud_client::{
 };
 
 // The key-value store.
-pub use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWriteResponse};
+pub use image_cloud_base::protocol::kv::{
+    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvWriteResponse,
+};
 pub use image_cloud_client::{KvWatchStream, ReadConsistency, VersionedValue};
 
 // Monitoring.
