@@ -422,6 +422,10 @@ fn tests_start_only_system_tools_without_the_test_kit() {
     // In two parts, so that this test does not find itself.
     let constructor = concat!("Command", "::new(");
     for file in find_rust_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")) {
+        // This is a user's program, which `cargo test` only compiles.
+        if file.ends_with("released/library.rs") {
+            continue;
+        }
         for arguments in read(&file).split(constructor).skip(1) {
             let is_system_tool = SYSTEM_TOOLS.iter().any(|tool| arguments.starts_with(&format!("{tool:?}")));
             assert!(is_system_tool, "{}: start programs with testkit::program::Program", file.display());

@@ -1,7 +1,7 @@
 //! Code that only programs written against earlier releases call, such as the old names of renamed methods. New code
 //! must not call it.
 //!
-//! Those that `examples/library.rs` calls are hidden instead of deprecated, so that it compiles without warnings.
+//! Those that `tests/released/library.rs` calls are hidden instead of deprecated, so that it compiles without warnings.
 
 use crate::api::send_liveness_probe;
 use crate::api::{
