@@ -6,9 +6,11 @@ use std::fs;
 use std::time::Duration;
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::join::RELEASE;
 use image_cloud_base::test_effort::is_thorough;
 use image_cloud_base::time::now;
 use image_cloud_node::data_dir::DataDir;
+use serde_json::{Value, json};
 use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT, wait_for};
 
 const NODES: [u16; 3] = [1, 2, 3];
@@ -97,16 +99,37 @@ async fn check_kill(victim: u16, entries: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_cluster_of_an_older_release_keeps_its_version() {
+async fn empty_cluster_of_an_older_release_keeps_its_version_until_the_upgrade_is_finished() {
     for older in [ClusterVersion::OLDEST, ClusterVersion(ClusterVersion::NEWEST.0 - 1)] {
         let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
         spawn_release(&mut cluster, 1, older);
         wait_for_election_record(&cluster).await;
+        let (_, advice, _) = cluster.run_client("upgrade").await;
+        assert!(advice.contains(&format!("install {RELEASE} on one machine")), "{advice}");
         cluster.kill(1);
 
         cluster.spawn(1);
         wait_for_election_record(&cluster).await;
         cluster.run_client_ok("set color blue").await;
+        let (_, _, refusal) = cluster.run_client("upgrade finish").await;
+        assert!(refusal.contains("pass --yes"), "{refusal}");
         assert_eq!(cluster.wait_for_status(1).await.level, older);
+        finish_upgrade(&cluster).await;
     }
+}
+
+/// Finishes the upgrade, and checks that no command then suggests a further step.
+async fn finish_upgrade(cluster: &TestCluster) {
+    let (_, stdout, stderr) = cluster.run_client("upgrade finish --yes --output json").await;
+    let result: Value = serde_json::from_str(&stdout).expect(&stderr);
+    assert_eq!(result, json!({ "level": ClusterVersion::NEWEST, "is_finished": true }));
+    let has_newest = async || cluster.status(1).await.filter(|status| status.level == ClusterVersion::NEWEST);
+    wait_for("the node reports the new version", has_newest).await;
+
+    let (_, progress, _) = cluster.run_client("upgrade").await;
+    assert_eq!(progress.trim_end(), format!("all nodes run release {RELEASE}; no upgrade is in progress"));
+    let (_, stdout, stderr) = cluster.run_client("status").await;
+    let status = stdout + &stderr;
+    assert!(status.contains("coordinator"), "{status}");
+    assert!(!status.contains("upgrade") && !status.contains("version"), "{status}");
 }
