@@ -508,7 +508,11 @@ fn find_positional<'a>(
 /// Whether `argument` is a global flag whose value is the next argument, such as `--nodes`.
 fn takes_value(root: &clap::Command, argument: &str) -> bool {
     let Some(name) = argument.strip_prefix("--") else { return false };
-    root.get_arguments().any(|flag| flag.get_action().takes_values() && flag.get_long() == Some(name))
+    let has_name = |flag: &clap::Arg| {
+        let aliases = flag.get_all_aliases().unwrap_or_default();
+        flag.get_long() == Some(name) || aliases.contains(&name)
+    };
+    root.get_arguments().any(|flag| flag.get_action().takes_values() && has_name(flag))
 }
 
 #[cfg(test)]
@@ -540,6 +544,7 @@ mod tests {
             "client send 1 5",
             "client --nodes 127.0.0.1:1,127.0.0.1:2 1 5",
             "client --nodes=127.0.0.1:1 1 5",
+            "client --deadline 5s 1 5",
             "client 1 5 --nodes 127.0.0.1:1",
             "client --config x.toml 1 5 --form compact",
         ] {
