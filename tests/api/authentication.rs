@@ -338,6 +338,14 @@ async fn bundles_enable_tls_and_require_token_on_all_interfaces() {
         run_client(&[&["fail", "2", "--for", "1s"], &isolated_args[..], &["--ca", path_str(&ca_copy)]].concat());
     assert_eq!(output.status.code(), Some(5), "{}", String::from_utf8_lossy(&output.stderr));
 
+    // The environment can name both files instead.
+    let status = Program::new("client status", cluster.home()).args(isolated_args).env("CLOUD_NODES", &nodes);
+    let token_link = root.join("token-only/admin.token");
+    fs::create_dir(root.join("token-only")).unwrap();
+    // A link keeps the permissions of the token on every system.
+    fs::hard_link(&token, &token_link).unwrap();
+    status.env("CLOUD_CA", &ca_copy).env("CLOUD_ADMIN_TOKEN_FILE", &token_link).run().expect_success();
+
     // Only health checks are allowed without the token, and TLS is always required.
     let ca_certificate = reqwest::Certificate::from_der(&read_certificates(&ca).unwrap()[0]).unwrap();
     let http = testkit::http::builder().tls_certs_only([ca_certificate]).build().unwrap();

@@ -26,8 +26,11 @@ async fn backups_account_for_every_image() {
     let (code, _, stderr) = back_up("plain.icb", "").await;
     assert!(code == 0 && stderr.contains("omits 2 image files\nhint: add --with-images"), "{stderr}");
     backup::read(&fixture.read("plain.icb")).expect("a plain backup keeps the released format");
+    let (code, _, stderr) = back_up("plain.icb", "").await;
+    assert!(code != 0 && stderr.contains("already exists"), "{stderr}");
     let (code, stdout, stderr) = back_up("full.icb", "--with-images -o json").await;
     assert!(code == 0 && stdout.contains(r#""image_files":2,"omitted_image_files":0"#), "{stdout}{stderr}");
+    assert!(stdout.contains(&format!(r#""bytes":{},"#, fixture.read("full.icb").len())), "{stdout}");
     let (code, output) = restore("full.icb", "--check");
     assert!(code == 0 && output.contains("2 in the backup, 0 only in") && !output.contains("warning"), "{output}");
 

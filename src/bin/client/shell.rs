@@ -234,6 +234,21 @@ mod tests {
     }
 
     #[test]
+    fn commands_inherit_the_cluster_secrets_and_timeout() {
+        let line = "client shell --cluster ab12 --config c.toml --admin-token-file t --passphrase-file p --timeout 2m";
+        let cli = ClientCli::parse_from(line.split(' '));
+        let ClientSubcommand::Shell(arguments) = &cli.command else { panic!("expected the shell command") };
+        let shell = Shell::new(arguments, &cli.target, Reporter { is_json: false });
+        let inner = args::parse_with(shell.cli_definition, ["client", "whoami"].map(OsString::from)).unwrap();
+        assert_eq!(inner.target.cluster.as_deref(), Some("ab12"));
+        assert_eq!(inner.target.config, Some(PathBuf::from("c.toml")));
+        assert_eq!(inner.target.admin_token_file, Some(PathBuf::from("t")));
+        assert_eq!(inner.target.timeout, Some(std::time::Duration::from_secs(120)));
+        let ClientSubcommand::Whoami(whoami) = inner.command else { panic!("expected the whoami command") };
+        assert_eq!(whoami.user.keys.passphrase_file, Some(PathBuf::from("p")));
+    }
+
+    #[test]
     fn shell_flags_become_command_defaults() {
         let line = "client shell --nodes 127.0.0.1:1,127.0.0.1:2 --ca my.pem --user alice --keys k";
         let cli = ClientCli::parse_from(line.split(' '));

@@ -11,9 +11,9 @@ use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, 
 use serde_json::json;
 use testkit::binary_paths::binary;
 use testkit::files::with_forward_slashes;
-use testkit::program::{Program, quote};
+use testkit::program::{CommandOutcome, Program, quote};
 use testkit::signals::Signal;
-use testkit::wait::eventually;
+use testkit::wait::{WAIT_TIMEOUT, eventually};
 
 use super::fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};
 
@@ -27,6 +27,32 @@ pub fn client_command(directory: &Path, nodes: &[&FakeNode], arguments: &[&str])
 /// Runs `client` and returns its exit code, stdout and stderr.
 pub fn run(directory: &Path, nodes: &[&FakeNode], arguments: &[&str]) -> (i32, String, String) {
     client_command(directory, nodes, arguments).run().into_parts()
+}
+
+/// Runs a command line, given without `client`, in an empty directory.
+pub fn run_against(nodes: &[&FakeNode], line: &str) -> CommandOutcome {
+    let directory = tempfile::tempdir().unwrap();
+    client_command(directory.path(), nodes, &[]).words(line).timeout(WAIT_TIMEOUT).run()
+}
+
+#[test]
+fn config_variable_replaces_the_default_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let nodes = [1, 2].map(FakeNode::start);
+    for (node, name) in nodes.iter().zip(["cluster.toml", "other.toml"]) {
+        let address = node.url.trim_start_matches("http://");
+        let text = format!("[[nodes]]\nid = {}\nhttp = \"{address}\"\npeer = \"127.0.0.1:1\"\n", node.id);
+        std::fs::write(directory.path().join(name), text).unwrap();
+    }
+    Program::new("client get session", &directory).env("CLOUD_CONFIG", "other.toml").run().expect_success();
+    assert!(nodes[0].received().kv_queries.is_empty());
+    assert!(!nodes[1].received().kv_queries.is_empty());
+}
+
+#[test]
+fn version_flag_prints_the_release() {
+    let version = run_against(&[], "--version").expect_success();
+    assert!(version.starts_with(concat!("client ", env!("CARGO_PKG_VERSION"))), "{version}");
 }
 
 #[test]
@@ -258,11 +284,22 @@ fn fault_commands_support_json_output() {
         serde_json::from_str::<serde_json::Value>(&stdout).unwrap()
     };
     assert_eq!(run_json("fail 2 --for 5s"), json!({"node": 2, "duration_ms": 5000}));
+    assert_eq!(nodes[1].received().fail_durations_ms.last(), Some(&5000));
     let partition = run_json("partition 1,2/3");
     let faults = |node: usize| partition["nodes"][node - 1]["faults"].as_array().unwrap();
     assert_eq!([1, 2, 3].map(|node| faults(node).len()), [1, 1, 2]);
     assert_eq!((&faults(1)[0]["peer"], &faults(1)[0]["cut_out"]), (&json!(3), &json!(true)));
-    assert_eq!(run_json("slow 1/2 --delay 50ms")["nodes"][0]["faults"][0]["delay_ms"], 50);
+    for (line, cuts_both_ways) in [("partition --only 1/2", true), ("partition --one-way 1/2", false)] {
+        let result = run_json(line);
+        let link = &result["nodes"][0]["faults"][0];
+        assert_eq!((&link["cut_out"], &link["cut_in"]), (&json!(true), &json!(cuts_both_ways)), "{line}");
+        assert_eq!(result["nodes"][2]["faults"], json!([]), "{line}");
+    }
+    let slowed = run_json("slow 1/2 --delay 50ms --jitter 10ms --loss 25%");
+    for sender in 0..2 {
+        let link = &slowed["nodes"][sender]["faults"][0];
+        assert_eq!((&link["delay_ms"], &link["jitter_ms"], &link["loss"]), (&json!(50), &json!(10), &json!(0.25)));
+    }
     let healed = [1, 2, 3].map(|node| json!({"node": node, "faults": []}));
     assert_eq!(run_json("heal"), json!({"nodes": healed}));
 }

@@ -1,6 +1,6 @@
 //! A standalone fake node that serves the real HTTP API with scripted responses.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
@@ -72,6 +72,10 @@ pub struct FakeNodeScript {
     pub cluster_id: ClusterId,
     /// The members' URLs in the cluster identity.
     pub advertised: Vec<String>,
+    /// The newest cluster version that the node supports.
+    pub newest_version: ClusterVersion,
+    /// Responses for the routes that have no handler, by method and path, e.g. `GET /api/v1/kept/status`.
+    pub other_responses: BTreeMap<&'static str, serde_json::Value>,
     pub received: FakeNodeRequestLog,
 }
 
@@ -90,6 +94,12 @@ pub struct FakeNodeRequestLog {
     pub identity_calls: usize,
     pub status_calls: usize,
     pub invitations: usize,
+    /// The query string of each request to the key-value store.
+    pub kv_queries: Vec<String>,
+    /// The path and query string of each request to a route that has no handler.
+    pub other_urls: Vec<String>,
+    /// The JSON bodies of those requests.
+    pub other_bodies: Vec<serde_json::Value>,
 }
 
 pub struct FakeNode {
@@ -127,6 +137,8 @@ impl FakeNode {
             status_delay: Duration::ZERO,
             cluster_id: ClusterId([1; 32]),
             advertised: Vec::new(),
+            newest_version: ClusterVersion::OLDEST,
+            other_responses: BTreeMap::new(),
             received: FakeNodeRequestLog::default(),
         }));
         let id = NodeId(id);
@@ -152,6 +164,7 @@ impl FakeNode {
                     .route(kv_route::KEY, web::get().to(handle_kv))
                     .route(kv_route::HASH, web::get().to(handle_hash))
                     .route(route::LOAD, web::post().to(handle_unknown_route))
+                    .default_service(web::to(handle_other_route))
             };
             actix_web::rt::System::new().block_on(async move {
                 let server = HttpServer::new(app).workers(1).disable_signals().listen(listener).unwrap().run();
@@ -331,7 +344,7 @@ async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
         address: "127.0.0.1:1".into(),
         version: "0".into(),
         level: ClusterVersion::OLDEST,
-        newest_level: ClusterVersion::OLDEST,
+        newest_level: script.newest_version,
         state: script.state,
         stands_by: false,
         is_outsider: false,
@@ -396,6 +409,23 @@ async fn handle_fail(
     HttpResponse::Accepted().json(command.into_inner())
 }
 
+async fn handle_other_route(
+    node: web::Data<FakeNodeHandlerState>,
+    request: HttpRequest,
+    body: web::Bytes,
+) -> HttpResponse {
+    let mut script = node.script.lock().unwrap();
+    script.received.other_urls.push(request.uri().to_string());
+    if let Ok(json) = serde_json::from_slice(&body) {
+        script.received.other_bodies.push(json);
+    }
+    let method_and_path = format!("{} {}", request.method(), request.path());
+    match script.other_responses.get(method_and_path.as_str()) {
+        Some(response) => HttpResponse::Ok().json(response),
+        None => HttpResponse::NotFound().finish(),
+    }
+}
+
 /// Responds as a node of an older release does.
 async fn handle_unknown_route() -> HttpResponse {
     problem_response(&ProblemDetails::new(ProblemCode::NotFound, "no such route"))
@@ -403,6 +433,7 @@ async fn handle_unknown_route() -> HttpResponse {
 
 /// Serves a store with a single key, `session`, which expires at the end of 2030.
 async fn handle_kv(node: web::Data<FakeNodeHandlerState>, request: HttpRequest) -> HttpResponse {
+    node.script.lock().unwrap().received.kv_queries.push(request.query_string().to_owned());
     if let Some(problem) = &node.script.lock().unwrap().store_error {
         return problem_response(problem);
     }

@@ -127,6 +127,7 @@ async fn sharing_commands_print_one_object_per_result() {
     let encrypted = run_json(&fixture, "encrypt @photo.png --owner alice --to bob=2 -o @sealed.png", &[expected]).await;
     let image = &encrypted[0]["image"];
     assert!(image.is_string(), "{image}");
+    run_json(&fixture, "audit verify @sealed.png --user alice", &[json!({"image": image, "whole": true})]).await;
     fixture.run_expecting(2, "view @sealed.png --user bob -o - --json").await;
     let expected = json!({"type": "viewed", "image": image, "views_left": 1, "output": fixture.path("a.jpg")});
     let viewed = run_json(&fixture, "view @sealed.png --user bob -o @a.jpg", &[expected]).await;

@@ -1,10 +1,13 @@
 //! Tests the client library against fake nodes.
 
+mod administration;
 mod cli;
 mod failover;
 mod fake_node;
 mod image_kinds;
 mod json;
+mod kv;
+mod monitoring;
 mod shell;
 mod write_errors;
 

@@ -82,7 +82,7 @@ impl ClusterConnectionArguments {
     }
 
     fn build_client(&self, default_timeout: Option<Duration>) -> Result<Cluster, CommandError> {
-        let mut settings = self.settings()?;
+        let mut settings = self.settings_with_default_timeout(default_timeout)?;
         if let Some(node) = settings.nodes.iter().find(|node| settings.credentials.withholds_token(node)) {
             warn(format!(
                 "not sending the admin token to {} because the connection is not encrypted; hint: use an https \
@@ -90,7 +90,6 @@ impl ClusterConnectionArguments {
                 node.url
             ));
         }
-        settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
         settings.on_wait = warn_waiting;
         let cluster = Cluster::new(settings)?;
         if !self.has_explicit_addresses() {
@@ -98,6 +97,12 @@ impl ClusterConnectionArguments {
         }
         // Without `--timeout`, a transfer may take any time, as long as it makes progress.
         Ok(if self.timeout.is_none() { cluster.with_stall_timeout() } else { cluster })
+    }
+
+    fn settings_with_default_timeout(&self, default_timeout: Option<Duration>) -> Result<ClientSettings, CommandError> {
+        let mut settings = self.settings()?;
+        settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
+        Ok(settings)
     }
 
     /// Whether the user has chosen the addresses, e.g. to use only one node or a proxy.
@@ -214,6 +219,25 @@ mod tests {
         assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
         assert_eq!(resolve_nodes(&["nonsense::"]).unwrap_err().exit, CliExitCode::Usage);
         assert_eq!(resolve_nodes(&["127.0.0.1:1"; 5000]).unwrap_err().exit, CliExitCode::Usage);
+    }
+
+    #[test]
+    fn timeout_flag_replaces_each_default_timeout() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cluster.toml");
+        std::fs::write(&path, "").unwrap();
+        let request_and_query_seconds = |line: &str, default_timeout: Option<Duration>| {
+            let mut target = crate::args::parse(line.split(' ').map(std::ffi::OsString::from)).unwrap().target;
+            target.config = Some(path.clone());
+            let settings = target.settings_with_default_timeout(default_timeout).unwrap();
+            (settings.request_deadline.as_secs(), settings.query_timeout.as_secs())
+        };
+        assert_eq!(request_and_query_seconds("client list", None), (30, 10));
+        assert_eq!(request_and_query_seconds("client list", Some(QUERY_TIMEOUT)), (10, 10));
+        for line in ["client list --timeout 2m", "client list --deadline 2m"] {
+            assert_eq!(request_and_query_seconds(line, None), (120, 120), "{line}");
+            assert_eq!(request_and_query_seconds(line, Some(QUERY_TIMEOUT)), (120, 120), "{line}");
+        }
     }
 
     /// The client must be able to send, read and unseal any image that the configured nodes can seal.
