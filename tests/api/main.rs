@@ -28,6 +28,7 @@ mod settings;
 mod share_link_editor;
 mod share_links;
 mod sharing;
+mod sharing_flags;
 mod slow_link;
 mod unauthorized;
 mod upload_quota;
