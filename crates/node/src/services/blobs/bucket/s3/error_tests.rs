@@ -1,6 +1,7 @@
 //! Runs the real client against a scripted HTTP server on loopback.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
@@ -80,11 +81,19 @@ fn listing(keys: &[&str], next_page: &str) -> (u16, String) {
 
 #[tokio::test]
 async fn part_that_outlasts_the_response_timeout_is_retried() {
-    let mut is_first_attempt = true;
-    let script = move |request: &str| match request {
-        _ if request.contains("?uploads") => (200, "<Result><UploadId>1</UploadId></Result>".to_owned()),
-        _ if request.contains("partNumber=2") && std::mem::take(&mut is_first_attempt) => (SILENCE, String::new()),
-        _ => (200, "<Result><ETag>1</ETag></Result>".to_owned()),
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let attempts_at_server = Arc::clone(&attempts);
+    let script = move |request: &str| {
+        if request.contains("?uploads") {
+            return (200, "<Result><UploadId>1</UploadId></Result>".to_owned());
+        }
+        if request.contains("partNumber=2") {
+            let earlier_attempts = attempts_at_server.fetch_add(1, Ordering::Relaxed);
+            if earlier_attempts == 0 {
+                return (SILENCE, String::new());
+            }
+        }
+        (200, "<Result><ETag>1</ETag></Result>".to_owned())
     };
     let timeouts = Timeouts { response: Duration::from_millis(900), transfer: Duration::from_secs(1) };
     let (bucket, content) = (mock_bucket(timeouts, script).await, vec![7; PART_BYTES + 1]);
@@ -92,6 +101,7 @@ async fn part_that_outlasts_the_response_timeout_is_retried() {
     let mut writer = bucket.start_write(BlobRef { hash, bytes: content.len() as u64 });
     writer.write_chunk(&content).await.unwrap();
     writer.finish().await.unwrap();
+    assert!(attempts.load(Ordering::Relaxed) >= 2, "expected a silent attempt and a retry");
 }
 
 #[tokio::test]
