@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn buffers_follow_the_recent_concurrency() {
         let mut list = FreeList::new();
-        for jobs in [2, 16, 3, 1, 0] {
+        for jobs in [2, 16, 3, 1, 0, 16, 16, 0] {
             let running: Vec<_> = (0..jobs).map(|_| list.take(10, 10).unwrap_or(vec![0; 10])).collect();
             running.into_iter().for_each(|buffer| list.put(buffer));
             list.expire();
@@ -243,5 +243,26 @@ mod tests {
 
         (1..30).for_each(|mebibytes| recycle(with_capacity(mebibytes << 20)));
         assert!(POOL.lock().free_list.bytes() <= SOFT_LIMIT_BYTES);
+
+        // The cleaner stops when the pool is empty, and the next buffer starts another one.
+        POOL.lock().free_list.shrink_to(0);
+        run_cleaner();
+        assert!(!POOL.lock().is_cleaner_running);
+        recycle(vec![8; MIN_POOLED_BYTES]);
+        assert!(POOL.lock().is_cleaner_running);
+        assert_eq!(take(MIN_POOLED_BYTES).unwrap()[0], 8);
+    }
+
+    #[test]
+    fn pool_refills_to_its_limit_after_an_eviction() {
+        let mut pool = Pool::new();
+        let length = SOFT_LIMIT_BYTES / 4;
+        for _ in 0..2 {
+            for evictions in [0, 0, 0, 0, 1, 1] {
+                assert_eq!(pool.make_room_for(length).len(), evictions);
+                pool.free_list.put(Vec::with_capacity(length));
+            }
+            assert_eq!(pool.make_room_for(SOFT_LIMIT_BYTES).len(), 4);
+        }
     }
 }

@@ -379,4 +379,23 @@ mod tests {
         assert_eq!(jobs.load(MonotonicTime::from_millis(500)).to_string(), "0.32");
         assert_eq!(jobs.load(MonotonicTime::from_millis(10_000)).to_string(), "0.50");
     }
+
+    #[test]
+    fn queue_and_cache_have_their_full_capacity_after_evictions() {
+        let mut jobs = controller();
+        let now = MonotonicTime(0);
+        // Each batch exactly fills the queue, the memory budget and the cache.
+        for batch in [[1, 2, 3, 4], [5, 6, 7, 8], [1, 2, 3, 4]] {
+            for number in batch {
+                assert_eq!(jobs.try_admit(now, id(number), 250), JobAdmissionDecision::Admitted);
+            }
+            for number in batch {
+                jobs.start(now);
+                jobs.finish(now, id(number), 250, RUNNING, Some(("cached", 25)));
+            }
+            for number in batch {
+                assert_eq!(jobs.try_admit(now, id(number), 250), JobAdmissionDecision::Repeated("cached"));
+            }
+        }
+    }
 }

@@ -133,4 +133,18 @@ mod tests {
             assert_eq!(lengths.map(|length| pool.take(length)[length - 1]), [7, 7], "{lengths:?}");
         }
     }
+
+    #[test]
+    fn pool_has_its_full_capacity_after_evictions() {
+        let mut pool = BufferPool::new(300);
+        for _ in 0..2 {
+            for marker in 1..=5 {
+                pool.recycle(vec![marker; 100]);
+            }
+            // The fourth buffer is new, and so holds zeros.
+            for marker in [5, 4, 3, 0] {
+                assert_eq!(pool.take(100)[0], marker);
+            }
+        }
+    }
 }

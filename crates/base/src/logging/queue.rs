@@ -161,4 +161,19 @@ mod tests {
         }
         assert!(gaps > 0 && next == total, "{gaps} gaps, {next} of {total} lines");
     }
+
+    #[test]
+    fn queue_has_its_full_capacity_after_an_overflow() {
+        // This queue has no writer thread, so only the test removes records.
+        let queue = LogQueue(Arc::new(CloseOnDrop(Arc::default())));
+        for _ in 0..2 {
+            for number in 0..5 {
+                queue.push(vec![number; MAX_QUEUED_BYTES / 4]);
+            }
+            let mut state = queue.shared().lock();
+            for number in 1..5 {
+                assert_eq!(state.pop().unwrap()[0], number);
+            }
+        }
+    }
 }

@@ -79,3 +79,24 @@ impl WithdrawnBlobTable {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_fills_to_its_limit_after_an_expiry() {
+        let mut table = WithdrawnBlobTable::default();
+        table.insert(FileHash([255; 32]), UnixMillis(0));
+        table.expire(UnixMillis(ENTRY_TTL_MS));
+        assert_eq!(table, WithdrawnBlobTable::default());
+
+        for number in 0..MAX_ENTRIES as u64 + 2 {
+            let mut hash = [0; 32];
+            hash[..8].copy_from_slice(&number.to_be_bytes());
+            table.insert(FileHash(hash), UnixMillis(ENTRY_TTL_MS + number));
+        }
+        assert_eq!(table.withdrawn_at.len(), MAX_ENTRIES);
+        assert_eq!(table.after(UnixMillis(ENTRY_TTL_MS + 1)).count(), MAX_ENTRIES);
+    }
+}

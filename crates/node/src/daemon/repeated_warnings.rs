@@ -151,4 +151,19 @@ mod tests {
         ];
         assert_eq!(lines, expected.map(warning));
     }
+
+    #[test]
+    fn counter_has_its_full_capacity_after_the_warnings_have_ended() {
+        let mut counter = RepeatCounter::default();
+        for round in 0..2 {
+            let now = MonotonicTime(0) + REPEAT_WINDOW * 2 * round;
+            for number in 0..=MAX_TRACKED_WARNINGS {
+                let text = format!("{round}/{number}");
+                assert!(counter.record(now, warning(&text)));
+                let is_repeat_printed = counter.record(now, warning(&text));
+                assert_eq!(is_repeat_printed, number == MAX_TRACKED_WARNINGS, "{text}");
+            }
+            assert_eq!(counter.take_summaries(now + REPEAT_WINDOW).len(), MAX_TRACKED_WARNINGS);
+        }
+    }
 }

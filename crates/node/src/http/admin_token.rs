@@ -69,3 +69,27 @@ impl AdminTokenFile {
         cached.token.clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::config::secrets;
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn each_reload_caches_the_new_token() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("cluster");
+        secrets::load_or_create(&directory, NodeId(1)).unwrap();
+        let path = directory.join(secrets::ADMIN_TOKEN_FILE);
+        let mut token = AdminToken::read(&path).unwrap();
+        let file = AdminTokenFile::new(path.clone(), token.clone());
+        for _ in 0..2 {
+            AdminToken::renew(&directory).unwrap();
+            assert_eq!(file.reload_if_older_than(Duration::MAX).secret(), token.secret());
+            token = AdminToken::read(&path).unwrap();
+            assert_eq!(file.reload().secret(), token.secret());
+        }
+    }
+}

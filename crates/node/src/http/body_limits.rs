@@ -245,6 +245,8 @@ fn timeout_error(read_timeout: Duration) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use actix_web::test::TestRequest;
+
     use super::*;
 
     #[test]
@@ -252,6 +254,18 @@ mod tests {
         let upload_timeout = Duration::from_secs(30);
         for (bytes, seconds) in [(1, 2), (64 << 10, 3), (1 << 20, 18), (4 << 20, 30)] {
             assert_eq!(body_timeout(bytes, upload_timeout).as_secs(), seconds, "{bytes}");
+        }
+    }
+
+    #[test]
+    fn exhausted_budgets_are_fully_available_after_their_release() {
+        let budget = BodyMemoryBudget::default();
+        let request = TestRequest::default().to_http_request();
+        for _ in 0..2 {
+            let _request_permit = budget.reserve_request(&request, MAX_BUFFERED_BYTES as usize).unwrap();
+            let _response_permit = budget.reserve_response(MAX_BUFFERED_BYTES as usize).unwrap();
+            assert!(budget.reserve_request(&request, 1).is_err());
+            assert!(budget.reserve_response(1).is_err());
         }
     }
 }

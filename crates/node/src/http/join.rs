@@ -46,13 +46,13 @@ pub struct GuessLimiter {
 
 impl GuessLimiter {
     /// Records a guess, or rejects it if the previous one was too recent.
-    fn try_record_guess(&self) -> Result<(), ProblemDetails> {
+    fn try_record_guess(&self, now: MonotonicTime) -> Result<(), ProblemDetails> {
         let mut last_guess_at = self.last_guess_at.lock();
-        if last_guess_at.is_some_and(|guessed_at| now().since(guessed_at) < GUESS_INTERVAL) {
+        if last_guess_at.is_some_and(|guessed_at| now.since(guessed_at) < GUESS_INTERVAL) {
             let problem = ProblemDetails::new(ProblemCode::Overloaded, "too many invalid join codes; hint: try again");
             return Err(problem.retry_after(GUESS_INTERVAL.as_millis() as u64));
         }
-        *last_guess_at = Some(now());
+        *last_guess_at = Some(now);
         Ok(())
     }
 }
@@ -152,7 +152,7 @@ pub async fn join(
     let JoinRequest { secret, until: expires_at, node: joining_node } = body.0;
     // Do not reject an unknown secret yet: its code may be so new that it has not reached this node. Only limit the rate.
     if !node.is_join_secret(&secret) {
-        guess_limiter.try_record_guess()?;
+        guess_limiter.try_record_guess(now())?;
     }
     // This check precedes the read barrier, so that a code of another admin token is reported even without a quorum.
     reject_code_of_other_token(&node, &access, &secret)?;
@@ -224,4 +224,18 @@ fn read_secrets(directory: &Path, is_node: bool) -> Result<BTreeMap<String, Stri
     }
     let names = if is_node { NODE_FILES } else { CLIENT_FILES };
     shared_files::read(directory, names).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_interval_admits_one_guess_despite_rejected_ones() {
+        let limiter = GuessLimiter::default();
+        for millis in 0..=300 {
+            let result = limiter.try_record_guess(MonotonicTime::from_millis(millis));
+            assert_eq!(result.is_ok(), [0, 100, 200, 300].contains(&millis), "{millis} ms");
+        }
+    }
 }

@@ -349,4 +349,33 @@ mod tests {
     fn websocket_accept_matches_rfc_6455() {
         assert_eq!(websocket_accept(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
+
+    #[test]
+    fn all_slots_are_available_again_after_the_relays_end() {
+        let relays = Arc::new(RelayState::default());
+        for _ in 0..2 {
+            let mut slots = Vec::new();
+            for number in 0..MAX_RELAYS / MAX_RELAYS_PER_RECIPIENT {
+                let recipient = UserId([number as u8; 32]);
+                for _ in 0..MAX_RELAYS_PER_RECIPIENT {
+                    slots.push(relays.reserve_slot(recipient).unwrap());
+                }
+                assert!(relays.reserve_slot(recipient).is_err());
+            }
+            assert!(relays.reserve_slot(UserId([255; 32])).is_err());
+            drop(slots);
+        }
+    }
+
+    #[test]
+    fn disconnected_owners_free_their_places() {
+        let relays = RelayState::default();
+        for number in 0..3 {
+            let (to_owner, _from_recipient) = mpsc::channel(1);
+            let (_to_recipient, from_owner) = mpsc::channel(1);
+            let connection = WaitingRelayConnection { connected_at: now(), from_owner, to_owner };
+            relays.register_owner(UserId([number; 32]), connection).unwrap();
+            assert_eq!(relays.lock_table().waiting_owners.len(), 1);
+        }
+    }
 }

@@ -33,15 +33,7 @@ pub(crate) fn start_pool(
     worker_context: &Arc<WorkerContext>,
     worker_limit: Arc<WorkerLimit>,
 ) -> Addr<WorkerPool> {
-    let backlog = Backlog { jobs: VecDeque::new(), workers: vec![WorkerState::IdleSince(time::now())] };
-    let pool = WorkerPool {
-        workers: vec![ImageWorker::start_thread(worker_context)],
-        max_workers: count as usize,
-        worker_context: Arc::clone(worker_context),
-        backlog: Arc::new(Mutex::new(backlog)),
-        failed_start_at: None,
-        worker_limit,
-    };
+    let pool = WorkerPool::new(count, worker_context, worker_limit);
     WorkerPool::start_in_arbiter(&Arbiter::current(), |_| pool)
 }
 
@@ -68,7 +60,7 @@ impl Handler<PendingJob> for WorkerPool {
 
     fn handle(&mut self, job: PendingJob, _context: &mut Self::Context) {
         let idle_worker = self.backlog.lock().push(job);
-        let Some(worker) = idle_worker.or_else(|| self.start_worker()) else {
+        let Some(worker) = idle_worker.or_else(|| self.start_worker(time::now())) else {
             // The first worker to finish takes the job.
             return;
         };
@@ -78,11 +70,23 @@ impl Handler<PendingJob> for WorkerPool {
 }
 
 impl WorkerPool {
+    fn new(count: u32, worker_context: &Arc<WorkerContext>, worker_limit: Arc<WorkerLimit>) -> WorkerPool {
+        let backlog = Backlog { jobs: VecDeque::new(), workers: vec![WorkerState::IdleSince(time::now())] };
+        WorkerPool {
+            workers: vec![ImageWorker::start_thread(worker_context)],
+            max_workers: count as usize,
+            worker_context: Arc::clone(worker_context),
+            backlog: Arc::new(Mutex::new(backlog)),
+            failed_start_at: None,
+            worker_limit,
+        }
+    }
+
     /// Starts another worker if possible, and returns its index.
-    fn start_worker(&mut self) -> Option<usize> {
+    fn start_worker(&mut self, now: MonotonicTime) -> Option<usize> {
         let running = self.workers.len();
         // At the limit, wait until other pools may have released threads.
-        let has_just_failed = self.failed_start_at.is_some_and(|at| time::now().since(at) < IDLE_TIMEOUT);
+        let has_just_failed = self.failed_start_at.is_some_and(|at| now.since(at) < IDLE_TIMEOUT);
         if running >= self.max_workers || has_just_failed {
             return None;
         }
@@ -94,7 +98,7 @@ impl WorkerPool {
                     self.max_workers
                 );
             }
-            self.failed_start_at = Some(time::now());
+            self.failed_start_at = Some(now);
             self.worker_limit.record_failed_start(running as u32);
             return None;
         };
@@ -104,13 +108,17 @@ impl WorkerPool {
         Some(running)
     }
 
-    fn stop_idle_workers(&mut self, context: &mut Context<Self>) {
-        let remaining = self.backlog.lock().remove_idle_workers(time::now());
+    fn stop_idle_workers(&mut self, now: MonotonicTime) {
+        let remaining = self.backlog.lock().remove_idle_workers(now);
         // A worker's thread ends when its address is dropped.
         self.workers.truncate(remaining);
+    }
+
+    fn on_idle_timer(&mut self, context: &mut Context<Self>) {
+        self.stop_idle_workers(time::now());
         // A pending timer would keep the pool alive after its job queue is gone.
         if context.connected() {
-            context.run_later(IDLE_TIMEOUT, Self::stop_idle_workers);
+            context.run_later(IDLE_TIMEOUT, Self::on_idle_timer);
         }
     }
 }
@@ -120,7 +128,7 @@ impl Actor for WorkerPool {
 
     fn started(&mut self, context: &mut Self::Context) {
         context.set_mailbox_capacity(self.max_workers);
-        context.run_later(IDLE_TIMEOUT, Self::stop_idle_workers);
+        context.run_later(IDLE_TIMEOUT, Self::on_idle_timer);
     }
 }
 
@@ -210,7 +218,14 @@ impl<Job> Backlog<Job> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::OnceLock;
+
+    use image_cloud_base::config::secrets;
+    use image_cloud_base::id::NodeId;
+    use image_cloud_image::{CoverImage, ImageSizeLimits};
+
     use super::*;
+    use crate::state::ClusterKeyFileCache;
 
     /// Tries every sequence of six steps, with up to three workers.
     #[test]
@@ -241,5 +256,62 @@ mod tests {
                 assert!(backlog.jobs.is_empty() || !busy.is_empty(), "{sequence}");
             }
         }
+    }
+
+    fn pool_of_three() -> WorkerPool {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("cluster");
+        secrets::load_or_create(&directory, NodeId(1)).unwrap();
+        let worker_context = WorkerContext {
+            keys: Arc::new(ClusterKeyFileCache::open(&directory).unwrap()),
+            cluster_id: OnceLock::new(),
+            cover: CoverImage::access_denied(),
+            limits: ImageSizeLimits::default(),
+            simulated_delay: Duration::ZERO,
+        };
+        WorkerPool::new(3, &Arc::new(worker_context), Arc::default())
+    }
+
+    #[test]
+    fn pool_grows_to_its_full_size_again_after_a_rest() {
+        actix::System::new().block_on(async {
+            let mut pool = pool_of_three();
+            let mut now = time::now();
+            for round in 0..3 {
+                for expected in [Some(1), Some(2), None] {
+                    assert_eq!(pool.start_worker(now), expected, "round {round}");
+                }
+                pool.stop_idle_workers(now + IDLE_TIMEOUT);
+                assert_eq!(pool.workers.len(), 3, "busy workers must remain");
+
+                // Each worker's thread finds the backlog empty, and becomes idle.
+                let busy_at = time::now();
+                for (worker, address) in pool.workers.iter().enumerate() {
+                    address.send(RunJobs { worker, backlog: pool.backlog.clone() }).await.unwrap();
+                }
+                pool.stop_idle_workers(busy_at + IDLE_TIMEOUT / 2);
+                assert_eq!(pool.workers.len(), 3, "workers must outlast a short rest");
+
+                now = time::now() + IDLE_TIMEOUT;
+                pool.stop_idle_workers(now);
+                assert_eq!(pool.workers.len(), 1);
+            }
+        });
+    }
+
+    #[test]
+    fn pool_waits_after_a_failed_start_and_then_grows_to_its_full_size() {
+        actix::System::new().block_on(async {
+            let mut pool = pool_of_three();
+            let failed_at = time::now();
+            pool.failed_start_at = Some(failed_at);
+            pool.worker_limit.record_failed_start(1);
+
+            assert_eq!(pool.start_worker(failed_at + IDLE_TIMEOUT / 2), None);
+            for expected in [Some(1), Some(2), None] {
+                assert_eq!(pool.start_worker(failed_at + IDLE_TIMEOUT), expected);
+            }
+            assert_eq!(pool.worker_limit.get(), None);
+        });
     }
 }

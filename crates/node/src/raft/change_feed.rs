@@ -221,4 +221,23 @@ mod tests {
         (4..=20).for_each(|revision| feed.push(large(revision)));
         assert_eq!(feed.changes_after(0, b"", 1), Err(RevisionCompacted { after: 20 - MIN_RETAINED_ENTRIES as u64 }));
     }
+
+    #[test]
+    fn feed_has_its_full_capacity_after_shrinking_and_after_a_reset() {
+        let feed = ChangeFeed::new(0);
+        // Ten of these entries fill the feed.
+        let assert_feed_fills = |after: u64| {
+            for revision in after + 1..=after + 11 {
+                feed.push(vec![change(revision, "k"); RETAINED_CHANGES / 10]);
+            }
+            assert_eq!(feed.changes_after(after, b"", 1), Err(RevisionCompacted { after: after + 1 }));
+            let (changes, _) = feed.changes_after(after + 1, b"", usize::MAX).unwrap();
+            assert_eq!(changes.len(), RETAINED_CHANGES);
+        };
+        feed.push(vec![change(1, "k"); 5 * RETAINED_CHANGES]);
+        assert_feed_fills(1);
+        assert!(feed.lock_recent().changes.capacity() <= MAX_OVERALLOCATION_FACTOR * RETAINED_CHANGES);
+        feed.reset(100);
+        assert_feed_fills(100);
+    }
 }

@@ -40,3 +40,21 @@ impl HeartbeatThrottle {
         true
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_rate_returns_after_muting() {
+        let mut throttle = HeartbeatThrottle::default();
+        throttle.set_muted(MonotonicTime(0), true);
+        for (millis, is_sent) in [(999, false), (1_000, true), (1_999, false), (2_000, true)] {
+            assert_eq!(throttle.admit(MonotonicTime::from_millis(millis)), is_sent, "{millis} ms");
+        }
+        throttle.set_muted(MonotonicTime::from_millis(2_000), false);
+        for millis in 2_001..2_004 {
+            assert!(throttle.admit(MonotonicTime::from_millis(millis)));
+        }
+    }
+}

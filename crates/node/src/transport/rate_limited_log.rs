@@ -99,4 +99,17 @@ mod tests {
         assert!(logged < MAX_DISTINCT_WARNINGS, "{logged}");
         assert_eq!(check(30_000, "later"), Some(0));
     }
+
+    #[test]
+    fn each_window_has_room_for_the_full_number_of_warnings() {
+        let limiter = WarningLimiter::default();
+        let peer = IpAddr::from([127, 0, 0, 1]);
+        for window in 0..3 {
+            let now = MonotonicTime(0) + SUPPRESSION_WINDOW * window;
+            for number in 0..=MAX_DISTINCT_WARNINGS {
+                let verdict = limiter.record_warning(now, peer, format!("{window}/{number}"));
+                assert_eq!(matches!(verdict, Verdict::Log), number < MAX_DISTINCT_WARNINGS, "{window}/{number}");
+            }
+        }
+    }
 }

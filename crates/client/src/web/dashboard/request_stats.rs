@@ -232,4 +232,17 @@ mod tests {
         stats.finish(vec!["Finished.".to_owned()]);
         assert_eq!(stats.summary(), ["Finished."]);
     }
+
+    #[test]
+    fn window_fills_again_after_a_rest() {
+        let stats = SharedRequestStats::default();
+        for start_ms in [0, 10_000] {
+            for step in 0..20_u64 {
+                let at = MonotonicTime::from_millis(start_ms + 100 * step);
+                let mut inner = stats.lock_and_prune(at);
+                assert_eq!(inner.recent.len() as u64, step.min(10));
+                inner.recent.push_back(CompletedRequest { at, latency: None });
+            }
+        }
+    }
 }

@@ -100,3 +100,27 @@ impl SealedFileScanner {
         Ok(files)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn cache_follows_a_file_that_changes_disappears_and_returns() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("notes.txt");
+        let scanner = SealedFileScanner::new(directory.path().to_owned(), ImageSizeLimits::default());
+        for _ in 0..2 {
+            for content in ["short", "much longer"] {
+                fs::write(&path, content).unwrap();
+                scanner.sealed_images().unwrap();
+                assert_eq!(scanner.cache.lock()[&path].size, content.len() as u64);
+            }
+            fs::remove_file(&path).unwrap();
+            scanner.sealed_images().unwrap();
+            assert!(scanner.cache.lock().is_empty());
+        }
+    }
+}

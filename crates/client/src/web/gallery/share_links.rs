@@ -179,3 +179,30 @@ pub async fn create_link(
         failures,
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_image::ImageSizeLimits;
+
+    use super::*;
+
+    #[test]
+    fn staging_has_its_full_capacity_after_evictions_and_removals() {
+        let original = Bytes::from_static(b"GIF89a");
+        let copy = ShareLinkImageCopy::from_original("cat.gif", original, true, &ImageSizeLimits::default()).unwrap();
+        let staged = StagedImages::default();
+        let evicted = staged.insert(copy.clone());
+        let mut numbers = Vec::new();
+        for _ in 0..MAX_STAGED_IMAGES {
+            numbers.push(staged.insert(copy.clone()));
+        }
+        assert!(staged.get(&[evicted]).is_none());
+
+        let removed = numbers.split_off(MAX_STAGED_IMAGES - 3);
+        staged.remove(&removed);
+        for _ in removed {
+            numbers.push(staged.insert(copy.clone()));
+        }
+        assert_eq!(staged.get(&numbers).unwrap().len(), MAX_STAGED_IMAGES);
+    }
+}

@@ -249,3 +249,41 @@ fn estimate_memory_usage(payload: &Payload) -> usize {
     }
     bytes
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The number of blank entries that fit into the cache.
+    const CAPACITY: u64 = (MAX_CACHE_BYTES / NON_LEDGER_ENTRY_BYTES) as u64;
+
+    fn log_id(index: u64) -> LogId {
+        LogId::new_term_index(1, index)
+    }
+
+    /// Writes twice as many entries as fit, and checks that the newer half is cached.
+    #[track_caller]
+    fn assert_cache_fills(log: &mut InMemoryLogIndex) {
+        let start = log.last_log_id().map_or(0, |last| last.index() + 1);
+        let end = start + 2 * CAPACITY;
+        for index in start..end {
+            log.append(Entry { log_id: log_id(index), payload: Payload::Blank }, index, 0..1);
+            log.mark_frame_written(index, 0, 0);
+        }
+        for (id, lookup) in log.entries(0, end, usize::MAX) {
+            let is_cached = matches!(lookup, LogPayloadLookup::InMemory(_));
+            assert_eq!(is_cached, id.index() >= end - CAPACITY, "entry {id}");
+        }
+    }
+
+    #[test]
+    fn cache_has_its_full_capacity_after_a_purge_and_a_truncation() {
+        let mut log = InMemoryLogIndex::default();
+        assert_cache_fills(&mut log);
+        // Both cuts remove cached and uncached entries.
+        log.purge(log_id(CAPACITY + 10));
+        assert_cache_fills(&mut log);
+        log.truncate_after(Some(log_id(2 * CAPACITY)));
+        assert_cache_fills(&mut log);
+    }
+}
