@@ -505,9 +505,9 @@ async fn unroutable_requests_return_problem_details() {
     }
 }
 
-/// utoipa silently omits a handler's query parameters unless `params(...)` names their type.
+/// A lint of the source text. utoipa silently omits a handler's query parameters unless `params(...)` names their type.
 #[test]
-fn query_parameters_of_every_handler_are_documented() {
+fn utoipa_attributes_mention_the_query_type_of_their_handler() {
     let mut checked = 0;
     let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/node/src/http")];
     while let Some(path) = paths.pop() {

@@ -1,4 +1,4 @@
-//! Checks that packages and benchmarks do not inherit the shortcuts of the `release` profile.
+//! A lint of `Cargo.toml`: `dist` and `bench` must not inherit the per-package optimization levels of `release`.
 
 use toml::Table;
 

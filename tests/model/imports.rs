@@ -1,4 +1,6 @@
-//! Checks the dependency rules of docs/invariants.md: layers, no import cycles, confined frameworks and pure cores.
+//! Lints for the dependency rules of docs/invariants.md: layers, no import cycles, confined frameworks and pure cores.
+//!
+//! They search the source text for paths and listed words, so they miss indirect calls and APIs that no list names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -357,7 +359,7 @@ fn cores_do_not_import_each_other() {
 }
 
 #[test]
-fn frameworks_and_clocks_are_confined() {
+fn listed_frameworks_and_clocks_are_confined() {
     let mut violations = Vec::new();
     for module in MODULES.iter().filter(|module| !module.path[0].starts_with("bin-")) {
         for (word, places) in CONFINED {
@@ -370,7 +372,7 @@ fn frameworks_and_clocks_are_confined() {
 }
 
 #[test]
-fn operating_system_code_is_confined() {
+fn listed_operating_system_apis_are_confined() {
     let mut violations = Vec::new();
     for module in MODULES.iter().filter(|module| !module.is_within(&["base/platform"])) {
         let uses = OS_SPECIFIC.iter().filter(|text| module.code.contains(*text));
@@ -380,7 +382,7 @@ fn operating_system_code_is_confined() {
 }
 
 #[test]
-fn pure_modules_have_no_clock_or_io() {
+fn pure_modules_mention_no_listed_clock_or_io() {
     let mut violations = Vec::new();
     for module in MODULES.iter().filter(|module| module.is_within(PURE_MODULES)) {
         let impure_words = IMPURE.iter().filter(|word| contains_word(&module.code, word));

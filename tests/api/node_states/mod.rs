@@ -50,7 +50,8 @@ async fn check_column(column: &Column, role: Role) -> Vec<String> {
     let state = column.state;
     let mut node = TestNode::prepare(state, role).await;
     if state == State::Active {
-        assert_table_is_complete(&node, column).await;
+        assert_table_covers_openapi(&node, column).await;
+        assert_link_route_count_matches_source(&node);
     }
 
     if column.cell(JOB_IN_FLIGHT) == table::IMPOSSIBLE {
@@ -118,8 +119,8 @@ async fn assert_state_is_reported(node: &TestNode) {
     assert_eq!(set_gauges, [format!("image_cloud_state{{state={}}} 1", json!(state))]);
 }
 
-/// Fails if the node has a state, a route or a readiness check that the table does not cover.
-async fn assert_table_is_complete(node: &TestNode, column: &Column) {
+/// Fails if the OpenAPI document has a state, a route or a readiness check that the table does not cover.
+async fn assert_table_covers_openapi(node: &TestNode, column: &Column) {
     let document: Value = node.get(route::OPENAPI).await.json().await.unwrap();
     let routes = routes::all(node);
 
@@ -132,7 +133,7 @@ async fn assert_table_is_complete(node: &TestNode, column: &Column) {
     kinds.extend([JOB_IN_FLIGHT, OPEN_WATCH]);
     assert_eq!(kinds, column.kinds(), "every row needs a request");
 
-    let (link_routes, api_routes): (Vec<Route>, Vec<Route>) = routes.into_iter().partition(Route::is_on_link_port);
+    let api_routes: Vec<Route> = routes.into_iter().filter(|route| !route.is_on_link_port()).collect();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for method in operations.as_object().unwrap().keys() {
             let line = format!("{} {path}", method.to_uppercase());
@@ -144,8 +145,11 @@ async fn assert_table_is_complete(node: &TestNode, column: &Column) {
         let line = format!("GET /readyz?for={}", kind.as_str().unwrap());
         assert!(api_routes.iter().any(|route| route.line == line), "add {line} to routes.rs");
     }
+}
 
-    // The link port has no OpenAPI document, so count its handlers.
+/// The link port has no OpenAPI document, so this counts the `.to(` calls in its source text. It compares no paths.
+fn assert_link_route_count_matches_source(node: &TestNode) {
+    let listed_count = routes::all(node).into_iter().filter(Route::is_on_link_port).count();
     let link_server = include_str!("../../../crates/node/src/http/share_page/mod.rs");
-    assert_eq!(link_server.matches(".to(").count(), link_routes.len(), "add the link port's new route to routes.rs");
+    assert_eq!(link_server.matches(".to(").count(), listed_count, "add the link port's new route to routes.rs");
 }

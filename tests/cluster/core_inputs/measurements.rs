@@ -1,4 +1,5 @@
-//! The values in ticks and heartbeats. Most only tune a timeout or an estimate, so the checks read the core's trace log.
+//! The values in ticks and heartbeats. Most only tune a timeout or an estimate, so the checks match their `Debug` text
+//! in the trace log. That shows what reaches `actor/traced.rs`, which calls the core, but not how the core uses it.
 
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -191,7 +192,7 @@ pub async fn sent_messages(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(debug_assertions), ignore = "needs CLOUD_NEWEST")]
-async fn heartbeats_of_older_cluster_versions_reach_the_core() {
+async fn heartbeats_of_older_cluster_versions_appear_in_the_trace_log() {
     let formats = [(ClusterVersion::OLDEST, "report: None"), (ClusterVersion::LOAD_REPORTS, "report: Some(")];
     for (version, report) in formats {
         let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);

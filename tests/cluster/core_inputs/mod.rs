@@ -1,7 +1,7 @@
-//! Every input reaches the `NodeCore` of a real node. The simulator cannot show that, because it replaces the daemon.
+//! Follows inputs to the `NodeCore` of a real node. The simulator cannot do that, because it replaces the daemon.
 //!
-//! `coverage.rs` names the check for each input. `causes.rs` injects faults and asserts the cause that the nodes record.
-//! `measurements.rs` compares values, such as the fields of a heartbeat, with the core's trace log.
+//! `coverage.rs` is a checklist of the inputs. `causes.rs` injects faults and asserts the cause that the nodes record.
+//! `measurements.rs` looks for values, such as the fields of a heartbeat, in the actor's trace log.
 
 mod causes;
 mod coverage;
@@ -40,9 +40,10 @@ const NODES: [u16; 3] = [1, 2, 3];
 /// On a busy machine, a timeout can overtake the input under test. A missing input fails every attempt.
 const MAX_ATTEMPTS: usize = 5;
 
+/// The scenarios share one cluster to save CPU time, so the first failure hides the later ones.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-async fn inputs_reach_the_core() {
+async fn nodes_report_their_measurements_and_the_causes_of_faults() {
     let mut cluster = TestCluster::configure(3, CONFIG);
     for id in NODES {
         spawn(&mut cluster, id);
