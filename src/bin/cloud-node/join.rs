@@ -240,3 +240,17 @@ fn print_next_steps(id: NodeId, node: &ConfiguredNode, member_count: usize) {
 fn is_stdout_logged() -> bool {
     !StandardStream::Stdout.is_terminal() && is_stdout(Path::new(STDERR_PATH))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::parse;
+
+    #[test]
+    fn address_and_port_fix_the_location() {
+        let (arguments, _) = parse::<NewNodeArguments>(&["--address", "127.0.0.2", "--port", "21103"]);
+        let location = arguments.location().unwrap();
+        assert_eq!((location.host, location.port), (IpAddr::from([127, 0, 0, 2]), Some(21103)));
+        assert!(location.is_explicit);
+    }
+}

@@ -25,13 +25,15 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use image_cloud_base::cli::{
     exit_with_parser_message, print_error, run_generator, with_generators, with_headings, with_short_help,
 };
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::bundles::BundleAction;
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command, with_tilde_expansion};
 use image_cloud_base::exit_code;
 use image_cloud_base::id::{KeyId, NodeId};
 use image_cloud_base::output::print_result;
@@ -104,7 +106,7 @@ Examples:
         #[arg(long)]
         renew: bool,
         /// Create a bundle for a new node or replacement machine, leaving the other bundles unchanged
-        #[arg(long, value_name = "N=HOST:PORT", conflicts_with_all = ["renew", "config"], value_parser = parse_added_node)]
+        #[arg(long, value_name = "N=HOST:PORT", conflicts_with = "renew", value_parser = parse_added_node)]
         add: Option<ConfiguredNode>,
     },
     /// Delete the local data of one or all nodes; fails if the node is running
@@ -258,7 +260,10 @@ fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => report_join_error(&error),
         },
-        NodeSubcommand::Init { add: Some(node), out, .. } => report_text_result(init::add(node, out)),
+        NodeSubcommand::Init { add: Some(node), out, .. } => {
+            reject_config_flag(matches);
+            report_text_result(init::add(node, out))
+        }
         NodeSubcommand::Init { add: None, out, config, renew } => {
             report_text_result(write_bundles(config.as_deref(), out, *renew))
         }
@@ -270,6 +275,15 @@ fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode
         NodeSubcommand::Log(arguments) => report_text_result(log_dump::render_log(arguments)),
         NodeSubcommand::Config(arguments) => report_text_result(show_config::render_config(arguments, matches)),
         NodeSubcommand::Openapi => report_text_result(Ok(image_cloud_node::http::openapi_json() + "\n")),
+    }
+}
+
+/// Exits with a usage error if `init --add` has `--config`. A conflict in clap would also reject `CLOUD_CONFIG`.
+fn reject_config_flag(matches: &ArgMatches) {
+    let source = matches.subcommand_matches("init").and_then(|init| init.value_source("config"));
+    if source == Some(ValueSource::CommandLine) {
+        let text = "--add cannot be used with --config\nhint: remove --config";
+        exit_with_parser_message(&NodeCli::command().error(ErrorKind::ArgumentConflict, text));
     }
 }
 
@@ -309,6 +323,12 @@ struct PreparedNode {
 
 /// Runs a prepared node by building and parsing the equivalent `cloud-node N` command line.
 fn run_prepared(node: PreparedNode, paths: &ClusterPathArguments) -> ExitCode {
+    let matches = with_tilde_expansion(NodeCli::command()).get_matches_from(node_command_line(&node, paths));
+    let cli = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
+    report_node_result(run_node::run(&cli.node, &matches, node.is_create_command))
+}
+
+fn node_command_line(node: &PreparedNode, paths: &ClusterPathArguments) -> Vec<OsString> {
     let mut words: Vec<OsString> = vec!["cloud-node".into(), node.id.to_string().into()];
     if let Some(file) = &paths.config {
         words.extend(["--config".into(), file.into()]);
@@ -319,10 +339,7 @@ fn run_prepared(node: PreparedNode, paths: &ClusterPathArguments) -> ExitCode {
     for host in &node.via {
         words.push(format!("--via={host}").into());
     }
-
-    let matches = NodeCli::command().get_matches_from(words);
-    let cli = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
-    report_node_result(run_node::run(&cli.node, &matches, node.is_create_command))
+    words
 }
 
 /// Prints a command's output or its error, and returns the exit code.
@@ -366,4 +383,39 @@ fn report_runner_result(result: Result<u8, NodeRunnerError>) -> ExitCode {
 fn report_join_error(error: &JoinError) -> ExitCode {
     print_error(error);
     ExitCode::from(if error.is_usage_error() { exit_code::USAGE } else { exit_code::FAILURE })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+
+    use super::*;
+
+    /// Parses the arguments of one command, without the environment variables of the user who runs the tests.
+    pub fn parse<A: clap::Args>(words: &[&str]) -> (A, ArgMatches) {
+        let command = A::augment_args(clap::Command::new("test")).no_binary_name(true);
+        let matches = command.mut_args(|argument| argument.env(None::<&str>)).try_get_matches_from(words).unwrap();
+        (A::from_arg_matches(&matches).unwrap(), matches)
+    }
+
+    /// Several commands have their own definitions of these flags.
+    #[test]
+    fn every_command_reads_the_same_variables() {
+        let root = NodeCli::command();
+        for command in root.get_subcommands().chain([&root]) {
+            for argument in command.get_arguments() {
+                let Some(flag @ ("config" | "data" | "secrets" | "seed")) = argument.get_long() else { continue };
+                let variable = format!("CLOUD_{}", flag.to_uppercase());
+                assert_eq!(argument.get_env(), Some(OsStr::new(&variable)), "{}", command.get_name());
+            }
+        }
+    }
+
+    #[test]
+    fn joined_node_gets_its_paths_and_the_hosts_of_the_members() {
+        let (arguments, _) = parse::<join::JoinArguments>(&["--config", "own.toml", "--data", "disk"]);
+        let node = PreparedNode { id: NodeId(4), via: vec![IpAddr::from([127, 0, 0, 2])], is_create_command: false };
+        let words = node_command_line(&node, &arguments.node.paths);
+        assert_eq!(words, ["cloud-node", "4", "--config", "own.toml", "--data", "disk", "--via=127.0.0.2"]);
+    }
 }

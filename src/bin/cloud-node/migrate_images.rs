@@ -40,8 +40,7 @@ pub struct MigrateImagesArguments {
 
 /// Copies the images while showing the progress. Returns the text to print.
 pub fn migrate(arguments: &MigrateImagesArguments) -> Result<String, NodeError> {
-    let config = arguments.paths.select_cluster_for_admin()?.config;
-    let source = arguments.from.clone().unwrap_or_else(|| config.blob_directory());
+    let source = source_directory(arguments)?;
     let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_bar()));
 
@@ -56,4 +55,30 @@ pub fn migrate(arguments: &MigrateImagesArguments) -> Result<String, NodeError> 
     });
     bar.finish_and_clear();
     Ok(format!("{}.\n", result?))
+}
+
+fn source_directory(arguments: &MigrateImagesArguments) -> Result<PathBuf, NodeError> {
+    let config = arguments.paths.select_cluster_for_admin()?.config;
+    Ok(arguments.from.clone().unwrap_or_else(|| config.blob_directory()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::parse;
+
+    #[test]
+    fn source_is_the_given_directory_or_that_of_the_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cluster.toml");
+        std::fs::write(&file, "").unwrap();
+        let mut words =
+            vec!["s3://photos/home", "--config", file.to_str().unwrap(), "--data", directory.path().to_str().unwrap()];
+        let (arguments, _) = parse::<MigrateImagesArguments>(&words);
+        assert_eq!(source_directory(&arguments).unwrap(), directory.path().join("kept"));
+
+        words.extend(["--from", "disk"]);
+        let (arguments, _) = parse::<MigrateImagesArguments>(&words);
+        assert_eq!(source_directory(&arguments).unwrap().to_str(), Some("disk"));
+    }
 }

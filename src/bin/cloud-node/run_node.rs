@@ -225,3 +225,54 @@ fn apply_arguments(config: &mut ClusterConfig, inputs: &ArgsWithEnv) {
 fn reachable_address(listen_address: &HostAndPort, configured: &HostAndPort) -> HostAndPort {
     if listen_address.is_unspecified() { configured.with_port(listen_address.port()) } else { listen_address.clone() }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+    use crate::tests::parse;
+
+    fn options_for(flags: &str) -> (NodeOptions, RoamingOptions) {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cluster.toml");
+        std::fs::write(&file, "").unwrap();
+        let mut words = vec!["1", "--config", file.to_str().unwrap(), "--data", directory.path().to_str().unwrap()];
+        words.extend(flags.split_whitespace());
+        let (arguments, matches) = parse::<NodeArguments>(&words);
+        let inputs = ArgsWithEnv::new(&arguments, &matches, |_| {}).unwrap();
+        let options = build_options(NodeId(1), &inputs).unwrap();
+        let roaming = roaming_options(&arguments, &options);
+        (options, roaming)
+    }
+
+    #[test]
+    fn flags_decide_when_a_node_forms_a_cluster() {
+        for (flag, mode) in
+            [("", BootstrapMode::Everybody), ("--bootstrap", BootstrapMode::Majority), ("--join", BootstrapMode::Never)]
+        {
+            let (options, _) = options_for(flag);
+            assert_eq!(options.first_start, mode, "{flag}");
+            assert_eq!(options.secrets_from.is_some(), flag == "--join", "{flag}");
+        }
+    }
+
+    #[test]
+    fn node_roams_unless_it_has_a_listen_address() {
+        let (_, roaming) = options_for("--via 127.0.0.2,127.0.0.3");
+        assert!(roaming.follows_computer);
+        assert_eq!(roaming.via, [IpAddr::from([127, 0, 0, 2]), IpAddr::from([127, 0, 0, 3])]);
+        for flag in ["--listen", "--peer-listen"] {
+            let (_, roaming) = options_for(&format!("{flag} 127.0.0.1:21103"));
+            assert!(!roaming.follows_computer, "{flag}");
+        }
+    }
+
+    #[test]
+    fn supervised_node_does_not_change_the_default_cluster() {
+        for (flag, records_start) in [("", true), ("--with-parent", false)] {
+            let (_, roaming) = options_for(flag);
+            assert_eq!(roaming.on_start.is_some(), records_start, "{flag}");
+        }
+    }
+}
