@@ -2,12 +2,15 @@
 
 use image_cloud_base::config::secrets::{AdminToken, read_certificates};
 use image_cloud_base::protocol::invitation::encode_secret;
-use image_cloud_base::protocol::join::{JoinCode, PastedCode, route};
+use image_cloud_base::protocol::join::{CODE_PREFIX, JoinCode, PastedCode, route};
 use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
+use image_cloud_base::time::unix_millis;
 use image_cloud_client::node_runner::find_free_addresses_with_offset;
 use serde_json::{Value, json};
 use testkit::RELAXED_TIMINGS;
 use testkit::computer::Computer;
+use testkit::files::write_private;
+use testkit::program::Program;
 use testkit::wait::eventually;
 use tokio_rustls::rustls;
 
@@ -42,7 +45,8 @@ fn failed_join_names_the_cause_and_changes_nothing() {
     let misdirected = JoinCode { nodes: parse(&foreign_code).nodes, ..parse(&code) };
     join("", &misdirected.to_string()).expect_failure(1, "different cluster");
     join("--replace 1", &code).expect_failure(1, "node 1 is still running");
-    join("--replace 9", &code).expect_failure(1, "no node 9");
+    write_private(&computer.path("code.txt"), &code);
+    join("code.txt --replace 9", "").expect_failure(1, "no node 9");
     foreign.run(&format!("cloud-node join {}", location()), &code).expect_failure(2, "belongs to another cluster");
     first.retry("cloud-node code --revoke");
     join("", &code).expect_failure(1, "revoked or replaced");
@@ -71,6 +75,28 @@ fn code_ends_with_the_admin_token() {
     second.kill();
     first.retry("cloud-node key new-token");
     Computer::on_loopback("").run("client join", &code).expect_failure(5, "different admin token");
+
+    // The first node depends on the second's data, so only `--start-over` may move that data.
+    let create_again = format!("cloud-node create {}", location());
+    second.run(&create_again, "").expect_failure(2, "add --start-over");
+    second.start(&format!("{create_again} --start-over"), "");
+    second.wait_for_log("moved the previous cluster");
+}
+
+#[test]
+fn create_ignores_empty_variables_and_codes_last_as_long_as_requested() {
+    let computer = Computer::on_loopback(RELAXED_TIMINGS);
+    let create = Program::new(&format!("cloud-node create {}", location()), computer.path(""));
+    let node = create.env("CLOUD_WORKERS", "").spawn();
+    eventually("the first code is printed", || node.stdout().contains(CODE_PREFIX).then_some(()));
+
+    for (flags, minutes) in [("", 60), ("--for 5m", 5)] {
+        let earliest = unix_millis();
+        let code = parse(&computer.retry(&format!("cloud-node code {flags}")));
+        let created_at = code.until.0 - minutes * 60_000;
+        // The cluster has its own clock, which may differ slightly.
+        assert!((earliest - 10_000..unix_millis() + 10_000).contains(&created_at), "{flags}");
+    }
 }
 
 #[test]

@@ -8,11 +8,64 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::join_all;
+use image_cloud_base::protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::NodeProcesses;
-use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening};
+use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
 use testkit::program::{CommandOutcome, Program, quote};
-use testkit::{TestCluster, wait_for};
+use testkit::signals::{Signal, send_signal};
+use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
+
+async fn simulates_failures(cluster: &TestCluster) -> bool {
+    let response = testkit::http::get(cluster.url(1) + "/api/v1/status").await.unwrap();
+    let settings: ReportedSettings = serde_json::from_slice(response.headers()[NODE_SETTINGS].as_bytes()).unwrap();
+    settings.random_failures.unwrap()
+}
+
+#[tokio::test]
+async fn node_restarts_after_a_crash_and_for_a_new_link_address() {
+    let cluster = TestCluster::configure(1, RELAXED_TIMINGS);
+    let _guard = ClusterShutdownGuard(&cluster);
+    // The node must not inherit these addresses, which are swapped.
+    let variables = [
+        ("CLOUD_LISTEN", cluster.peer_address(1).to_string()),
+        ("CLOUD_PEER_LISTEN", cluster.http_address(1).to_string()),
+    ];
+    cluster.command("cloud-node up -d").envs(variables).run().expect_success();
+    assert!(!simulates_failures(&cluster).await);
+    let first = wait_for("the node is ready", async || pid(&cluster, 1)).await;
+    send_signal(first, Signal::KILL);
+    let second = wait_for("the node restarts", async || pid(&cluster, 1).filter(|pid| *pid != first)).await;
+
+    let (code, output) = cloud_node(&cluster, "up -d --link-address https://photos.example");
+    assert!(code == 0 && output.contains("share links: https://photos.example/"), "{output}");
+    assert_ne!(wait_for("the node is ready", async || pid(&cluster, 1)).await, second);
+    assert!(cloud_node(&cluster, "config 1").1.contains("https://photos.example"));
+    assert!(fs::read_to_string(cluster.directory().join("data/Caddyfile")).unwrap().contains("photos.example"));
+}
+
+#[tokio::test]
+async fn options_reach_the_background_runner_and_its_node() {
+    let cluster = TestCluster::configure(1, &format!("{RELAXED_TIMINGS}[failures]\nprobability = 0.0\n"));
+    let _guard = ClusterShutdownGuard(&cluster);
+    // Only `--data` leads to the directory that the guard and `pid` use.
+    let config = fs::read_to_string(cluster.directory().join("cluster.toml")).unwrap();
+    let (_data_setting, other_settings) = config.split_once('\n').unwrap();
+    fs::write(cluster.home().join("own.toml"), other_settings).unwrap();
+    let data = cluster.directory().join("data");
+    let up = Program::new("cloud-node up --detach --no-auto-restart --failures --config own.toml", cluster.home());
+    up.arg("--data").arg(&data).run().expect_success();
+    assert!(data.join("node-1").exists());
+    assert!(simulates_failures(&cluster).await);
+    let ports = Program::new("cloud-node ports --config own.toml --data", cluster.home()).arg(&data);
+    assert_eq!(ports.run().code, Some(1), "the directory of a running node is locked");
+
+    send_signal(wait_for("the node is ready", async || pid(&cluster, 1)).await, Signal::KILL);
+    wait_for("the runner leaves the node down", async || {
+        fs::read_to_string(data.join("run/nodes.log")).unwrap().contains("not restarting").then_some(())
+    })
+    .await;
+}
 
 /// If `down` runs during a rolling restart, no node is started again.
 #[tokio::test]
@@ -91,6 +144,7 @@ fn generated_cluster_names_the_settings_that_it_ignores() {
     let _guard = ClusterShutdownGuard(&cluster);
     let stderr_of = |arguments: &str| Program::new("cloud-node", cluster.directory()).words(arguments).run().stderr;
     assert!(!stderr_of("up --detach -n 1").contains("differs"));
+    assert!(is_listening(&cluster, 1) && !is_listening(&cluster, 2));
     let own = cluster.directory().join("cluster.toml");
     fs::write(&own, fs::read_to_string(&own).unwrap() + "[failures]\nprobability = 0.5\n").unwrap();
     for arguments in ["up --detach", "restart all --yes --config cluster.toml", "config"] {
@@ -136,8 +190,18 @@ async fn externally_started_nodes_are_not_managed() {
         for command in ["down 1", "restart 1"] {
             assert_eq!(cloud_node(&cluster, command).0, 1, "the runner must not manage an externally started node");
         }
+
+        // Without node 2, a restart of node 1 would break quorum, so only `--yes` gets the request to the runner.
+        cluster.wait_until_stable().await;
+        cluster.signal(2, Signal::KILL);
+        wait_for("the restart is rejected", async || {
+            let (code, output) = cloud_node(&cluster, "restart 1");
+            (code == 1 && output.contains("would break quorum")).then_some(())
+        })
+        .await;
+        assert!(cloud_node(&cluster, "restart 1 --yes").1.contains("not started by this runner"));
     }
-    assert_eq!((cluster.running(), is_listening(&cluster, 3)), (vec![1, 2], false));
+    assert!(is_listening(&cluster, 1) && !is_listening(&cluster, 3));
 }
 
 /// A process that ignores SIGTERM is killed after the grace period.

@@ -14,7 +14,7 @@ use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings, ElectionStrategy};
 use image_cloud_core::failure_detector::FailureDetectorSettings;
-use image_cloud_core::failure_injection::FailureInjectorSettings;
+use image_cloud_core::failure_injection::{FailureInjectorInput, FailureInjectorSettings};
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::log_compaction::SnapshotThresholds;
@@ -125,6 +125,28 @@ fn regular_ticks_coincide_with_heartbeats() {
     let member = MemberId { node: options.id, ..MemberId::default() };
     let mut core = build_core(MonotonicTime(0), &options, settings::core_settings(&options, member, &[]));
     assert_eq!(core.schedule_tick(MonotonicTime(0)), Some(MonotonicTime::from_millis(41)));
+}
+
+#[test]
+fn seed_decides_when_a_node_first_fails() {
+    let first_failure_s = |seed: u64| {
+        let mut options = node_options(ClusterConfig::default());
+        options.seed = seed;
+        options.config.failures.random = true;
+        let member = MemberId { node: options.id, ..MemberId::default() };
+        let mut core = build_core(MonotonicTime(0), &options, settings::core_settings(&options, member, &[]));
+        for second in 0..10_000 {
+            core.step(MonotonicTime::from_millis(second * 1000), FailureInjectorInput::Tick);
+            if core.has_failed() {
+                return second;
+            }
+        }
+        panic!("no failure with seed {seed}");
+    };
+    let seeds = [1, 2, 3, 4, 5];
+    let times = seeds.map(first_failure_s);
+    assert_eq!(seeds.map(first_failure_s), times);
+    assert!(BTreeSet::from(times).len() > 1, "{times:?}");
 }
 
 /// The durations without a key must keep the cores' defaults, with which the simulator runs.
