@@ -3,6 +3,8 @@
 //! A *sweep* performs one run for each combination of listed values, e.g. `--clients 1,10,50`, each in a child process.
 //! With `--machines`, this process leads a run, and *assistants* (`--assist`) on other machines send part of the load.
 
+#[cfg(test)]
+mod effect_tests;
 mod flags;
 mod help;
 mod local_nodes;

@@ -150,7 +150,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     }
 
     let arguments = &prepared.options.arguments;
-    if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
+    if arguments.keeps_running(terminal::is_terminal()) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         let is_interrupted = signals.run_until_interrupted(keep_alive).await.is_err();
         if is_interrupted {
@@ -259,6 +259,24 @@ mod tests {
             assert_eq!(exit_code(&parse_arguments(&[]), &report, true), code, "{line}");
             let summary = summary::render_run_summary(&report, true, terminal::ColorMode::Off);
             assert!(summary.contains(&format!("\nReplicas   {line}\n")), "{summary}");
+        }
+    }
+
+    #[test]
+    fn success_rate_threshold_tolerates_failed_requests_but_not_incorrect_responses() {
+        for (threshold, wrong, code) in [("p95<1s", 0, 1), ("success_rate>=0.5", 0, 0), ("success_rate>=0.5", 1, 1)] {
+            let mut report = RunReport::default();
+            report.base.totals.failed = 1;
+            report.base.totals.wrong = wrong;
+            assert_eq!(exit_code(&parse_arguments(&["--threshold", threshold]), &report, true), code, "{threshold}");
+        }
+    }
+
+    #[test]
+    fn only_poisson_arrivals_are_random() {
+        for (arrivals, seed) in [("uniform", None), ("poisson", Some(7))] {
+            let arguments = parse_arguments(&["--rate", "5", "--arrivals", arrivals]);
+            assert_eq!(arguments.conditions.shape.shape(7, None).poisson_seed, seed);
         }
     }
 }

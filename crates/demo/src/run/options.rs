@@ -13,6 +13,7 @@ use image_cloud_client::ClientCredentials;
 use thiserror::Error;
 
 use crate::analyze::threshold::MetricThreshold;
+use crate::console::progress::ProgressBarVisibility;
 use crate::load::request_plan::OperationMix;
 use crate::load::share_workload;
 use crate::load::verification_workers::ResponseVerifyMode;
@@ -240,6 +241,15 @@ impl DemoArguments {
     /// Returns the total number of requests across all clients, unless the run has a `--duration`.
     pub fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests)
+    }
+
+    /// Returns whether the cluster keeps running after the report.
+    pub(crate) fn keeps_running(&self, is_terminal: bool) -> bool {
+        self.keep_running || (is_terminal && !self.exit)
+    }
+
+    pub(crate) fn progress_bar(&self) -> ProgressBarVisibility {
+        if self.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown }
     }
 }
 

@@ -193,11 +193,7 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
 }
 
 fn progress_display(arguments: &DemoArguments, echo: NodeLogEcho) -> ProgressDisplay {
-    let bar = if arguments.no_progress || echo == NodeLogEcho::On {
-        ProgressBarVisibility::Hidden
-    } else {
-        ProgressBarVisibility::Shown
-    };
+    let bar = if echo == NodeLogEcho::On { ProgressBarVisibility::Hidden } else { arguments.progress_bar() };
     match arguments.conditions.duration {
         Some(duration) => ProgressDisplay::timed(duration, bar),
         None => ProgressDisplay::new(arguments.total(), bar),

@@ -362,6 +362,16 @@ fn min_gap(ticks: &[Tick]) -> f64 {
 mod tests {
     use super::*;
     use crate::sweep::plan::tests::plan;
+    use crate::sweep::results::tests::sample_results;
+
+    #[test]
+    fn each_chart_shows_the_medians_and_ranges_of_its_figure() {
+        let files = render_files(&sample_results());
+        for (name, tooltip) in [("throughput.svg", "70.0 req/s (60.0–90.0)"), ("p95.svg", "800 ms (700–900)")] {
+            let (_, svg) = files.iter().find(|(file, _)| file == name).unwrap();
+            assert!(svg.contains(tooltip), "{svg}");
+        }
+    }
 
     #[test]
     fn x_axis_is_the_longest_numeric_list_in_ascending_order() {

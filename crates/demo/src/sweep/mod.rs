@@ -24,6 +24,8 @@ mod text;
 
 #[cfg(test)]
 mod agreement_tests;
+#[cfg(test)]
+mod figure_tests;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +43,7 @@ use self::plan::{PlannedRun, SweepPlan};
 use self::results::{RunOutcome, SweepResults};
 pub use self::setup::Sweep;
 use crate::console::interrupt;
-use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
+use crate::console::progress::ProgressDisplay;
 use crate::format::{format_count, format_estimate, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::host_info::host_info;
@@ -66,8 +68,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     let estimated_total_time = plan.remaining_time(&run_times, expected_run_time);
     print_result(&render_header(sweep, estimated_total_time, &directory));
 
-    let bar = if arguments.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown };
-    let progress = ProgressDisplay::new(plan.runs.len() as u64, bar);
+    let progress = ProgressDisplay::new(plan.runs.len() as u64, arguments.progress_bar());
     let mut interrupted_by = None;
     for planned in &plan.runs {
         announce_run(plan, planned, plan.remaining_time(&run_times, expected_run_time), &progress);
