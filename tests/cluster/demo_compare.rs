@@ -9,9 +9,16 @@ use testkit::program::Program;
 #[test]
 fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
     let sandbox = DemoSandbox::new();
-    sandbox.demo_command(&[]).words("--nodes 1 --clients 1 --requests 2 --repeat 2").run().expect_success();
+    let options = "--nodes 1 --clients 1 --requests 2 --repeat 2 --simulated-load 70";
+    sandbox.demo_command(&[]).words(options).run().expect_success();
     let compare = |line: &str| Program::new("demo compare", &sandbox.directory).words(line).run();
     let path = |name: &str| sandbox.directory.path().join(name);
+
+    // The options reach the sweep's child process, and from there its node.
+    let second: Value = serde_json::from_slice(&fs::read(path("out/run-2/report.json")).unwrap()).unwrap();
+    assert_eq!(second["run"]["seed"], 8);
+    assert_eq!(second["totals"]["successful"], 2);
+    assert!(second["nodes"][0]["load_max"].as_f64() >= Some(70.0), "{}", second["nodes"]);
 
     let text = compare("out out/sweep.json --out page").expect_success();
     let page = fs::read_to_string(path("page/report.html")).unwrap();

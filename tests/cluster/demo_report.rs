@@ -1,6 +1,7 @@
 //! End-to-end tests of the demo: the report matches its schema, exit codes are as documented, and no node process or
 //! temporary directory is left behind, however the demo exits.
 
+mod options;
 mod run_files;
 
 use std::fs;
@@ -23,6 +24,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     let output = sandbox.demo_command(&args).words("--delay 50ms --workers 4 --warm-up 500ms").output();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     assert!(combined_output(&output).contains("[COORDINATOR]"), "each election should be printed as it happens");
+    assert!(combined_output(&output).contains("live page: http"));
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.starts_with("seed 7 "), "the seed should be printed first: {text}");
     for line in ["All 240 requests succeeded", "by the coordinator", "Loads, in rank order"] {
@@ -35,6 +37,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     assert_eq!(report["metrics"]["success_rate"], 1.0);
     assert_eq!(report["verification"]["checked"], 240);
     assert_eq!(report["by_operation"]["seal"]["count"], 120);
+    assert_eq!(report["pictures"][1]["name"], "2.png");
     // On a loaded machine, leadership may move between the demo's last poll and its command.
     let (failure, elections) = (&report["failures"][0], &report["elections"]);
     let has_moved = elections[1]["at_s"].as_f64() < failure["from_s"].as_f64().map(|from_s| from_s + 0.05);
@@ -147,6 +150,7 @@ fn killed_or_interrupted_tour_cleans_up() {
         let sandbox = DemoSandbox::new();
         let tour = sandbox.tour_command().spawn();
         wait_for("nodes start", || sandbox.count_node_processes() > 0);
+        assert!(sandbox.output_dir().join("node-1.log").exists());
         tour.signal(signal);
         let output = tour.wait();
         assert_eq!(output.status.code(), code, "{}", combined_output(&output));
@@ -261,6 +265,12 @@ async fn hint_to_attach_works_after_options_that_need_own_nodes() {
     let (_, hint) = output.split_once("running cluster, run `demo ").expect(&output);
     run(hint.split_once('`').unwrap().0);
     assert_eq!(sandbox.report()["run"]["attached"][0], cluster.url(1));
+
+    let config = cluster.directory().join("cluster.toml");
+    let attach = |options: &str| sandbox.demo_command(&["--attach"]).words(options).env("CLOUD_CONFIG", &config).run();
+    attach("-c 1 -n 1 --cluster ffffffff").expect_failure(2, "ffffffff");
+    attach("-c 2 -n 4 --op share").expect_success();
+    assert!(sandbox.report()["rights"]["granted"].as_u64() > Some(0));
 }
 
 #[test]
@@ -279,6 +289,7 @@ fn demo_attaches_to_running_cluster() {
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     let second_report = second_sandbox.report();
     assert_eq!(second_report["totals"]["successful"], 15);
+    assert_eq!(second_report["by_operation"]["label"]["count"], 15);
     assert!(combined_output(&output).contains("Replicas   not compared; run `client hash`"));
     for name in ["delay", "election", "queue limit", "node build", "worker limit"] {
         let condition = |report: &Value| {
@@ -361,10 +372,8 @@ fn invalid_arguments_are_usage_errors() {
     }
 }
 
-/// The schema exists at its documented path and requires the stable metric fields.
 #[test]
 fn schema_requires_stable_metrics() {
-    assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/report.schema.json").exists());
     let schema: Value = serde_json::from_str(include_str!("../../docs/report.schema.json")).unwrap();
     let required_fields = |pointer: &str| {
         let mut names: Vec<String> = serde_json::from_value(schema.pointer(pointer).unwrap().clone()).unwrap();
