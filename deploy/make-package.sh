@@ -44,7 +44,7 @@ trap 'rm -rf "$root"' EXIT
 chmod 755 "$root"
 "$repository/deploy/make-portable.sh" --target "$triple" "$root/usr/bin" >/dev/null
 pages=$root/usr/share/doc/image-cloud
-install -D -m 644 -t "$pages" "$repository"/{README.md,LICENSE-MIT,LICENSE-APACHE}
+install -D -m 644 -t "$pages" "$repository"/{README.md,CHANGELOG.md,LICENSE-MIT,LICENSE-APACHE}
 install -D -m 644 -t "$pages/docs" "$repository"/docs/*
 install -D -m 644 -t "$pages/config" "$repository/config/cluster.toml"
 
