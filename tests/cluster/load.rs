@@ -17,7 +17,7 @@ async fn announce(cluster: &TestCluster, coordinator: u16) -> Vec<EncryptionResp
 }
 
 #[tokio::test(flavor = "multi_thread")]
-pub async fn added_load_diverts_jobs_and_is_explained() {
+async fn added_load_diverts_jobs_and_is_explained() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let first = cluster.wait_until_stable().await;
     let leader = first.node.0;

@@ -33,7 +33,7 @@ async fn wait_until_peers_are_the_running_nodes(cluster: &TestCluster) {
 /// Grows from one voter to three and back. Each step reports the cluster's fault tolerance. The last voter cannot be
 /// removed.
 #[tokio::test(flavor = "multi_thread")]
-pub async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
+async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
     let mut cluster = TestCluster::start(1, RELAXED_TIMINGS).await;
     wait_for("the single node logs its fault tolerance", async || {
         cluster.log(1).contains("a single voter tolerates no failures").then_some(())
@@ -174,7 +174,7 @@ async fn removed_incarnation_cannot_rejoin() {
 
 /// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
 #[tokio::test(flavor = "multi_thread")]
-pub async fn running_node_with_stale_data_can_be_replaced() {
+async fn running_node_with_stale_data_can_be_replaced() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let id = follower(&cluster).await;
     let (data, backup) = (cluster.directory().join(format!("data/node-{id}")), cluster.directory().join("backup"));

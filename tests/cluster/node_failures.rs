@@ -92,7 +92,7 @@ async fn paused_coordinator_is_replaced_and_resumes_as_follower() {
 /// E1, E7: with real jobs running, the least loaded node is elected. The logged result lists each node's load and marks
 /// the winner.
 #[tokio::test(flavor = "multi_thread")]
-pub async fn least_loaded_node_wins_and_result_is_logged() {
+async fn least_loaded_node_wins_and_result_is_logged() {
     let mut cluster =
         TestCluster::start(3, &format!("{RELAXED_TIMINGS}[jobs]\nworkers = 1\nsimulated_delay_ms = 60000\n")).await;
     let first = cluster.wait_until_stable().await;
@@ -125,7 +125,7 @@ pub async fn least_loaded_node_wins_and_result_is_logged() {
 
 /// A failed coordinator stops responding and is replaced. It recovers through `StateSync` and becomes Active again.
 #[tokio::test(flavor = "multi_thread")]
-pub async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
+async fn failed_node_is_unresponsive_and_recovers_via_state_sync() {
     let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let first = cluster.wait_until_stable().await;
     let failed = first.node.0;
@@ -238,7 +238,7 @@ async fn full_cluster_restart_elects_coordinator() {
 /// A single-node cluster recovers from a failure even though it has no peer to sync from. Its parent process can
 /// end the failure early.
 #[tokio::test(flavor = "multi_thread")]
-pub async fn single_node_recovers_from_failure() {
+async fn single_node_recovers_from_failure() {
     let cluster = TestCluster::configure(1, "");
     let mut node = cluster.node_command(1).arg("--with-parent").stdin(Stdio::piped()).spawn();
     let active_coordinator = async || {
@@ -255,7 +255,7 @@ pub async fn single_node_recovers_from_failure() {
 
 /// E0: a wiped node could vote twice under its old ID, so it does not participate and logs how to replace it.
 #[tokio::test(flavor = "multi_thread")]
-pub async fn wiped_node_does_not_participate_and_logs_hint() {
+async fn wiped_node_does_not_participate_and_logs_hint() {
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let coordinator = cluster.wait_until_stable().await;
     let wiped = cluster.running().into_iter().find(|id| *id != coordinator.node.0).unwrap();
