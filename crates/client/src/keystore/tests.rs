@@ -290,3 +290,36 @@ fn returned_views_are_withheld_and_restored_on_rejection() {
     leases.finish_return(IMAGE, request, true).unwrap();
     assert!(matches!(spend(&leases, 0), Err(ViewLeaseError::Spent)));
 }
+
+#[test]
+fn views_come_from_the_valid_lease_that_expires_first() {
+    let (_directory, store) = temp_store();
+    let bob = register_user(&store, "bob");
+    for (number, views, until) in [(1, 3, 3000), (2, 5, 4000), (3, 9, 2000), (4, 20, 1000)] {
+        add_lease(&bob, number, views, UnixMillis(until));
+    }
+    let leases = ViewLeaseStore::open(&bob).unwrap();
+    assert_eq!(spend(&leases, 1000).unwrap(), 3 + 5 + 8);
+    let request = RequestId([8; 16]);
+    let begin_return = |views| leases.begin_return(IMAGE, views, UnixMillis(1000), request);
+    assert_eq!(begin_return(10).unwrap_err().to_string(), "only 8 views are left in this lease (10 requested)");
+    assert_eq!(begin_return(2).unwrap().0.id, RequestId([3; 16]));
+    leases.finish_return(IMAGE, request, false).unwrap();
+    let views_left = [0, 1000, 2000, 3000].map(|now| leases.views_left(IMAGE, UnixMillis(now)).unwrap());
+    assert_eq!(views_left, [36, 16, 8, 5]);
+
+    assert!(leases.key(IMAGE, UnixMillis(3999)).is_ok());
+    assert!(matches!(leases.key(IMAGE, UnixMillis(4000)), Err(ViewLeaseError::Expired { .. })));
+    assert!(matches!(spend(&leases, 5000), Err(ViewLeaseError::Expired { until: UnixMillis(4000) })));
+}
+
+#[test]
+fn reverting_to_old_keys_keeps_the_user_id() {
+    let (_directory, store) = temp_store();
+    let mut alice = register_user(&store, "alice");
+    let user = alice.user();
+    let old_secret = UserPrivateKeys::from_bytes(&[3; SECRET_BYTES]);
+    let old_keys = old_secret.public();
+    alice.revert_to(old_secret);
+    assert_eq!((alice.signer().user, alice.signer().keys()), (user, old_keys));
+}

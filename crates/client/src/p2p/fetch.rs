@@ -360,3 +360,6 @@ async fn download_via(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

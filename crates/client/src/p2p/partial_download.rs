@@ -156,4 +156,13 @@ mod tests {
         restarted.append(b"ij").unwrap();
         assert_eq!(std::fs::read(restarted.finish(&destination).unwrap()).unwrap(), b"ij");
     }
+
+    #[test]
+    fn disk_error_reports_the_bytes_that_remain() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.part");
+        std::fs::write(&path, b"abc").unwrap();
+        let error = disk_error(&path, 10, io::ErrorKind::StorageFull.into());
+        assert!(error.to_string().contains("(7 B remaining)"), "{error}");
+    }
 }

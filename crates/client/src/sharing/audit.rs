@@ -392,4 +392,33 @@ mod tests {
         (bob.left, bob.spent) = (1, 1);
         assert_eq!(verify(&mismatched), Err(AuditError::WrongEnd { user: Some(BOB) }));
     }
+
+    #[test]
+    fn revoked_and_burnt_views_accumulate() {
+        let report = build_report(&[
+            (BOB, ImageRightsAction::Burn),
+            (OWNER, ImageRightsAction::Grant { user: BOB, views: 4 }),
+            (BOB, ImageRightsAction::Burn),
+            (OWNER, ImageRightsAction::Grant { user: BOB, views: 20 }),
+            (BOB, ImageRightsAction::Lease { views: 5, for_ms: 60_000 }),
+            (BOB, ImageRightsAction::Lease { views: 3, for_ms: 60_000 }),
+            (OWNER, ImageRightsAction::SetQuota { user: BOB, left: 10 }),
+            (OWNER, ImageRightsAction::SetQuota { user: BOB, left: 9 }),
+            (OWNER, ImageRightsAction::Revoke { user: BOB }),
+            (OWNER, ImageRightsAction::AllowReturns { allowed: true }),
+            (BOB, ImageRightsAction::Return { lease: RequestId([5; 16]), views: 2 }),
+        ]);
+        let expected =
+            ViewBalance { granted: 27, left: 0, spent: 0, revoked: 14, burnt: 7, leased: 6, is_revoked: true };
+        assert_eq!(report.rights[&BOB], expected);
+    }
+
+    #[test]
+    fn errors_say_which_entries_are_missing() {
+        let mut report = long_chain();
+        report.audit.truncate(7);
+        assert_eq!(verify(&report).unwrap_err().to_string(), "the chain has 7 entries, but the cluster reports 10");
+        report.audit.remove(2);
+        assert_eq!(verify(&report).unwrap_err().to_string(), "entry 3 is missing: found entry 4 instead");
+    }
 }

@@ -37,3 +37,14 @@ pub async fn closed_links(owner: &UserSession, holders: &[UserId]) -> Result<Clo
 pub fn closed_balance(balance: ViewBalance) -> ViewBalance {
     ViewBalance { left: 0, revoked: balance.revoked + balance.left, is_revoked: true, ..balance }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_views_are_added_to_the_revoked_ones() {
+        let open = ViewBalance { granted: 31, left: 16, spent: 8, revoked: 4, burnt: 2, leased: 1, is_revoked: false };
+        assert_eq!(closed_balance(open), ViewBalance { left: 0, revoked: 20, is_revoked: true, ..open });
+    }
+}

@@ -166,3 +166,28 @@ fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> Stri
         Err(error) => format!("; {error}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_state_the_applicable_limit_or_terms() {
+        let cases = [
+            (SharingError::LargeLink { have: 101 }, "which allows 1000,"),
+            (SharingError::LargeLink { have: 1_000 }, "1000 (maximum 100 until"),
+            (SharingError::LargeLink { have: 1_001 }, "1001 (maximum 1000)"),
+            (SharingError::UnfinishedLease { views: 3, time: Duration::from_secs(90) }, "--views 3 --for 90s"),
+        ];
+        for (error, expected) in cases {
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn metrics_tell_denials_from_other_errors() {
+        let denied = SharingError::Denied { why: String::new(), cover: Ok(None) };
+        let errors = [denied, SharingError::NoKeyInAnswer, SharingError::NoKeys];
+        assert_eq!(errors.map(|error| error.code()), ["denied", "no_key", "client"]);
+    }
+}

@@ -626,3 +626,18 @@ impl ShareLinkEditor<'_> {
 fn lists_all_images(manifest: &ShareLinkManifest, link: &DecryptedShareLink) -> bool {
     link.rights.keys().all(|image| manifest.images.iter().any(|entry| entry.image == *image))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_limit_is_inclusive_and_higher_for_editable_links() {
+        for (is_editable, limit) in [(false, 100), (true, 1_000)] {
+            let limits = ShareLinkLimits::new(is_editable);
+            limits.check_image_count(limit).unwrap();
+            let result = limits.check_image_count(limit + 1);
+            assert!(matches!(result, Err(SharingError::LargeLink { have }) if have == limit + 1));
+        }
+    }
+}

@@ -111,3 +111,30 @@ impl Drop for PixelReservation {
         PIXELS_RELEASED.notify_all();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    /// Other tests share the counter, so this one reads it only while it holds the whole limit.
+    #[test]
+    fn released_pixels_go_to_a_waiting_image() {
+        let large = PixelReservation::acquire(10_000, 6_000);
+        let small = PixelReservation::acquire(8_000, 5_000);
+        assert_eq!((large.pixels, small.pixels), (60_000_000, 40_000_000));
+        let waiter = thread::spawn(|| PixelReservation::acquire(4_000, 10_000));
+        while !PIXELS_RELEASED.notify_one() {
+            assert!(!waiter.is_finished(), "the third image should wait");
+            thread::yield_now();
+        }
+        drop(small);
+        let admitted = waiter.join().unwrap();
+        assert_eq!(*RESERVED_PIXELS.lock(), MAX_CONCURRENT_PIXELS);
+
+        drop((large, admitted));
+        let _oversized = PixelReservation::acquire(20_000, 30_000);
+        assert_eq!(*RESERVED_PIXELS.lock(), MAX_CONCURRENT_PIXELS);
+    }
+}

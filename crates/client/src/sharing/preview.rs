@@ -175,3 +175,44 @@ impl UserSession {
         Ok(metadata)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::ClusterId;
+
+    use super::*;
+    use crate::keystore::KeyStore;
+
+    fn named(name: &str) -> PreviewMetadata {
+        PreviewMetadata { name: Some(name.to_owned()), album: Some("Trip".to_owned()), preview: None }
+    }
+
+    #[test]
+    fn cached_previews_stay_separate_through_deletion_and_key_rotation() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = KeyStore::open(&directory.path().join("keys")).unwrap();
+        let cluster = ClusterId([9; 32]);
+        let mut alice = store.prepare(cluster, "alice", None, &|_| unreachable!()).unwrap();
+        alice.finish_registration(alice.user()).unwrap();
+        let (cat, dog) = (ImageId([1; 32]), ImageId([2; 32]));
+        alice.save_preview_metadata(cat, &named("blurred.jpg")).unwrap();
+        alice.save_owner_preview(cat, &named("sharp.jpg")).unwrap();
+        assert_eq!(alice.preview_metadata(cat), Some(named("blurred.jpg")));
+
+        fs::remove_dir_all(alice.directory.path(RECIPIENT_PREVIEWS_DIRECTORY)).unwrap();
+        alice.save_preview_metadata(dog, &named("dog.jpg")).unwrap();
+        alice.prepare_rotation().unwrap();
+        alice.finish_rotation().unwrap();
+        let alice = store.load(cluster, "alice", &|_| unreachable!()).unwrap();
+        assert_eq!([cat, dog].map(|image| alice.preview_metadata(image)), [None, Some(named("dog.jpg"))]);
+        assert_eq!([cat, dog].map(|image| alice.owner_preview(image)), [Some(named("sharp.jpg")), None]);
+    }
+
+    #[test]
+    fn long_album_name_is_truncated_and_invalid_thumbnail_is_dropped() {
+        let key = BlobKey([3; 32]);
+        let in_album = |length| PreviewMetadata { album: Some("é".repeat(length)), ..named("cat.jpg") };
+        let sealed = in_album(65).with_thumbnail(Some("text")).seal(&key);
+        assert_eq!(PreviewMetadata::open(&sealed, &key), Some(in_album(64)));
+    }
+}

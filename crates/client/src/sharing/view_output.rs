@@ -268,4 +268,17 @@ mod tests {
             "an unpublished temporary file should be deleted"
         );
     }
+
+    #[test]
+    fn default_name_gets_the_extension_of_the_contents() {
+        let directory = tempfile::tempdir().unwrap();
+        let sealed_path = directory.path().join("locked.png");
+        let mut output = ViewOutputTarget::new(None, OverwritePolicy::Refuse, &sealed_path).unwrap();
+        output.base_path = directory.path().join(&output.base_path);
+        let view_key = ViewKey { data_key: [0; 32], media_type: "image/png".to_owned(), name: "cat.jpeg".to_owned() };
+        for (contents, name) in [(b"\xff\xd8\xff", "viewable_image.jpeg"), (b"cat", "viewable_image.bin")] {
+            output.write(output.open_writer(COVER).unwrap(), contents, &view_key, COVER).unwrap();
+            assert_eq!(std::fs::read(directory.path().join(name)).unwrap(), contents);
+        }
+    }
 }

@@ -144,3 +144,17 @@ fn share_again_hint(holder: &Holder, images: &BTreeSet<ImageId>) -> String {
         Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_names_at_most_five_images() {
+        let bob = Holder::User("bob".to_owned());
+        let hint = |count: u8| share_again_hint(&bob, &(1..=count).map(|byte| ImageId([byte; 32])).collect());
+        let ids = "010101010101 020202020202 030303030303 040404040404 050505050505";
+        assert_eq!(hint(5), format!("run `client grant {ids} bob --views N`"));
+        assert_eq!(hint(6), format!("{}, and likewise for the others", hint(5)));
+    }
+}

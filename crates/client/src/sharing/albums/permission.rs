@@ -108,3 +108,38 @@ impl Permission {
         if stays_revoked { Some(Allowance::Revoked) } else { Some(Allowance::Views(left)) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn balance(granted: u64, left: u64, revoked: u64) -> ViewBalance {
+        ViewBalance { granted, left, revoked, spent: granted - left - revoked, ..ViewBalance::default() }
+    }
+
+    #[test]
+    fn increase_counts_as_granted_and_decrease_as_revoked() {
+        let before = balance(12, 7, 2);
+        assert_eq!(Allowance::Views(11).applied_to(before), balance(16, 11, 2));
+        assert_eq!(Allowance::Views(1).applied_to(before), balance(12, 1, 8));
+        let revoked = Allowance::Revoked.applied_to(before);
+        assert_eq!(revoked, ViewBalance { is_revoked: true, ..balance(12, 0, 9) });
+        assert_eq!(Allowance::Views(0).applied_to(revoked), revoked);
+        assert_eq!(Allowance::Views(5).applied_to(revoked), balance(17, 5, 9));
+    }
+
+    #[test]
+    fn lost_changes_are_repeated_without_refunding_views() {
+        let cases = [
+            ("lost grant, views spent since", balance(15, 3, 4), 8),
+            ("lost grant and lost views", balance(15, 11, 4), 10),
+            ("lost reduction", balance(20, 13, 1), 10),
+            ("later grant", balance(25, 18, 1), 18),
+            ("later reduction", balance(15, 2, 7), 2),
+        ];
+        for (case, actual, views) in cases {
+            let permission = Permission { actual: Some(actual), noted: Some(balance(20, 10, 4)) };
+            assert_eq!(permission.intended(), Some(Allowance::Views(views)), "{case}");
+        }
+    }
+}

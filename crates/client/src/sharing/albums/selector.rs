@@ -114,3 +114,52 @@ fn describe(entry: &CatalogEntry) -> String {
     let location = entry.file.as_deref().unwrap_or(Path::new(&entry.name));
     format!("{} ({})", &entry.image.to_string()[..SHOWN_ID_DIGITS], location.display())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(id: u8, name: &str, contents: &[u8], file: Option<PathBuf>) -> CatalogEntry {
+        let original = Some(OriginalImageHash::from_bytes(contents));
+        CatalogEntry {
+            image: ImageId([id; 32]),
+            name: name.to_owned(),
+            file,
+            header: String::new(),
+            original,
+            link: None,
+        }
+    }
+
+    #[test]
+    fn most_specific_match_of_a_path_wins() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cat.png");
+        std::fs::write(&path, b"cat").unwrap();
+        let neighbor = || Some(directory.path().join("locked_cat.png"));
+        let least_specific_first = [
+            entry(1, "dog.png", b"cat", neighbor()),
+            entry(2, "cat.png", b"dog", neighbor()),
+            entry(3, "cat.png", b"cat", None),
+            entry(4, "cat.png", b"cat", neighbor()),
+            entry(5, "dog.png", b"dog", Some(path.clone())),
+        ];
+        let hash = OriginalImageHash::from_bytes(b"cat");
+        let mut images = Vec::new();
+        for best in &least_specific_first {
+            images.push(best);
+            assert_eq!(select_image(path.to_str().unwrap(), Some(&hash), &images).unwrap(), Some(best.image));
+        }
+    }
+
+    #[test]
+    fn ambiguous_name_lists_id_prefixes_that_select_one_image() {
+        let first = entry(0xab, "cat.png", b"one", Some("locked_cat.png".into()));
+        let second = entry(0xcd, "Cat.png", b"two", None);
+        let select = |selector| select_image(selector, None, &[&first, &second]);
+        let error = select("CAT.png").unwrap_err().to_string();
+        assert!(error.contains("abababababab (locked_cat.png), cdcdcdcdcdcd (Cat.png);"), "{error}");
+        assert_eq!(select("CDCD").unwrap(), Some(second.image));
+        assert_eq!(select("cdc").unwrap(), None);
+    }
+}

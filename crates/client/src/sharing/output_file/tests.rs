@@ -167,3 +167,26 @@ fn sealed_name_changes_only_unportable_characters() {
         assert_eq!(with_portable_name(Path::new(&earlier_name)), Path::new(&name));
     }
 }
+
+#[test]
+fn rollback_deletes_only_a_new_file() {
+    let directory = temp_dir();
+    let path = directory.path().join("a.png");
+    let written = OutputDestination::Numbered(path.clone()).write(b"one").unwrap();
+    OutputDestination::Replace(path.clone()).roll_back();
+    assert!(path.exists());
+    written.roll_back();
+    assert!(!path.exists());
+}
+
+#[test]
+fn rename_claims_only_an_unused_name() {
+    let directory = temp_dir();
+    let [file, taken, unused] = ["file", "taken", "unused"].map(|name| directory.path().join(name));
+    assert!(claim_name_by_rename(&file, &unused).is_err(), "the file does not exist yet");
+    fs::write(&file, "new").unwrap();
+    fs::write(&taken, "old").unwrap();
+    assert_eq!(claim_name_by_rename(&file, &taken).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+    claim_name_by_rename(&file, &unused).unwrap();
+    assert_eq!([taken, unused].map(|path| fs::read_to_string(path).unwrap()), ["old", "new"]);
+}

@@ -103,3 +103,26 @@ macro_rules! from_sharing_error {
 }
 
 from_sharing_error!(ClientError, ImageError, OutputWriteError, SecretsError);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hints_name_the_album() {
+        let cases = [
+            (ShareError::NotInAlbum { selector: "bob".into(), album: "Trip".into() }, "`client album Trip`"),
+            (
+                ShareError::RecipientGone { user: "bob".into(), album: "Trip".into() },
+                "`client album Trip --remove bob`",
+            ),
+            (
+                ShareError::EncryptedFileMissing { image: "a.jpg".into(), path: "b.png".into(), album: "Trip".into() },
+                "a.jpg is no longer at b.png; hint: run `client album Trip FILE`",
+            ),
+        ];
+        for (error, expected) in cases {
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+}

@@ -203,3 +203,40 @@ fn restored_images(
     }
     restored
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sharing::share::restored_access::CopyAccess;
+
+    #[test]
+    fn undo_command_names_the_restored_copies_of_its_own_link() {
+        let photo = |label: &str, copies: [u8; 2], is_closed| {
+            let earlier = CopyAccess { is_closed, ..CopyAccess::default() };
+            UploadedPhoto {
+                label: label.to_owned(),
+                copies: copies.map(|byte| ImageId([byte; 32])).to_vec(),
+                earlier_access: PhotoAccess { copies: BTreeMap::from([(ImageId([0; 32]), earlier)]) },
+                warnings: Vec::new(),
+            }
+        };
+        let photos = [photo("a.png", [1, 2], true), photo("b.png", [3, 4], false), photo("c.png", [5, 6], true)];
+        let (restriction, restored) = restored_images(&photos, 1, "Mum").pop_first().unwrap();
+        for (image_count, undo) in [(3, "revoke 020202020202 060606060606 7"), (2, "withdraw 7")] {
+            let link = SharedLink {
+                change: LinkChange::Created,
+                number: 7,
+                recipient: "Mum".to_owned(),
+                url: String::new(),
+                is_public: true,
+                views: None,
+                until: UnixMillis(0),
+                image_count,
+                warnings: Vec::new(),
+            };
+            let warning = restriction.link_warning(&link, &restored, "alice").to_string();
+            assert!(warning.contains("Mum (share link 7) access to a.png, c.png, which you had closed"), "{warning}");
+            assert!(warning.ends_with(&format!("`client {undo} --user alice`")), "{warning}");
+        }
+    }
+}

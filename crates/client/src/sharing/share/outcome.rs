@@ -258,3 +258,36 @@ pub enum ShareEvent<'a> {
 
 /// A callback that receives [`ShareEvent`]s.
 pub type ShareEventFn<'a> = dyn Fn(ShareEvent<'_>) + Sync + 'a;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_put_each_value_in_its_place() {
+        let cases = [
+            (
+                ShareWarning::Corrupt { image: "a.png".into(), damage: "truncated; hint: copy it".into() },
+                "a.png: truncated; the image was encrypted as is; hint: copy it",
+            ),
+            (ShareWarning::NotStored { image: "a.png".into(), reason: "full".into() }, "download a.png only"),
+            (ShareWarning::OtherSharesRevoked { user: "bob".into(), images: "a.png".into() }, "--to bob=VIEWS"),
+            (
+                ShareWarning::ExpiryNotInherited { image: "a.png".into(), at: UnixMillis(1_800_000_000_000) },
+                "`client expire a.png --in TIME`",
+            ),
+            (ShareWarning::LinkListNotUpdated { link: 7, reason: "full".into() }, "link 7 still has their names: full"),
+        ];
+        for (warning, expected) in cases {
+            assert!(warning.to_string().contains(expected), "{warning}");
+        }
+    }
+
+    #[test]
+    fn failure_names_its_image_once() {
+        for error in [ShareError::OwnerAsRecipient, ShareError::LinkToEncrypted { image: "a.png".into() }] {
+            let failure = ShareFailure { image: Some("a.png".into()), error };
+            assert_eq!(failure.to_string().matches("a.png").count(), 1, "{failure}");
+        }
+    }
+}

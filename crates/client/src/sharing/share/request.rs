@@ -257,4 +257,19 @@ mod tests {
             assert!(invalid.parse::<LinkRecipient>().is_err(), "{invalid}");
         }
     }
+
+    #[test]
+    fn link_views_must_be_within_the_limits() {
+        let is_valid = |views| LinkRecipient::new("Grandma", Some(views)).is_ok();
+        assert_eq!([0, 1, MAX_VIEWS, MAX_VIEWS + 1].map(is_valid), [false, true, true, false]);
+    }
+
+    #[test]
+    fn file_size_limit_is_inclusive_and_reported_in_mebibytes() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.png");
+        File::create(&path).unwrap().set_len(3 << 20).unwrap();
+        assert_eq!(read_image_file(path.clone(), 3 << 20).unwrap().len(), 3 << 20);
+        assert!(matches!(read_image_file(path, 2 << 20), Err(ShareError::TooLarge { mebibytes: 2, .. })));
+    }
 }

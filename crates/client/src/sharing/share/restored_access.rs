@@ -113,3 +113,28 @@ impl Restriction {
         ShareWarning::AccessRestored { message }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_matching_rule_decides_the_warning() {
+        let bob = Holder::User(UserId([9; 32]));
+        let revoked = CopyAccess { revoked_names: BTreeSet::from(["bob".to_owned()]), ..CopyAccess::default() };
+        let open = CopyAccess { open_to: BTreeSet::from([bob.clone()]), ..CopyAccess::default() };
+        let expired = CopyAccess { is_expired: true, ..CopyAccess::default() };
+        let closed = CopyAccess { is_expired: true, is_closed: true, ..CopyAccess::default() };
+        let [first, second, new] = [1, 2, 3].map(|byte| ImageId([byte; 32]));
+        let lifted = |shared, copies: [&CopyAccess; 2]| {
+            let copies = BTreeMap::from([(first, copies[0].clone()), (second, copies[1].clone())]);
+            PhotoAccess { copies }.lifted_restriction(shared, &bob, "Bob")
+        };
+        assert!(lifted(first, [&revoked, &open]) == Some(Restriction::Revoked));
+        assert!(lifted(first, [&expired, &revoked]).is_none());
+        assert!(lifted(new, [&revoked, &open]).is_none());
+        assert!(lifted(new, [&closed, &revoked]) == Some(Restriction::Revoked));
+        assert!(lifted(new, [&expired, &closed]) == Some(Restriction::Closed));
+        assert!(lifted(new, [&expired, &expired]).is_none());
+    }
+}
