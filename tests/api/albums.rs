@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::protocol::rights::ViewBalance;
 use serde_json::{Value, json};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
@@ -51,7 +52,8 @@ async fn album_access_is_granted_and_revoked_for_all_images() {
     fixture.run_ok("album Trips @one.png --to bob=1 --user alice").await;
     fixture.run_ok("album Holiday --remove two.png --user alice").await;
     fixture.run_expecting(5, "view @bob/locked_two.png --user bob -o @denied.png").await;
-    fixture.run_ok("album Holiday --remove BOB --remove grandma --user alice").await;
+    // An edit may repeat an earlier removal.
+    fixture.run_ok("album Holiday --remove BOB --remove grandma --remove two.png --user alice").await;
     let rights = fixture.run_ok("rights @bob --user bob -o json").await;
     assert_eq!(rights.matches("\"left\":0").count(), 2, "Bob keeps the image that is in another album: {rights}");
     fixture.run_ok("album Trips --delete --user alice").await;
@@ -160,6 +162,32 @@ async fn overwritten_file_is_replaced_when_its_original_is_added_again() {
         let listed: Vec<usize> = (0..seeds.len()).filter(|index| listing.contains(&format!("{index}.png"))).collect();
         assert_eq!(listed, [0, 2, 5], "{listing}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listing_names_revocations_and_differences() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    for seed in 1..=7 {
+        write_image(&fixture, &format!("trip/{seed}.png"), &test_png(seed));
+    }
+    fixture.run_ok("album Trip @trip --to bob=5 --user alice").await;
+    fixture.run_ok("quota @trip/2.png @trip/4.png bob --views 3 --user alice").await;
+
+    // A note that is ahead of the ledger stands for a change that a restore has undone.
+    let notes = find_file(&fixture.path("keys"), "alice").unwrap().join("permissions");
+    let cases = [(5, 1, 4, "bob has views of 2.png and 4.png"), (9, 7, 2, "bob is missing 2.png and 4.png")];
+    for (granted, left, revoked, expected) in cases {
+        let note = ViewBalance { granted, left, revoked, ..ViewBalance::default() };
+        for file in fs::read_dir(&notes).unwrap() {
+            fs::write(file.unwrap().path(), json!(note).to_string()).unwrap();
+        }
+        let stderr = fixture.run_client("album Trip --user alice").await.2;
+        assert!(stderr.contains(expected), "{stderr}");
+    }
+
+    fixture.run_ok("revoke @trip bob --user alice").await;
+    let stderr = fixture.run_client("album Trip --user alice").await.2;
+    assert!(stderr.contains(".png and 2 other images, which you revoked"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

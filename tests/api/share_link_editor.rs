@@ -38,6 +38,11 @@ async fn edits_change_thumbnails_views_and_expiry() {
         ShareLinkClient::new(&fixture, &alice.create_share_link(&options, &copies, &limits).await.unwrap().url);
     let link = alice.share_links().await.unwrap().remove(0);
     assert_eq!(disclosed_thumbnails(&visitor).await, [thumbnail(PreviewKind::Sharp)]);
+    let list = visitor.list().await;
+    assert_eq!([&list["from"], &list["to"]], ["alice", "Grandma"]);
+    let entry = &list["pictures"][0];
+    assert_eq!(entry["dimensions"], serde_json::json!([96, 64]));
+    assert_eq!(entry["size"], visitor.fetch_blob(entry["file"].as_str().unwrap()).await.len());
 
     let blurred = Some(PreviewKind::Blurred);
     for (views, preview, shown) in
@@ -56,6 +61,7 @@ async fn edits_change_thumbnails_views_and_expiry() {
     let [(removed, _), (kept, _)] = editor.images().try_into().unwrap();
     let removed_blob = visitor.list().await["pictures"][0]["file"].as_str().unwrap().to_owned();
     editor.remove(removed);
+    assert_eq!([999, 1_000].map(|count| editor.check_room(count).is_ok()), [true, false]);
     editor.set_expiry(UnixMillis(until.0 + 1)).unwrap();
     editor.commit().await.unwrap();
     let status = visitor.status().await.unwrap();
