@@ -570,3 +570,15 @@ fn is_permanent_rejection(error: &NodeRequestError) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_target_is_a_node_or_the_coordinator() {
+        let names =
+            ["3", "coordinator", "leader"].map(|text| text.parse::<SimulatedFailureTarget>().unwrap().to_string());
+        assert_eq!(names, ["node 3", "the coordinator", "the coordinator"]);
+    }
+}

@@ -102,3 +102,40 @@ fn to_announced_job(job: &Job) -> AnnouncedJob {
         EncryptionRequest { request_id: job.id, operation: job.work.operation(), size_bytes: job.image.len() as u64 };
     AnnouncedJob { request, signer: job.work.signer().cloned() }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{NodeId, RequestId};
+
+    use super::*;
+    use crate::api::client_core::JobPlacementSource;
+
+    fn attempt(node: u16, took_ms: u64, announce_ms: u64) -> JobAttempt {
+        JobAttempt {
+            node: Some(NodeId(node)),
+            placed_by: JobPlacementSource::Client,
+            took: Duration::from_millis(took_ms),
+            announce: Duration::from_millis(announce_ms),
+            failure: None,
+        }
+    }
+
+    #[test]
+    fn earlier_attempts_count_as_placement_and_the_link_wait_as_transfer() {
+        let ms = Duration::from_millis;
+        let attempts = [attempt(1, 300, 5), attempt(2, 660, 20)];
+        let times = break_down_time(ms(1000), ms(40), &attempts, Some((ms(100), ms(450))));
+        assert_eq!(times, Some(JobTimes { placement: ms(320), transfer: ms(130), queue: ms(100), work: ms(450) }));
+    }
+
+    #[test]
+    fn error_names_the_last_node_and_the_total_time() {
+        let error = JobError {
+            id: RequestId([0; 16]),
+            attempts: vec![attempt(5, 300, 5), attempt(7, 660, 20)],
+            last: NodeRequestError::NoNode,
+            took: Duration::from_millis(1300),
+        };
+        assert!(error.to_string().ends_with(" (node 7), 2 attempts in 1.3 s"), "{error}");
+    }
+}

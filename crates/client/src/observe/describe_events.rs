@@ -195,4 +195,15 @@ mod tests {
             ["node 1", "nodes 1 and 2", "nodes 1, 2 and 3"]
         );
     }
+
+    #[test]
+    fn transfer_names_its_initiator_and_votes() {
+        for (took_micros, time) in [(2_340, "2.3 ms"), (1_270_000, "1.3 s")] {
+            let result =
+                ElectionResult { cause: ElectionCause::LessLoaded, voters: 5, took_micros, ..election_result(vec![]) };
+            let expected =
+                format!("Node 1 requested the transfer; 2 of 5 nodes voted for node 3, and the election took {time}.");
+            assert_eq!(describe_election(&result), expected);
+        }
+    }
 }

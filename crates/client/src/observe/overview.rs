@@ -439,3 +439,6 @@ impl NodeOverview {
         status.role == RaftRole::Leader && (is_superseded || status.without_quorum_ms.is_some())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -369,3 +369,6 @@ impl Round {
         self.pending.contains(&coordinator.node) && now < coordinator.until
     }
 }
+
+#[cfg(test)]
+mod tests;

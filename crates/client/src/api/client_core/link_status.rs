@@ -120,3 +120,17 @@ fn describe_progress(transfer: &Transfer, status: &LinkStatus) -> String {
         format_size(transfer.total_bytes)
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn congestion_names_the_rate_of_each_direction() {
+        let unmeasured = LinkStatus { is_congested: true, ..LinkStatus::default() };
+        assert_eq!(unmeasured.describe_congestion(), None);
+        let status = LinkStatus { upload_rate: Some(25_000.0), download_rate: Some(500_000.0), ..unmeasured };
+        assert!(status.describe_congestion().unwrap().ends_with(" 200 kbit/s up and 4.0 Mbit/s down"));
+        assert_eq!(LinkStatus { is_congested: false, ..status }.describe_congestion(), None);
+    }
+}

@@ -331,3 +331,50 @@ fn earliest(first: Option<MonotonicTime>, second: Option<MonotonicTime>) -> Opti
         (time, None) | (None, time) => time,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn three_nodes() -> ClientCore {
+        let nodes =
+            [(1, "a"), (2, "b"), (3, "c")].map(|(id, url)| NodeAddress { node: Some(NodeId(id)), url: url.into() });
+        ClientCore::new(ClientSettings::new(nodes.into(), 0).into(), 0)
+    }
+
+    fn urls(core: &ClientCore) -> Vec<String> {
+        core.addresses().into_iter().map(|address| address.url).collect()
+    }
+
+    #[test]
+    fn only_silent_addresses_are_removed_and_never_the_last() {
+        let mut core = three_nodes();
+        for (silent, expected) in [(1, vec!["a", "c"]), (0, vec!["c"]), (2, vec!["c"])] {
+            core.nodes[silent].contact.verdict = Health::Silent;
+            for url in ["a", "b", "c"] {
+                core.remove_if_silent(url);
+            }
+            assert_eq!(urls(&core), expected);
+        }
+    }
+
+    #[test]
+    fn new_address_replaces_only_that_of_the_same_node() {
+        let mut core = three_nodes();
+        for (node, url) in [(Some(NodeId(2)), "d"), (None, "e"), (None, "f")] {
+            core.add_node(&NodeAddress { node, url: url.into() });
+        }
+        assert_eq!(urls(&core), ["a", "c", "d", "e", "f"]);
+    }
+
+    #[test]
+    fn link_status_adds_up_the_bytes_of_all_nodes() {
+        let mut core = three_nodes();
+        for (node, uploaded, downloaded) in [(0, 1, 10), (1, 2, 20), (2, 4, 40)] {
+            core.nodes[node].link.uploaded = uploaded;
+            core.nodes[node].link.downloaded = downloaded;
+        }
+        let status = core.link_status(MonotonicTime(0));
+        assert_eq!((status.uploaded, status.downloaded), (7, 70));
+    }
+}

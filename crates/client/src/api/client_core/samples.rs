@@ -107,3 +107,25 @@ pub(super) fn seconds_per_unit<'a>(samples: impl Iterator<Item = &'a Sample>) ->
     }
     seconds / units
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_is_slower_only_beyond_its_noise() {
+        let now = MonotonicTime(0);
+        let round_trips = |times_ms: &[u64]| {
+            let mut samples = Samples::default();
+            for time_ms in times_ms {
+                samples.push(Sample { at: now, time: Duration::from_millis(*time_ms), units: 1 });
+            }
+            samples
+        };
+        // The example of `lower_bound_of`, whose result is 161 ms.
+        let slow = round_trips(&[190, 210, 190, 210]);
+        assert!(slow.is_slower_than(now, &round_trips(&[150, 170])));
+        assert!(!slow.is_slower_than(now, &round_trips(&[150, 174])));
+        assert!(!slow.is_slower_than(now + 2 * MAX_AGE, &round_trips(&[150, 170])));
+    }
+}

@@ -56,6 +56,7 @@ fn describe_candidate(election: &ElectionResult, candidate: &CandidateStatus) ->
 mod tests {
     use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
     use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict};
+    use image_cloud_base::protocol::network_faults::NetworkLinkFault;
     use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 
     use super::*;
@@ -96,5 +97,27 @@ mod tests {
             "Loads then: 0.00 on node 1, 0.00 on node 2 (ranks lower: higher ID)."
         );
         assert_eq!(describe(vec![candidate(1, 0, 9)]), None);
+    }
+
+    #[test]
+    fn timeline_describes_failures_recovery_and_each_link_once() {
+        let text = |what| {
+            let event =
+                NodeEvent { seq: 8, at_unix_ms: 9, node: NodeId(2), term: Term(4), state: NodeState::Active, what };
+            timeline_event(&event).map(|entry| entry.text)
+        };
+        let change = |from, to| text(NodeEventKind::StateChanged { from, to, why: "simulated".into() });
+        assert_eq!(change(NodeState::Active, NodeState::Failed).unwrap(), "Node 2 failed: simulated.");
+        assert_eq!(change(NodeState::Failed, NodeState::Recovering).unwrap(), "Node 2 is back online and catching up.");
+        assert_eq!(change(NodeState::Recovering, NodeState::Active).unwrap(), "Node 2 is active.");
+
+        let recovery = |from| text(NodeEventKind::Recovered { from: Some(NodeId(from)), entries: 17, took_ms: 40 });
+        assert_eq!(recovery(3).unwrap(), "Node 2 synced 17 log entries from node 3 in 40 ms.");
+        assert_eq!(recovery(2), None);
+
+        let cuts = [1, 3].map(|peer| NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(NodeId(peer)) });
+        let faults = |faults| text(NodeEventKind::LinkFaults { faults }).unwrap();
+        assert_eq!(faults(cuts.to_vec()), "Node 2: link to node 3: cut outbound.");
+        assert_eq!(faults(Vec::new()), "Node 2 cleared its link faults.");
     }
 }

@@ -98,6 +98,7 @@ mod tests {
             let DashboardUpdate { frames, more: has_more, .. } = history.after(after);
             (frames.first().map(|frame| frame.number), frames.last().map(|frame| frame.number), has_more)
         };
+        assert_eq!(history.last().unwrap().number, 500);
         assert_eq!(numbers(0), (Some(51), Some(450), true));
         assert_eq!(numbers(450), (Some(451), Some(500), false));
         assert_eq!(numbers(500), (None, None, false));

@@ -320,3 +320,6 @@ fn jobs_in_flight(status: &NodeStatus) -> f64 {
     };
     load_formula::jobs_for_load(f64::from(job_load), status.workers)
 }
+
+#[cfg(test)]
+mod tests;

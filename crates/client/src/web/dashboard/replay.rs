@@ -396,4 +396,39 @@ mod tests {
             assert_eq!(report.sample_at(timestamp).unwrap().metrics().per_s, 40.0);
         }
     }
+
+    #[test]
+    fn frame_has_the_metrics_outages_and_link_faults_of_its_time() {
+        let json = r#"{
+            "run": {"started_unix_ms": 10000},
+            "nodes": [{"node": 1}, {"node": 2}, {"node": 3}],
+            "timeline": [{"t": 0, "until_s": 2, "completed": 40, "failed": 6, "by_node": {"1": 30, "3": 10},
+                          "p50": 7, "p95": 8, "p99": 9}],
+            "failures": [{"node": 2, "loss": "silent", "from_s": 0.5}, {"node": 3, "loss": "cut_off", "from_s": 1}]
+        }"#;
+        let faults = vec![
+            NetworkLinkFault { delay_ms: 50, ..NetworkLinkFault::none(NodeId(1)) },
+            NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(NodeId(2)) },
+        ];
+        let events =
+            vec![event(1, 1000, 1, elected(1, 1, None)), event(1, 11_000, 3, NodeEventKind::LinkFaults { faults })];
+        let report: RecordedRunReport = serde_json::from_str(json).unwrap();
+        let update = build_frames(&report, events).after(0);
+        assert_eq!(update.events, [TimelineEvent { at: 10_500, text: "Node 2 is unreachable.".into() }]);
+        assert_eq!(update.frames[0].at, 5000);
+
+        let frame = update.frames.last().unwrap();
+        let metrics = LiveMetrics {
+            per_s: 20.0,
+            failed_per_s: 3.0,
+            typical_ms: Some(7.0),
+            p95_ms: Some(8.0),
+            slow_ms: Some(9.0),
+        };
+        assert_eq!(frame.figures, Some(metrics));
+        let nodes: Vec<_> = frame.nodes.iter().map(|node| (node.word, node.jobs_per_s.unwrap())).collect();
+        assert_eq!(nodes, [("coordinator", 15.0), ("unreachable", 0.0), ("active", 5.0)]);
+        let links: Vec<_> = frame.links.iter().map(|link| (link.one.0, link.other.0, link.is_cut)).collect();
+        assert_eq!(links, [(2, 3, true), (1, 3, false)]);
+    }
 }

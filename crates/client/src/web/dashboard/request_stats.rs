@@ -245,4 +245,31 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn summary_has_the_longest_gap() {
+        let stats = SharedRequestStats::default();
+        stats.record(None);
+        for at_ms in [1000, 1020, 1320, 1370] {
+            stats.0.lock().record_gap(MonotonicTime::from_millis(at_ms));
+        }
+        assert_eq!(stats.summary()[1], "Longest gap between responses: 300 ms.");
+    }
+
+    #[test]
+    fn late_warm_up_response_counts_only_toward_the_throughput() {
+        // The test's own duration is negligible in such a long run.
+        let run_time = Duration::from_secs(100_000);
+        let stats = SharedRequestStats::default();
+        record_warm_up(&stats, Some(Duration::from_secs(1)), None);
+        record_warm_up(&stats, None, Some(run_time));
+        record_warm_up(&stats, Some(Duration::from_secs(2)), Some(run_time));
+        assert_eq!(stats.totals(), None);
+        for latency_ms in [Some(10), None, None, Some(20), Some(60)] {
+            stats.record(latency_ms.map(|ms| (NodeId(1), Duration::from_millis(ms))));
+        }
+        let totals = stats.totals().unwrap();
+        assert_eq!((totals.requests_per_sec * run_time.as_secs_f64()).round(), 4.0);
+        assert_eq!((totals.success_rate, totals.latency_ms.unwrap().mean), (0.6, 30.0));
+    }
 }
