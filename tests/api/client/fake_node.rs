@@ -15,6 +15,8 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
 use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
 use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
+use image_cloud_base::protocol::load::{AddLoadRequest, AddedLoad};
+use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::sharing_api::route as sharing_route;
@@ -56,6 +58,10 @@ pub enum FakeUploadBehavior {
 pub struct FakeNodeScript {
     pub state: NodeState,
     pub load: f64,
+    /// Without it, the node rejects added load, like an older release.
+    pub added_load: Option<AddedLoad>,
+    /// The link faults in the status. Commands do not change them.
+    pub faults: Vec<NetworkLinkFault>,
     pub coordinator: Option<(u64, u16)>,
     pub placement: Option<u16>,
     /// Without it, the node reports neither its speed nor its uploads, like an older release.
@@ -89,6 +95,9 @@ pub struct FakeNodeRequestLog {
     /// The upload IDs that probes have asked about.
     pub probed_uploads: Vec<u64>,
     pub fail_durations_ms: Vec<u64>,
+    pub added_loads: Vec<AddLoadRequest>,
+    /// The link faults of the latest command.
+    pub faults: Vec<NetworkLinkFault>,
     pub hash_calls: usize,
     pub probes: usize,
     pub identity_calls: usize,
@@ -126,6 +135,8 @@ impl FakeNode {
         let script = Arc::new(Mutex::new(FakeNodeScript {
             state: NodeState::Active,
             load: 0.0,
+            added_load: None,
+            faults: Vec::new(),
             coordinator: None,
             placement: None,
             report: None,
@@ -159,11 +170,11 @@ impl FakeNode {
                     .route(route::STATUS, web::get().to(handle_status))
                     .route(route::EVENTS, web::get().to(handle_events))
                     .route(route::FAIL, web::post().to(handle_fail))
-                    .route(route::FAULTS, web::post().to(|| async { HttpResponse::Ok().finish() }))
+                    .route(route::FAULTS, web::post().to(handle_faults))
                     .route(kv_route::KV, web::route().to(handle_kv))
                     .route(kv_route::KEY, web::get().to(handle_kv))
                     .route(kv_route::HASH, web::get().to(handle_hash))
-                    .route(route::LOAD, web::post().to(handle_unknown_route))
+                    .route(route::LOAD, web::post().to(handle_load))
                     .default_service(web::to(handle_other_route))
             };
             actix_web::rt::System::new().block_on(async move {
@@ -357,7 +368,7 @@ async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
         cause: None,
         load: NodeLoad::from(script.load),
         load_parts: None,
-        added_load: None,
+        added_load: script.added_load,
         planned_transfer: None,
         workers: 1,
         queued: 0,
@@ -373,7 +384,7 @@ async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
         cpu_ms: 1,
         memory_bytes: 1 << 20,
         cluster_id: None,
-        faults: Vec::new(),
+        faults: script.faults,
         wrong_clocks: Vec::new(),
         resources: NodeResources::default(),
         warnings: Vec::new(),
@@ -426,9 +437,21 @@ async fn handle_other_route(
     }
 }
 
-/// Responds as a node of an older release does.
-async fn handle_unknown_route() -> HttpResponse {
-    problem_response(&ProblemDetails::new(ProblemCode::NotFound, "no such route"))
+async fn handle_faults(
+    node: web::Data<FakeNodeHandlerState>,
+    faults: web::Json<Vec<NetworkLinkFault>>,
+) -> HttpResponse {
+    node.script.lock().unwrap().received.faults = faults.into_inner();
+    HttpResponse::Ok().finish()
+}
+
+async fn handle_load(node: web::Data<FakeNodeHandlerState>, request: web::Json<AddLoadRequest>) -> HttpResponse {
+    let mut script = node.script.lock().unwrap();
+    if script.added_load.is_none() {
+        return problem_response(&ProblemDetails::new(ProblemCode::NotFound, "no such route"));
+    }
+    script.received.added_loads.push(request.into_inner());
+    HttpResponse::Ok().finish()
 }
 
 /// Serves a store with a single key, `session`, which expires at the end of 2030.

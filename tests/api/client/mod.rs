@@ -2,8 +2,11 @@
 
 mod administration;
 mod cli;
+mod dashboard;
+mod election_history;
 mod failover;
 mod fake_node;
+mod gallery;
 mod image_kinds;
 mod json;
 mod kv;
