@@ -142,3 +142,29 @@ impl From<&LatencyDistribution> for LatencySummary {
         LatencySummary { count: distribution.count(), latency_ms: distribution.summary() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Below 2,048 µs, each value has its own bucket.
+    #[test]
+    fn each_statistic_has_its_own_rank() {
+        for mut latencies in [LatencyDistribution::default(), LatencyDistribution::compact()] {
+            for micros in (1..1000).chain([1500]).rev() {
+                latencies.record(Duration::from_micros(micros));
+            }
+            let expected = LatencyPercentilesMs {
+                min: 0.001,
+                mean: 0.501,
+                p50: 0.5,
+                p90: 0.9,
+                p95: 0.95,
+                p99: 0.99,
+                p999: 0.999,
+                max: 1.5,
+            };
+            assert_eq!(LatencySummary::from(&latencies), LatencySummary { count: 1000, latency_ms: Some(expected) });
+        }
+    }
+}
