@@ -517,6 +517,7 @@ fn takes_value(root: &clap::Command, argument: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::time::Duration;
 
     use super::*;
@@ -860,5 +861,53 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         ClientCli::command().debug_assert();
+    }
+
+    #[test]
+    fn short_flags_and_defaults_keep_their_meaning() {
+        let short_by_long = BTreeMap::from([
+            ("all", 'a'),
+            ("follow", 'f'),
+            ("input", 'i'),
+            ("last", 'n'),
+            ("output", 'o'),
+            ("recursive", 'r'),
+            ("watch", 'w'),
+            ("yes", 'y'),
+        ]);
+        let mut defaults = Vec::new();
+        let mut commands = vec![ClientCli::command()];
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            for flag in command.get_arguments() {
+                let Some(long) = flag.get_long() else { continue };
+                let name = format!("{} --{long}", command.get_name());
+                let short = if name == "log --all" { None } else { short_by_long.get(long).copied() };
+                assert_eq!(flag.get_short(), short, "{name}");
+                if let [value] = flag.get_default_values()
+                    && long != "output"
+                {
+                    defaults.push(format!("{name} {}", value.to_string_lossy()));
+                }
+            }
+        }
+        defaults.sort();
+        let expected = [
+            "add --wait 60s",
+            "dashboard --port 7010",
+            "encrypt --form compact",
+            "invite --for 7d",
+            "log --last 20",
+            "remove --wait 60s",
+            "replace --wait 60s",
+            "request --views 1",
+            "send --form compact",
+            "serve --page-port 7300",
+            "serve --pictures .",
+            "serve --port 0",
+            "share --form compact",
+            "status --every 1s",
+        ];
+        assert_eq!(defaults, expected);
     }
 }

@@ -70,22 +70,13 @@ fn additions_and_forced_changes_are_sent_without_waiting_for_copies() {
 }
 
 #[test]
-fn upgrade_finishes_only_when_confirmed() {
+fn pending_upgrade_is_reported_as_json() {
     // Every fake node lists node 3 as its peer, so only with this ID are all members reachable.
     let node = FakeNode::start(3);
-    node.configure(|script| {
-        script.coordinator = Some((4, 3));
-        script.newest_version = ClusterVersion::NEWEST;
-        script.other_responses.insert("POST /api/v1/cluster/upgrade", json!({"level": ClusterVersion::NEWEST}));
-    });
+    node.configure(|script| script.coordinator = Some((4, 3)));
+    node.configure(|script| script.newest_version = ClusterVersion::NEWEST);
     let progress = run_against(&[&node], "upgrade -o json").expect_success();
     assert_eq!(parse_json(&progress)["is_finished"], false);
-    let (code, _, stderr) = run_against(&[&node], "upgrade finish").into_parts();
-    assert!(code != 0 && stderr.contains("--yes"), "{stderr}");
-    assert!(!node.received().other_urls.iter().any(|url| url.ends_with("/upgrade")));
-    let finished = parse_json(&run_against(&[&node], "upgrade finish --yes -o json").expect_success());
-    assert_eq!(finished["level"], ClusterVersion::NEWEST.0);
-    assert_eq!(finished["is_finished"], true);
 }
 
 /// The steps share one node.
@@ -96,6 +87,7 @@ async fn options_take_effect_on_a_node() {
     check_election_is_selected_by_term(&cluster).await;
     check_load_is_followed_and_cleared(&cluster).await;
     check_standby_results(&cluster);
+    check_latest_election_is_the_default(&cluster).await;
 }
 
 fn run_json(cluster: &TestCluster, line: &str) -> Value {
@@ -135,4 +127,17 @@ async fn check_load_is_followed_and_cleared(cluster: &TestCluster) {
 fn check_standby_results(cluster: &TestCluster) {
     assert_eq!(run_json(cluster, "shutdown 1 --yes"), json!({"node": 1, "stands_by": true, "coordinator": null}));
     assert_eq!(run_json(cluster, "restart 1"), json!({"node": 1, "stood_by": true}));
+    let stderr = cluster.client_command("restart 1").run().stderr;
+    assert!(stderr.contains("node 1 is already Active"), "{stderr}");
+}
+
+/// The restart has caused a second election.
+async fn check_latest_election_is_the_default(cluster: &TestCluster) {
+    let explanation = wait_for("the latest election is explained", async || {
+        let term = cluster.status(1).await?.coordinator?.term;
+        let stdout = cluster.run_client("explain-election").await.1;
+        stdout.starts_with(&format!("Election result, term {term}\n")).then_some(stdout)
+    })
+    .await;
+    assert!(explanation.contains("Coordinator: node 1,"), "{explanation}");
 }

@@ -112,8 +112,9 @@ fn commands_wait_only_once_for_the_cluster_to_form() {
     assert!(stderr.contains("5 of 5 requests failed\nhint: start the missing nodes"), "{stderr}");
     let (code, _, stderr) = run_line("encrypt .", &reject);
     assert!(code == 4 && stderr.contains("9.gif: not sent"), "{stderr}");
-    let (code, stdout, _) = run_line("1 3", &FakeUploadBehavior::Ok);
+    let (code, stdout, stderr) = run_line("1 3", &FakeUploadBehavior::Ok);
     assert!(code == 1 && !stdout.contains("not sent"), "{stdout}");
+    assert!(stderr.contains("2 of 3 requests failed"), "{stderr}");
 }
 
 /// At 80 columns, no example wraps and no line exceeds the terminal width.
@@ -302,6 +303,13 @@ fn fault_commands_support_json_output() {
     }
     let healed = [1, 2, 3].map(|node| json!({"node": node, "faults": []}));
     assert_eq!(run_json("heal"), json!({"nodes": healed}));
+
+    for (line, expected) in
+        [("fail 2 --for 5s", "node 2 is simulating a failure for 5s"), ("heal", "link faults on nodes 1, 2, 3")]
+    {
+        let stderr = run_against(&nodes.each_ref(), line).stderr;
+        assert!(stderr.trim_end().ends_with(expected), "{stderr}");
+    }
 }
 
 /// `client hash` reports a lagging or unresponsive node instead of waiting for it.

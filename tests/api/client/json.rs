@@ -24,6 +24,12 @@ fn assert_fields(object: &Value, expected: &Value) {
     }
 }
 
+#[track_caller]
+fn assert_sizes(report: &Value, input_bytes: usize) {
+    let output_bytes = std::fs::metadata(report["output"].as_str().unwrap()).unwrap().len();
+    assert_fields(report, &json!({"input_bytes": input_bytes, "output_bytes": output_bytes}));
+}
+
 /// Runs a command with `--json`, and checks that it prints one object with the given fields for each of `expected`.
 async fn run_json(fixture: &SharingFixture, arguments: &str, expected: &[Value]) -> Vec<Value> {
     let (code, stdout, stderr) = fixture.run_client(&format!("{arguments} --json")).await;
@@ -84,7 +90,10 @@ fn send_prints_each_request_and_a_summary() {
     let (code, stdout, stderr) = run(directory.path(), &[&node], &["--json", "1", "2"]);
     let [_, second, summary] = &parse_lines(&stdout)[..] else { panic!("{stdout}{stderr}") };
     assert_eq!(code, 0);
-    assert_fields(second, &json!({"type": "encrypted", "request": 2, "node": 1}));
+    assert_fields(second, &json!({"type": "encrypted", "client": 1, "request": 2, "node": 1}));
+    let input_bytes = node.received().uploads.last().unwrap().2;
+    let output_bytes = std::fs::metadata(directory.path().join("results/client-1/request-2.png")).unwrap().len();
+    assert_fields(second, &json!({"input_bytes": input_bytes, "output_bytes": output_bytes}));
     assert_eq!(with_forward_slashes(second["output"].as_str().unwrap()), "results/client-1/request-2.png");
     assert_fields(
         summary,
@@ -131,16 +140,21 @@ async fn sharing_commands_print_one_object_per_result() {
     fixture.run_expecting(2, "view @sealed.png --user bob -o - --json").await;
     let expected = json!({"type": "viewed", "image": image, "views_left": 1, "output": fixture.path("a.jpg")});
     let viewed = run_json(&fixture, "view @sealed.png --user bob -o @a.jpg", &[expected]).await;
+    let original_bytes = fixture.original.len();
+    assert_fields(&viewed[0], &json!({"views_granted": 2, "offline": false, "output_bytes": original_bytes}));
+    assert_sizes(&encrypted[0], original_bytes);
     assert!(viewed[0]["warnings"][0].as_str().unwrap().contains("extension"), "{viewed:?}");
     let expected = json!({"type": "labeled", "usernames": ["bob"], "quota": 3});
-    run_json(&fixture, "label @photo.png --to bob --quota 3 -o @labeled.png", &[expected]).await;
+    let labeled = run_json(&fixture, "label @photo.png --to bob --quota 3 -o @labeled.png", &[expected]).await;
+    assert_sizes(&labeled[0], original_bytes);
 
     let expected = [
-        json!({"type": "link_created", "recipient": "Grandma", "views": 3}),
+        json!({"type": "link_created", "recipient": "Grandma", "views": 3, "image_count": 1}),
         json!({"type": "shared", "recipients": recipients, "stored_in_cluster": true, "already_encrypted": false}),
     ];
     let shared = run_json(&fixture, "share @photo.png --to bob=2 --link Grandma=3 --user alice", &expected).await;
     assert!(shared[0]["url"].as_str().unwrap().contains('#'), "{shared:?}");
+    assert_sizes(&shared[1], original_bytes);
     let offer = &shared[1]["offers"][0]["offer"];
     let expected = json!({"type": "fetched", "offer": offer, "owner": "alice", "image": shared[1]["image"]});
     run_json(&fixture, &format!("fetch {offer} --user bob -o @received/"), &[expected]).await;

@@ -20,7 +20,9 @@ fn run_json(cluster: &TestCluster, line: &str) -> Value {
 fn reads_go_to_the_chosen_node_and_are_stale_only_on_request() {
     for line in ["get session --node 2", "get session --node 2 --stale", "list --node 2", "list --node 2 --stale"] {
         let nodes = [1, 2].map(FakeNode::start);
-        run_against(&nodes.each_ref(), line).expect_success();
+        nodes[1].configure(|script| script.coordinator = Some((4, 1)));
+        let (code, _, stderr) = run_against(&nodes.each_ref(), line).into_parts();
+        assert!(code == 0 && stderr.contains("node 2 responded (coordinator: node 1, term 4)"), "{line}: {stderr}");
         assert!(nodes[0].received().kv_queries.is_empty(), "{line}");
         assert_eq!(nodes[1].received().kv_queries[0].contains("stale=true"), line.contains("--stale"), "{line}");
     }
@@ -42,6 +44,7 @@ async fn options_take_effect_in_the_store() {
     check_expiry(&cluster);
     check_watch_replays_changes(&cluster).await;
     check_log_selects_entries(&cluster).await;
+    check_value_from_stdin_and_its_revisions(&cluster);
 }
 
 fn check_conditional_writes(cluster: &TestCluster) {
@@ -86,4 +89,15 @@ async fn check_log_selects_entries(cluster: &TestCluster) {
     let log = run_json(cluster, "log --last 2");
     assert_eq!(log["entries"].as_array().unwrap().len(), 2, "{log}");
     assert!(!log.to_string().contains(CLOCK_ENTRY), "{log}");
+}
+
+/// `visits` was created in revision 3, so its revisions and its version all differ after this write.
+fn check_value_from_stdin_and_its_revisions(cluster: &TestCluster) {
+    let stdout = cluster.client_command("set visits - -o json").input("many\n").run().expect_success();
+    let written: Value = serde_json::from_str(&stdout).unwrap();
+    let item = run_json(cluster, "get visits");
+    assert_eq!(item["value"], "many\n");
+    assert_eq!(item["create_revision"], 3);
+    assert_eq!(item["mod_revision"], written["revision"]);
+    assert_eq!(item["version"], 2);
 }

@@ -1,5 +1,7 @@
 //! The flags that change permissions and answer requests, and the tables that show the result.
 
+use std::fs;
+
 use image_cloud_base::time::unix_millis;
 use serde_json::json;
 use testkit::SharingFixture;
@@ -19,12 +21,14 @@ async fn permission_flags_reach_the_ledger() {
     assert_tables_show_each_change(&fixture).await;
     set_and_remove_expiry(&fixture).await;
     approve_only_the_range(&fixture).await;
+    verify_subdirectories_only_if_recursive(&fixture).await;
 }
 
 async fn lease_and_return_views(fixture: &SharingFixture) {
     let start_ms = unix_millis();
     let lease = run_json(fixture, "lease @a.png --views 5 --for 3h --user bob").await;
     assert_lifetime(&lease["until"], start_ms, 3);
+    assert_eq!(lease["views"], 5);
     assert_eq!(lease["right"]["leased"], 5);
     let returned = run_json(fixture, "lease return @a.png --views 2 --user bob").await;
     assert_eq!(returned["right"]["leased"], 3);
@@ -81,6 +85,10 @@ async fn assert_tables_show_each_change(fixture: &SharingFixture) {
     let audit = run_json(fixture, "audit verify @a.png --user alice").await;
     assert!(audit["entries"] == 7 && audit["users"] == 1, "{audit}");
     assert_eq!(run_json(fixture, "images --user alice").await.as_array().unwrap().len(), 2);
+
+    let images = fixture.run_ok("images --user alice").await;
+    let row = vec![audit["image"].as_str().unwrap(), "photo.png", "bob: 0 of 24", "never", "7"];
+    assert!(table_rows(&images).contains(&row), "{images}");
 }
 
 async fn set_and_remove_expiry(fixture: &SharingFixture) {
@@ -102,4 +110,14 @@ async fn approve_only_the_range(fixture: &SharingFixture) {
     let inbox = run_json(fixture, "inbox --all --user alice").await;
     assert_eq!(inbox[0]["state"], approval["state"]);
     assert_eq!(inbox[1]["state"], "open");
+}
+
+async fn verify_subdirectories_only_if_recursive(fixture: &SharingFixture) {
+    fs::create_dir_all(fixture.path("outer/inner")).unwrap();
+    fs::copy(fixture.path("a.png"), fixture.path("outer/a.png")).unwrap();
+    fs::copy(fixture.path("b.png"), fixture.path("outer/inner/b.png")).unwrap();
+    for (flag, images) in [("", 1), ("--recursive", 2)] {
+        let output = fixture.run_ok(&format!("audit verify @outer --user alice {flag}")).await;
+        assert_eq!(output.matches("audit chain is intact").count(), images, "{output}");
+    }
 }

@@ -241,3 +241,50 @@ fn record_with_another_clusters_ca_is_repaired() {
         assert_eq!(options.select().unwrap().credentials.authorities, network.authorities[1..=1]);
     }
 }
+
+/// Joins clusters 0 and 1, in this order, with join codes. Each has its own address.
+fn join_two_clusters(network: &Network) -> ClusterOptions {
+    let (store, options) = network.client("keys");
+    let config = options.load_local().unwrap().config;
+    for index in 0..2 {
+        store.save_cluster(&network.record(index, 1 << index)).unwrap();
+        let files = shared_files::read(&network.home.path().join(format!("{index}/cluster")), CLIENT_FILES);
+        store.save_admin_files(cluster_id(index), &files.unwrap()).unwrap();
+        recency::record_join(&store, cluster_id(index), &config).unwrap();
+    }
+    options
+}
+
+#[test]
+fn token_outranks_a_later_join_but_not_configured_remote_nodes() {
+    let network = Network::start();
+    let mut options = join_two_clusters(&network);
+    let admin_token = AdminToken::read(&network.home.path().join("0/cluster").join(ADMIN_TOKEN_FILE)).unwrap();
+    // No CA certificate is beside the token, so only the token identifies the cluster.
+    let directory = network.home.path().join("tokens");
+    options.admin_token_file = Some(directory.join("token"));
+    for token in [admin_token.to_read_only(), admin_token] {
+        SecretDirectory::create(&directory).unwrap().write("token", token.secret()).unwrap();
+        let selection = options.select().unwrap();
+        let hint = format!("; hint: to use the joined cluster at {}, pass --cluster a1a1a1a1a1a1", network.urls[1]);
+        assert_eq!(selection.hints(), hint);
+        let note = format!("using the joined cluster, at {} (ID a0a0a0a0a0a0)", network.urls[0]);
+        assert_eq!(selection.note, Some(note));
+        assert!(selection.credentials.token.unwrap().matches(token.secret()));
+    }
+    let local = KnownCluster { secrets: Some(directory), ..KnownCluster::default() };
+    let (chosen, _) = options.choose_default(local.marked_as_configured_remote()).unwrap();
+    assert!(chosen.is_local());
+}
+
+#[test]
+fn ca_selects_its_cluster_without_the_stored_token() {
+    let network = Network::start();
+    let mut options = join_two_clusters(&network);
+    options.ca = Some(network.home.path().join("0/cluster").join(CA_CERT_FILE));
+    let selection = options.select().unwrap();
+    assert_eq!(to_urls(&selection.nodes), network.urls(0b001));
+    assert!(selection.credentials.token.is_none());
+    options.cluster = Some("a1a1a1a1".to_owned());
+    assert!(matches!(options.select(), Err(SelectionError::ForeignCa { .. })));
+}

@@ -469,3 +469,34 @@ fn to_printable(character: char) -> char {
         other => other,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::test_fixtures::table_rows;
+
+    #[test]
+    fn table_shows_the_last_revision_and_one_line_of_each_value() {
+        let item = |key: &str, bytes: &[u8]| {
+            let (value, value_base64) = text_or_base64(bytes);
+            KvItem {
+                key: key.to_owned(),
+                value,
+                value_base64,
+                create_revision: 3,
+                mod_revision: 8,
+                version: 2,
+                expires_unix_ms: None,
+            }
+        };
+        let items = [item("lines", b"a\nb"), item("binary", &[0xff]), item("long", "é".repeat(61).as_bytes())];
+        let truncated = format!("long|{}…|8|2|never", "é".repeat(60));
+        let expected = [
+            "KEY|VALUE|REVISION|VERSION|EXPIRES",
+            "lines|a↵b|8|2|never",
+            "binary|base64:/w==|8|2|never",
+            truncated.as_str(),
+        ];
+        assert_eq!(table_rows(&items_table(&items)), expected);
+    }
+}

@@ -347,3 +347,49 @@ pub fn list_names(names: &[String]) -> String {
     let listed = listed.join(", ").replace(char::is_control, "?");
     if others.is_empty() { listed } else { format!("{listed} and {} more", others.len()) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batch_with_failures(exits: &[CliExitCode]) -> Batch {
+        let batch = Batch::new("opened", "images", 9, &ClusterConnectionArguments::default());
+        for (index, exit) in exits.iter().enumerate() {
+            batch.fail(index.to_string(), CommandError::silent(*exit));
+        }
+        batch
+    }
+
+    #[test]
+    fn summary_attributes_each_outcome_to_the_oldest_item() {
+        let batch = batch_with_failures(&[]);
+        batch.tally.lock().in_progress.extend(["a", "b", "c", "d", "e", "f"].map(str::to_owned));
+        batch.record_oldest_as_succeeded();
+        batch.record_oldest_as_skipped();
+        batch.record_oldest_as_failed(CommandError::silent(CliExitCode::Denied), None);
+        batch.record_oldest_as_succeeded();
+        let summary = batch.finish().unwrap_err().message.unwrap();
+        assert_eq!(summary, "opened 2 of 8 images; 1 failed (c); the outcome is unknown for e, f");
+    }
+
+    #[test]
+    fn different_failures_exit_with_the_general_code() {
+        let batch = batch_with_failures(&[CliExitCode::Denied, CliExitCode::Corrupt]);
+        assert_eq!(batch.finish().unwrap_err().exit, CliExitCode::Failure);
+    }
+
+    #[test]
+    fn only_the_latest_errors_are_replaced() {
+        let batch = batch_with_failures(&[CliExitCode::Usage; 3]);
+        batch.replace_latest_errors([CliExitCode::Denied, CliExitCode::Corrupt].map(CommandError::silent).into());
+        let exits: Vec<_> = batch.tally.lock().failures.iter().map(|failure| failure.error.exit).collect();
+        assert_eq!(exits, [CliExitCode::Usage, CliExitCode::Denied, CliExitCode::Corrupt]);
+    }
+
+    #[test]
+    fn names_after_the_fifth_are_counted() {
+        let names = ["a", "b", "c", "d", "e", "f", "g"].map(str::to_owned);
+        assert_eq!(list_names(&names[..5]), "a, b, c, d, e");
+        assert_eq!(list_names(&names), "a, b, c, d, e and 2 more");
+    }
+}

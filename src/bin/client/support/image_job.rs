@@ -171,4 +171,23 @@ mod tests {
         assert!(error.message.unwrap().contains("./json"));
         assert!(reject_format_as_file_name(Path::new("./json")).is_ok());
     }
+
+    #[test]
+    fn report_tells_the_input_from_the_output() {
+        let written = WrittenImage {
+            input: Path::new("cat.jpg"),
+            input_bytes: 300,
+            output: &OutputDestination::New("locked".into()),
+            output_bytes: 700,
+            node: Some(NodeId(2)),
+            duration: Duration::from_millis(1045),
+        };
+        let report = written.report("encrypted");
+        assert_eq!(report.unwrapped_text(), "encrypted cat.jpg (300 B) on node 2 in 1045 ms: locked (700 B)");
+        let expected = json!({
+            "type": "encrypted", "input": "cat.jpg", "input_bytes": 300, "output": "locked", "output_bytes": 700,
+            "node": 2, "duration_ms": 1045,
+        });
+        assert_eq!(report.json_fields(), expected);
+    }
 }

@@ -17,5 +17,7 @@ pub mod recipients;
 pub mod report;
 pub mod retries;
 pub mod signals;
+#[cfg(test)]
+pub mod test_fixtures;
 pub mod user_identity;
 pub mod wildcards;

@@ -132,3 +132,32 @@ fn describe_cluster(reports: &[NodeStatusResult]) -> String {
     };
     format!(" ({}{unreachable_note})", ClusterOverview::from_reports(reports).heading())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::test_fixtures::{reachable_report, unreachable_report};
+
+    #[test]
+    fn transfers_show_both_directions_and_prefer_the_upload_rate() {
+        let mut link = LinkStatus::default();
+        assert_eq!(describe_transfers(&link), "");
+        link.downloaded = 700;
+        link.download_rate = Some(1000.0);
+        assert_eq!(describe_transfers(&link), "received 700 B, 8 kbit/s");
+        link.uploaded = 300;
+        link.upload_rate = Some(2000.0);
+        assert_eq!(describe_transfers(&link), "sent 300 B, received 700 B, 16 kbit/s");
+    }
+
+    #[test]
+    fn stall_notice_names_the_coordinator_and_the_unreachable_nodes() {
+        let reports =
+            [reachable_report(1, 40, (4, 1), Vec::new()), unreachable_report(Some(2)), unreachable_report(None)];
+        let notice = describe_cluster(&reports);
+        assert!(notice.starts_with(" (coordinator: node 1 since term 4"), "{notice}");
+        assert!(notice.ends_with("; no response from node 2, http://127.0.0.1:9)"), "{notice}");
+        assert!(!describe_cluster(&reports[..1]).contains("no response"));
+        assert_eq!(describe_cluster(&reports[1..]), "");
+    }
+}

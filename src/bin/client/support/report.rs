@@ -141,6 +141,22 @@ fn is_stdout(path: &Path) -> bool {
 mod tests {
     use super::*;
 
+    /// Lets the tests of the commands read their reports.
+    impl Report {
+        pub fn json_fields(&self) -> Value {
+            Value::Object(self.fields.clone())
+        }
+
+        /// Returns the text on one line, because wrapping depends on the terminal.
+        pub fn unwrapped_text(&self) -> String {
+            let mut words = Vec::new();
+            for ConsoleOutputLine::Stdout(line) | ConsoleOutputLine::Stderr(line) in &self.lines {
+                words.extend(line.split_whitespace());
+            }
+            words.join(" ")
+        }
+    }
+
     #[test]
     fn json_has_type_fields_and_single_line_warnings() {
         let report = Report::new("viewed", json!({"bytes": 7})).message("opened").field("views_left", 2);

@@ -60,6 +60,10 @@ mod tests {
         for (codes, expected) in [
             (&["no_cluster_id"; 22][..], "22 retries because the cluster was not ready yet"),
             (&["busy", "connection", "overloaded"], "3 retries because a node was busy and a connection failed"),
+            (&["dropped", "not_active"], "2 retries because a node failed and a node was not active"),
+            (&["no_leader", "not_leader"], "2 retries because the coordinator was changing"),
+            (&["no_quorum", "cancelled"], "2 retries because the cluster had no quorum and a node was slow"),
+            (&["timeout"], "1 retry because a node did not respond in time"),
             (&["http_502"], "1 retry because a response was invalid"),
         ] {
             assert_eq!(describe_retries(codes).unwrap(), expected);

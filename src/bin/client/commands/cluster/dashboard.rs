@@ -106,3 +106,32 @@ async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     let message = lines.join("; ");
     if succeeded { Ok(message) } else { Err(message) }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::platform::process::LocalListener;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+    use super::*;
+
+    /// Acts as a runner that expects to kill node 2.
+    async fn respond(listener: &LocalListener, succeeds: bool) {
+        let (reader, mut writer) = tokio::io::split(listener.accept().await.unwrap());
+        let mut request = String::new();
+        BufReader::new(reader).read_line(&mut request).await.unwrap();
+        assert_eq!(request.trim_end(), r#"{"kill":2}"#);
+        for response in [json!({"line": "one"}), json!({"line": "two"}), json!({"done": succeeds})] {
+            writer.write_all(format!("{response}\n").as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn kill_button_reports_the_runners_result() {
+        let directory = tempfile::tempdir().unwrap();
+        let listener = LocalListener::bind(&directory.path().join("runner.sock")).unwrap();
+        for expected in [Ok("one; two".to_owned()), Err("one; two".to_owned())] {
+            let press = async { assert_eq!(kill(directory.path().to_owned(), NodeId(2)).await, expected) };
+            tokio::join!(press, respond(&listener, expected.is_ok()));
+        }
+    }
+}

@@ -275,6 +275,7 @@ fn member_row(member: &MemberStatus, list: &MemberList) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::test_fixtures::table_rows;
 
     #[test]
     fn leftover_secrets_are_mentioned_only_if_their_machine_leaves() {
@@ -306,5 +307,37 @@ mod tests {
         let ages = [5_000, 150_000, 7_200_000, 200_000_000].map(|now| format_age(now, 0));
         assert_eq!(ages, ["5 s ago", "2 min ago", "2 h ago", "2 days ago"]);
         assert_eq!(format_age(0, 5_000), "0 s ago", "clock skew must not underflow");
+    }
+
+    #[test]
+    fn table_shows_each_members_own_addresses_and_progress() {
+        let incarnation = image_cloud_base::id::Incarnation(7);
+        let member = |node: u16, last_seen_ms, entries| MemberStatus {
+            node: NodeId(node),
+            incarnation,
+            role: MemberRole::Voter,
+            address: format!("host:800{node}"),
+            peer_address: format!("host:900{node}"),
+            since_unix_ms: None,
+            last_seen_ms,
+            entries: Some(entries),
+        };
+        let members = vec![member(1, Some(1500), 31), member(2, None, 40), member(3, None, 25)];
+        let list = MemberList {
+            node: NodeId(2),
+            leads: true,
+            commit: 30,
+            entries: 40,
+            is_changing: false,
+            members,
+            warnings: Vec::new(),
+        };
+        let expected = [
+            "NODE|INCARNATION|ROLE|ADDRESS|PEER ADDRESS|SINCE|LAST SEEN|ENTRIES".to_owned(),
+            format!("1|{incarnation}|voter|host:8001|host:9001|bootstrap|1.5 s ago|31"),
+            format!("2|{incarnation}|voter|host:8002|host:9002|bootstrap|now|40"),
+            format!("3|{incarnation}|voter|host:8003|host:9003|bootstrap|-|25"),
+        ];
+        assert_eq!(table_rows(&members_table(&list)), expected);
     }
 }

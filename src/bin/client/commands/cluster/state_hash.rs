@@ -264,6 +264,7 @@ pub async fn leader(arguments: &LeaderArguments, target: &ClusterConnectionArgum
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::test_fixtures::table_rows;
 
     /// A partitioned node gets one second to catch up. An unreachable node is not awaited.
     #[test]
@@ -296,5 +297,21 @@ mod tests {
         assert_eq!(compare(&[Some((5, "a")), Some((5, "a")), Some((4, "b"))]), StateHashComparison::Lagging);
         assert_eq!(compare(&[Some((5, "a")), Some((4, "b")), Some((5, "c"))]), StateHashComparison::Different);
         assert_eq!(compare(&[Some((5, "a")), None, None]), StateHashComparison::TooFewNodes);
+    }
+
+    #[test]
+    fn all_nodes_are_listed_but_only_those_behind_are_called_lagging() {
+        let nodes = [("a", 5), ("b", 9), ("c", 7)].map(|(address, commit)| NodeStateHash {
+            address: address.to_owned(),
+            commit: Some(commit),
+            hash: Some(format!("f{commit}")),
+            error: None,
+        });
+        assert_eq!(
+            table_rows(&hash_table(&nodes, TableLayout::Full)),
+            ["NODE|COMMIT|HASH", "a|5|f5", "b|9|f9", "c|7|f7"]
+        );
+        let lag = describe_lag(&nodes);
+        assert!(lag.starts_with("a has applied 5 of 9 entries, c has applied 7 of 9 entries;"), "{lag}");
     }
 }

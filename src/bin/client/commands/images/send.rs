@@ -228,3 +228,28 @@ fn job_spec(signer: Option<&Arc<UserRequestSigner>>, encoding: ImageEncodingArgu
     };
     JobSpec::SealOwned(encoding.into(), terms)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use super::*;
+    use crate::args::{ClientSubcommand, parse};
+
+    #[test]
+    fn summary_adds_up_the_jobs_of_all_nodes() {
+        let cli = parse(["client", "4", "20"].map(OsString::from)).unwrap();
+        let ClientSubcommand::Send(arguments) = cli.command else { panic!("expected a send command") };
+        let jobs_by_node = BTreeMap::from([(NodeId(1), 5), (NodeId(3), 9)]);
+        let report = summary_report(&arguments, &jobs_by_node, Duration::from_millis(2500), Path::new("out"));
+        assert_eq!(
+            report.unwrapped_text(),
+            "client 4: 14 of 20 requests succeeded in 2.50 s (node 1: 5, node 3: 9); results in out"
+        );
+        let expected = json!({
+            "type": "summary", "client": 4, "requests": 20, "succeeded": 14, "failed": 6, "duration_ms": 2500,
+            "nodes": [{"node": 1, "requests": 5}, {"node": 3, "requests": 9}], "output": "out",
+        });
+        assert_eq!(report.json_fields(), expected);
+    }
+}

@@ -311,3 +311,35 @@ fn list_images(album: &Album, image_names: &BTreeMap<ImageId, String>) -> String
     }
     lines.join("\n")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::test_fixtures::table_rows;
+
+    fn album(name: &str) -> Album {
+        Album { name: name.to_owned(), ..Album::default() }
+    }
+
+    #[test]
+    fn exact_name_wins_over_another_case() {
+        let find = |name: &str| find_album(vec![album("Home"), album("trip"), album("Trip")], name);
+        assert_eq!(["Trip", "HOME", "Work"].map(find), [Some(album("Trip")), Some(album("Home")), None]);
+    }
+
+    #[test]
+    fn images_are_listed_by_name_for_one_album_and_counted_for_several() {
+        let images = [1, 2, 3].map(|byte| ImageId([byte; 32]));
+        let names = BTreeMap::from([(images[0], "sun.jpg".to_owned()), (images[1], "fog.jpg".to_owned())]);
+        let readers = BTreeMap::from([("bob".to_owned(), 5), ("carol".to_owned(), 1)]);
+        let albums = [Album { pictures: images.into(), readers, ..album("Trip") }, album("Home")];
+        assert_eq!(
+            table_rows(&albums_table(&albums, &names)),
+            ["ALBUM|IMAGES|RECIPIENTS|LINKS", "Trip|3|bob: 5 views\ncarol: 1 view|", "Home|0||"]
+        );
+        assert_eq!(
+            table_rows(&albums_table(&albums[..1], &names))[1],
+            "Trip|03030303  ?\n02020202  fog.jpg\n01010101  sun.jpg|bob: 5 views\ncarol: 1 view|"
+        );
+    }
+}

@@ -182,3 +182,25 @@ fn pending_offers(inbox: &[DecryptedInboxItem], user_id: UserId) -> Result<Vec<S
     }
     Ok(offers)
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::blobs::FileHash;
+
+    use super::*;
+    use crate::support::test_fixtures::{inbox_item, user};
+
+    #[test]
+    fn all_selects_only_open_incoming_offers() {
+        let offer = InboxItemKind::Offer { bytes: 9, hash: FileHash([0; 32]) };
+        let mut inbox = vec![inbox_item(offer, InboxItemState::Open); 5];
+        for (index, item) in inbox.iter_mut().enumerate() {
+            item.letter.number = 10 + index as u64;
+        }
+        inbox[0].letter.state = InboxItemState::Fetched;
+        inbox[2].letter.from = user("bob");
+        inbox[3].letter.matter = InboxItemKind::Request { views: 1 };
+        let offers = pending_offers(&inbox, user("bob").id).unwrap();
+        assert_eq!(offers.iter().map(|offer| offer.number).collect::<Vec<_>>(), [11, 14]);
+    }
+}

@@ -358,3 +358,50 @@ fn is_request(item: &InboxItem) -> bool {
 fn is_offer(item: &InboxItem) -> bool {
     matches!(item.matter, InboxItemKind::Offer { .. })
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::blobs::FileHash;
+
+    use super::*;
+    use crate::support::test_fixtures::{inbox_item, user};
+
+    const REQUEST: InboxItemKind = InboxItemKind::Request { views: 5 };
+    const OFFER: InboxItemKind = InboxItemKind::Offer { bytes: 9, hash: FileHash([0; 32]) };
+
+    #[test]
+    fn state_decides_who_sees_withdraws_and_refuses_an_item() {
+        for (kind, state, expected) in [
+            (REQUEST, InboxItemState::Open, "alice sees, alice withdraws, bob sees, bob refuses"),
+            (REQUEST, InboxItemState::Refused, "alice sees"),
+            (REQUEST, InboxItemState::Withdrawn, ""),
+            (OFFER, InboxItemState::Fetched, "alice withdraws"),
+            (OFFER, InboxItemState::Refused, ""),
+        ] {
+            let item = inbox_item(kind, state).letter;
+            let mut actions = Vec::new();
+            for name in ["alice", "bob"] {
+                let id = user(name).id;
+                if is_listed_by_default(&item, id) {
+                    actions.push(format!("{name} sees"));
+                }
+                if CloseAction::Withdraw.applies_to(&item, id) {
+                    actions.push(format!("{name} withdraws"));
+                }
+                if CloseAction::Refuse.applies_to(&item, id) {
+                    actions.push(format!("{name} refuses"));
+                }
+            }
+            assert_eq!(actions.join(", "), expected, "{kind:?}, {state:?}");
+        }
+    }
+
+    #[test]
+    fn only_an_own_request_for_the_same_image_is_replaced() {
+        let items = [inbox_item(REQUEST, InboxItemState::Open)];
+        let image = items[0].letter.image;
+        assert_eq!(find_open_request(&items, image, user("alice").id), Some(7));
+        assert_eq!(find_open_request(&items, image, user("bob").id), None);
+        assert_eq!(find_open_request(&items, ImageId([2; 32]), user("alice").id), None);
+    }
+}

@@ -164,3 +164,20 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
 pub fn image_name(item: &DecryptedInboxItem) -> String {
     item.picture.clone().unwrap_or_else(|| format!("image {}", TableLayout::Compact.id(item.letter.image)))
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::blobs::FileHash;
+
+    use super::*;
+    use crate::support::test_fixtures::{inbox_item, user};
+
+    #[test]
+    fn items_name_the_other_user_the_expiry_and_the_approved_views() {
+        let offer = inbox_item(InboxItemKind::Offer { bytes: 9, hash: FileHash([0; 32]) }, InboxItemState::Open);
+        let expected = format!("you offered cat.jpg to bob: pending until {}", format_date(offer.letter.until));
+        assert_eq!(describe_item(&offer, user("alice").id), expected);
+        let request = inbox_item(InboxItemKind::Request { views: 5 }, InboxItemState::Approved { views: 3 });
+        assert_eq!(describe_item(&request, user("bob").id), "alice requests 5 views of cat.jpg: approved, 3 views");
+    }
+}

@@ -95,3 +95,59 @@ pub fn format_count(count: u64, balance: &ViewBalance) -> String {
     let counter = ViewBalance { left: count, ..*balance };
     if was_unlimited && DecryptedShareLink::is_unlimited(&counter) { "unlimited".to_owned() } else { count.to_string() }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::ImageId;
+    use image_cloud_base::protocol::user::UnixMillis;
+
+    use super::*;
+    use crate::support::test_fixtures::{table_rows, user};
+
+    fn balance(left: u64, granted: u64) -> ViewBalance {
+        ViewBalance { left, granted, ..ViewBalance::default() }
+    }
+
+    fn link(balances: &[ViewBalance]) -> DecryptedShareLink {
+        DecryptedShareLink {
+            number: 7,
+            name: Some("Grandma".to_owned()),
+            pictures: "cat.jpg".to_owned(),
+            url: Some("url".to_owned()),
+            until: UnixMillis(900_000_000),
+            rights: balances
+                .iter()
+                .enumerate()
+                .map(|(index, balance)| (ImageId([index as u8; 32]), *balance))
+                .collect(),
+            opened: Some(UnixMillis(100_000_000)),
+            id: user("Grandma").id,
+        }
+    }
+
+    #[test]
+    fn table_tells_the_expiry_from_the_last_view() {
+        let link = link(&[balance(2, 5)]);
+        let row =
+            format!("7|Grandma|cat.jpg|2 of 5|{}|{}|url", format_date(link.until), format_date(link.opened.unwrap()));
+        assert_eq!(
+            table_rows(&links_table(&[link])),
+            ["|FOR|IMAGES|VIEWS LEFT|EXPIRES|LAST OPENED|LINK", row.as_str()]
+        );
+    }
+
+    #[test]
+    fn views_left_span_the_images_that_are_not_revoked() {
+        let revoked = ViewBalance { is_revoked: true, ..balance(0, 9) };
+        let unlimited = balance(MAX_VIEWS - 1, MAX_VIEWS);
+        for (balances, expected) in [
+            (vec![balance(4, 7), balance(6, 8), revoked, balance(2, 9), balance(3, 5)], "2 to 6"),
+            (vec![unlimited, balance(2, 9)], "2 to unlimited"),
+            (vec![unlimited, balance(MAX_VIEWS, MAX_VIEWS)], "unlimited"),
+            (vec![balance(3, MAX_VIEWS)], "3"),
+            (vec![revoked], "revoked"),
+        ] {
+            assert_eq!(format_views_left(&link(&balances)), expected);
+        }
+    }
+}

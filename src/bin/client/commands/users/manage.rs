@@ -238,6 +238,7 @@ mod tests {
     use image_cloud_base::protocol::user::{PublicKey, UserPublicKeys};
 
     use super::*;
+    use crate::support::test_fixtures::{table_rows, user};
 
     #[test]
     fn user_with_reset_keys_joins_only_by_registering_again() {
@@ -247,5 +248,16 @@ mod tests {
         assert!(!has_joined(Some(&bob), &bob));
         assert!(!has_joined(Some(&bob), &User { keys: keys(2), ..bob.clone() }));
         assert!(has_joined(Some(&bob), &User { keys: keys(2), reset: Some(UnixMillis(1)), ..bob.clone() }));
+    }
+
+    #[test]
+    fn table_shows_a_ban_in_preference_to_a_key_reset() {
+        let reset_at = UnixMillis(100_000_000);
+        let reset = User { reset: Some(reset_at), ..user("bob") };
+        let banned = User { is_expelled: true, ..reset.clone() };
+        for (user, state) in [(reset, format!("keys reset {}", format_date(reset_at))), (banned, "banned".to_owned())] {
+            let row = format!("bob|{}|{}|{state}", user.id, user.keys.id());
+            assert_eq!(table_rows(&users_table(&[user], TableLayout::Full)), ["NAME|USER|KEY|", row.as_str()]);
+        }
     }
 }

@@ -1,15 +1,15 @@
 //! Tests for the status table: rows for reachable, unreachable and unqueried nodes, plus the heading and footer.
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::id::{Incarnation, LogPosition, NodeId, NodeLoad, Term};
+use image_cloud_base::id::{LogPosition, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::status::{NodeResources, PeerStatus, RaftRole, StaleData};
+use image_cloud_base::protocol::status::{PeerStatus, RaftRole, StaleData};
 use image_cloud_client::NodeStatusResult;
 
 use super::*;
+use crate::support::test_fixtures::{reachable_report, table_rows, unreachable_report};
 
 fn peer(node: u16, last_seen_ms: Option<u64>, load: f64) -> PeerStatus {
     PeerStatus {
@@ -20,55 +20,6 @@ fn peer(node: u16, last_seen_ms: Option<u64>, load: f64) -> PeerStatus {
         last_seen_ms,
         problem: None,
     }
-}
-
-fn reachable_report(node: u16, applied: u64, coordinator: (u64, u16), peers: Vec<PeerStatus>) -> NodeStatusResult {
-    let status = NodeStatus {
-        node: NodeId(node),
-        incarnation: Incarnation(1),
-        address: format!("127.0.0.1:800{node}"),
-        version: "0.1.0".into(),
-        level: ClusterVersion::OLDEST,
-        newest_level: ClusterVersion::OLDEST,
-        state: NodeState::Active,
-        stands_by: false,
-        is_outsider: false,
-        old_copy: None,
-        lost_majority: Vec::new(),
-        role: RaftRole::Follower,
-        term: Term(coordinator.0),
-        coordinator: Some(ElectedCoordinator { term: Term(coordinator.0), node: NodeId(coordinator.1) }),
-        without_quorum_ms: None,
-        cause: Some(if coordinator.0 == 4 { ElectionCause::PlannedStop } else { ElectionCause::Silence }),
-        load: NodeLoad::from(0.5),
-        load_parts: None,
-        added_load: None,
-        planned_transfer: None,
-        workers: 2,
-        queued: 3,
-        running: 2,
-        jobs_done: 17,
-        jobs_refused: 0,
-        repeats_answered: 0,
-        placements: 0,
-        commit: 40,
-        applied,
-        last_log: LogPosition::default(),
-        uptime_ms: 1,
-        cpu_ms: 1,
-        memory_bytes: 1,
-        cluster_id: None,
-        faults: Vec::new(),
-        wrong_clocks: Vec::new(),
-        resources: NodeResources::default(),
-        warnings: Vec::new(),
-        peers,
-    };
-    NodeStatusResult { address: format!("http://127.0.0.1:800{node}"), node: Some(NodeId(node)), result: Ok(status) }
-}
-
-fn unreachable_report(node: Option<u16>) -> NodeStatusResult {
-    NodeStatusResult { address: "http://127.0.0.1:9".into(), node: node.map(NodeId), result: Err("no response".into()) }
 }
 
 #[test]
@@ -335,4 +286,26 @@ fn blocked_port_is_distinguished_from_changed_addresses() {
     let moved = advice_without_contact("192.168.43", "did not respond within 1500 ms");
     assert!(moved.contains("`cloud-node 2 --via 192.168.43.1`") && !moved.contains("firewall"), "{moved}");
     assert!(!advice_without_contact("10.0.0", "has an expired certificate").contains("firewall"));
+}
+
+#[test]
+fn each_figure_is_in_its_column_and_only_the_coordinator_is_marked() {
+    let overview = ClusterOverview::from_reports(&[
+        reachable_report(1, 34, (4, 3), vec![peer(2, Some(900), 0.25), peer(3, Some(5), 0.5)]),
+        unreachable_report(Some(2)),
+        reachable_report(3, 40, (4, 3), vec![peer(1, Some(5), 0.5), peer(2, Some(950), 0.75)]),
+    ]);
+    let expected = [
+        "NODE|ADDRESS|STATE|ROLE|TERM|LOAD|QUEUE|DONE|COMMIT|LAG|LAST SEEN",
+        "1|127.0.0.1:8001|Active|follower|4|0.50|2+3|17|40|6|now",
+        "2|127.0.0.1:9|unreachable|-|-|0.25|-|-|-|-|0.9 s ago",
+        "3|127.0.0.1:8003|Active|coordinator|4|0.50|2+3|17|40|0|now",
+    ];
+    assert_eq!(table_rows(&status_table(&overview, TableLayout::Compact)), expected);
+}
+
+#[test]
+fn each_bucket_is_listed_with_its_nodes() {
+    let nodes = [("east".to_owned(), vec![NodeId(1), NodeId(3)]), ("west".to_owned(), vec![NodeId(2)])];
+    assert_eq!(buckets::describe(&nodes.into()), "\nnodes 1, 3 store images in east\nnode 2 stores images in west");
 }
