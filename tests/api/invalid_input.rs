@@ -129,7 +129,8 @@ async fn invalid_images_and_requests_return_problem_codes() {
         image::RgbImage::new(4, 4).write_to(&mut file, image::ImageFormat::Png).unwrap();
         file.into_inner()
     };
-    let cases: [(&str, Vec<u8>, ProblemCode); 7] = [
+    let seal_with = |query: &str| format!("{}?{query}", route::SEAL);
+    let cases: [(&str, Vec<u8>, ProblemCode); 14] = [
         (route::SEAL, b"hello".to_vec(), ProblemCode::BadImage),
         (route::SEAL, Vec::new(), ProblemCode::BadImage),
         (&label_path, truncated, ProblemCode::BadImage),
@@ -137,6 +138,14 @@ async fn invalid_images_and_requests_return_problem_codes() {
         (route::SEAL, vec![0; (1 << 20) + 1], ProblemCode::TooLarge),
         (route::LABEL, test_png(2), ProblemCode::BadRequest),
         ("/api/v1/nothing", Vec::new(), ProblemCode::NotFound),
+        // The longest valid name gets as far as the image check.
+        (&seal_with(&format!("name={}", "x".repeat(255))), Vec::new(), ProblemCode::BadImage),
+        (&seal_with(&format!("name={}", "x".repeat(256))), Vec::new(), ProblemCode::BadRequest),
+        (&seal_with("name=a%0Ab"), Vec::new(), ProblemCode::BadRequest),
+        (&seal_with("to=bob=1"), Vec::new(), ProblemCode::SignatureRefused),
+        (&seal_with("expires=1"), Vec::new(), ProblemCode::SignatureRefused),
+        (&seal_with("leases_returnable=true"), Vec::new(), ProblemCode::SignatureRefused),
+        (&format!("{}?to=alice,,bob&quota=5", route::LABEL), Vec::new(), ProblemCode::BadRequest),
     ];
     for (path, body, code) in cases {
         let response = cluster.post(1, path, body).await.unwrap();
@@ -145,6 +154,9 @@ async fn invalid_images_and_requests_return_problem_codes() {
         let problem: ProblemDetails = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
         assert_eq!((problem.code, problem.status), (code, status), "{path}: {problem:?}");
         assert_eq!(problem.need.is_some(), matches!(code, ProblemCode::CarrierTooSmall | ProblemCode::TooLarge));
+        if code == ProblemCode::TooLarge {
+            assert_eq!((problem.need, problem.have), (Some((1 << 20) + 1), Some(1 << 20)));
+        }
     }
     let wrong_method = testkit::http::get(cluster.url(1) + route::SEAL).await.unwrap();
     assert_eq!(wrong_method.status().as_u16(), ProblemCode::MethodNotAllowed.status());
@@ -290,7 +302,7 @@ async fn slow_headers_and_bodies_time_out() {
     );
     for (case, response) in [("a value", put), ("JSON", json), ("an image", image)] {
         assert!(response.starts_with("HTTP/1.1 408") && response.contains("\"too_slow\""), "{case}: {response}");
-        assert!(response.contains("upload_s"), "{case}: {response}");
+        assert!(response.contains("after 0.5 s") && response.contains("upload_s"), "{case}: {response}");
     }
     for response in [head, idle] {
         assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");

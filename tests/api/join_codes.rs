@@ -1,5 +1,7 @@
 //! Who can use a join code, and how `cloud-node create` and `join` fail.
 
+use std::net::TcpListener;
+
 use image_cloud_base::config::secrets::{AdminToken, read_certificates};
 use image_cloud_base::protocol::invitation::encode_secret;
 use image_cloud_base::protocol::join::{CODE_PREFIX, JoinCode, PastedCode, route};
@@ -44,9 +46,9 @@ fn failed_join_names_the_cause_and_changes_nothing() {
     join(code.trim(), "").expect_failure(2, "visible to other users");
     let misdirected = JoinCode { nodes: parse(&foreign_code).nodes, ..parse(&code) };
     join("", &misdirected.to_string()).expect_failure(1, "different cluster");
-    join("--replace 1", &code).expect_failure(1, "node 1 is still running");
+    join("--replace 1", &code).expect_failure(1, &format!("node 1 is still running at {};", parse(&code).nodes[0]));
     write_private(&computer.path("code.txt"), &code);
-    join("code.txt --replace 9", "").expect_failure(1, "no node 9");
+    join("code.txt --replace 9", "").expect_failure(1, "no node 9 to replace (nodes: 1)");
     foreign.run(&format!("cloud-node join {}", location()), &code).expect_failure(2, "belongs to another cluster");
     first.retry("cloud-node code --revoke");
     join("", &code).expect_failure(1, "revoked or replaced");
@@ -139,6 +141,26 @@ async fn only_the_code_yields_secrets() {
         let (status, problem) = post(route::JOIN, json!({"secret": secret, "until": until, "node": node})).await;
         assert!(status == 409 && problem["detail"].as_str().unwrap().contains(cause), "{problem}");
     }
+
+    // Each port is checked, and the error names the closed one.
+    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [open_port, other_open_port] = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
+    let closed_port = closed.http.port();
+    let join_at = async |http_port: u16, peer_port: u16| {
+        let [address, peer_address] = [http_port, peer_port].map(|port| format!("127.0.0.1:{port}"));
+        let node = json!({"release": env!("CARGO_PKG_VERSION"), "address": address, "peer_address": peer_address});
+        post(route::JOIN, json!({"secret": secret, "until": until, "node": node})).await.1
+    };
+    for (http_port, peer_port) in [(open_port, closed_port), (closed_port, open_port)] {
+        let detail = join_at(http_port, peer_port).await["detail"].to_string();
+        assert!(detail.contains(&format!("at 127.0.0.1:{closed_port};")), "{detail}");
+        assert!(detail.contains(&format!("ports {http_port} and {peer_port} ")), "{detail}");
+    }
+
+    // An ID stays reserved for the HTTP address that first received it.
+    assert_eq!(join_at(open_port, other_open_port).await["node"], 2);
+    assert_eq!(join_at(other_open_port, open_port).await["node"], 3);
+    assert_eq!(join_at(open_port, open_port).await["node"], 2);
 
     // The node has just read the old token, and accepts it for up to a second.
     let old_token = AdminToken::read(&first.path("data/cluster/admin.token")).unwrap();

@@ -2,12 +2,32 @@
 
 use std::fs;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use futures::future::join_all;
-use image_cloud_base::identity::ShareLinkSecret;
+use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
 use image_cloud_base::protocol::problem_details::ProblemCode;
+use serde_json::Value;
 use testkit::local_pages::PageServerProcess;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
+
+/// Returns when each of Alice's links was last opened.
+async fn last_opened(fixture: &SharingFixture) -> Vec<Option<u64>> {
+    let links: Vec<Value> = serde_json::from_str(&fixture.run_client("links --user alice -o json").await.1).unwrap();
+    links.iter().map(|link| link["opened"].as_u64()).collect()
+}
+
+/// Like [`ShareLinkClient::header`], but for the link's second image.
+async fn second_header(link: &ShareLinkClient) -> String {
+    let list = link.list().await;
+    let image = &list["pictures"][1];
+    let key = BASE64_STANDARD.decode(image["key"].as_str().unwrap()).unwrap();
+    let blob = link.fetch_blob(image["file"].as_str().unwrap()).await;
+    let sealed = BlobKey(key.try_into().unwrap()).open(blob).unwrap();
+    let length = u32::from_be_bytes(sealed[89..93].try_into().unwrap());
+    BASE64_STANDARD.encode(&sealed[..length as usize])
+}
 
 /// Links are managed through the original file, because sharing only by link writes no sealed file next to it.
 #[tokio::test(flavor = "multi_thread")]
@@ -35,6 +55,10 @@ async fn link_quota_is_managed_by_recipient_name() {
     let views = fixture.run_ok("views @photo.png --user alice").await;
     assert_eq!(views.matches("viewed").count(), 2, "{views}");
     assert!(views.contains("Grandma") && views.contains("Oma"), "{views}");
+    let opened = last_opened(&fixture).await;
+    assert!(matches!(opened[..], [Some(_), None]), "only Grandma has opened her link: {opened:?}");
+    let metrics = testkit::http::get(fixture.cluster.url(1) + "/metrics").await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("image_cloud_link_views_total 2\n"), "a denied view must not count: {metrics}");
     fixture.run_ok("revoke @photo.png Grandma --user alice").await;
     assert_eq!(remaining_views(&link.status().await.unwrap()), [0]);
 
@@ -173,4 +197,23 @@ async fn album_edits_keep_images_with_unusual_names_in_the_link() {
     let link = ShareLinkClient::new(&fixture, &fixture.run_client(&create).await.1);
     fixture.run_ok("album Trip --link Grandma=5 --user alice").await;
     assert_eq!(remaining_views(&link.status().await.unwrap()), [5; 4]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_view_counts_against_its_image_and_advances_the_last_opened_time() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    fs::write(fixture.path("hill.png"), test_png(1)).unwrap();
+    let url = fixture.run_client("album Trip @photo.png @hill.png --link Grandma=5 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    let first = link.header().await;
+    let second = second_header(&link).await;
+    let mut previously_opened = None;
+    for (request_id, header, views_left) in [(1, &first, 4), (2, &second, 4), (3, &first, 3)] {
+        let view = link.view(header, request_id).await.unwrap();
+        assert_eq!(view.left, views_left);
+        assert_eq!(link.status().await.unwrap().left[&view.image], views_left);
+        let opened = last_opened(&fixture).await[0];
+        assert!(opened > previously_opened, "view {request_id}: {opened:?} after {previously_opened:?}");
+        previously_opened = opened;
+    }
 }

@@ -91,5 +91,7 @@ mod tests {
             token = AdminToken::read(&path).unwrap();
             assert_eq!(file.reload().secret(), token.secret());
         }
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(file.reload().secret(), token.secret(), "the last token outlasts its file");
     }
 }

@@ -265,3 +265,19 @@ async fn authorize(
     }
     access.check(request.request(), required)
 }
+
+#[cfg(test)]
+mod tests {
+    use actix_web::test::TestRequest;
+
+    use super::*;
+
+    #[test]
+    fn basic_password_is_the_token() {
+        let header = format!("Basic {}", BASE64_STANDARD.encode("user:pass:word"));
+        let request = TestRequest::default().insert_header((AUTHORIZATION, header)).to_http_request();
+        let presented = extract_token(&request).unwrap();
+        assert_eq!(presented.token, "pass:word");
+        assert_eq!(presented.code_if_invalid, ProblemCode::Unauthorized);
+    }
+}

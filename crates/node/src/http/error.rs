@@ -138,3 +138,34 @@ pub async fn method_not_allowed(request: HttpRequest) -> Result<HttpResponse, Ap
     );
     Err(ApiError::new(ProblemCode::MethodNotAllowed, detail))
 }
+
+#[cfg(test)]
+mod tests {
+    use actix_web::body::MessageBody;
+    use actix_web::test::TestRequest;
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn retry_after_is_rounded_up_to_seconds() {
+        for (milliseconds, seconds) in [(100, "1"), (2_000, "2"), (2_001, "3")] {
+            let problem = ProblemDetails::new(ProblemCode::Busy, "busy").retry_after(milliseconds);
+            let response = ApiError(problem).error_response();
+            assert_eq!(response.headers().get(RETRY_AFTER).unwrap(), seconds);
+        }
+    }
+
+    #[test]
+    fn redirect_uses_the_reachable_address_and_keeps_the_query() {
+        let error = ApiError(ProblemDetails::not_leader(NodeId(2), "http://inner:8002".to_owned()));
+        let request = TestRequest::with_uri("/path?add=1").to_http_request();
+        let response = redirect_to_leader(&error, &request, |url| url.replace("inner", "outer")).unwrap();
+        let location = "http://outer:8002/path?add=1";
+        assert_eq!(response.headers().get(LOCATION).unwrap(), location);
+        let body = response.into_body().try_into_bytes().unwrap();
+        let problem: ProblemDetails = serde_json::from_slice(&body).unwrap();
+        assert_eq!(problem.leader.as_deref(), Some("http://outer:8002"));
+        assert!(problem.detail.ends_with(location), "{problem:?}");
+    }
+}

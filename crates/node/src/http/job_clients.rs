@@ -75,3 +75,55 @@ fn digest(kind: &str, name: impl AsRef<[u8]>) -> u64 {
     hasher.finalize_xof().fill(&mut bytes);
     u64::from_le_bytes(bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use actix_web::test::TestRequest;
+    use image_cloud_base::id::{RequestId, UserId, UserKeyId};
+    use image_cloud_base::identity::{AuthorizationHeader, UserPrivateKeys};
+    use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+
+    use super::*;
+
+    fn request_from(address: &str) -> TestRequest {
+        TestRequest::default().peer_addr(address.parse().unwrap())
+    }
+
+    fn signature_of(user: u8) -> UnverifiedSignature {
+        let authorization = AuthorizationHeader {
+            user: UserId([user; 32]),
+            key: UserKeyId([0; 8]),
+            at: UnixMillis(0),
+            body: BodyHash([0; 32]),
+            signature: UserPrivateKeys::from_bytes(&[1; 64]).sign(&[]),
+        };
+        UnverifiedSignature { authorization, id: RequestId([0; 16]), method: String::new(), path: String::new() }
+    }
+
+    #[test]
+    fn anonymous_clients_are_identified_by_their_ip_address() {
+        let client = |address: &str| job_terms(&request_from(address).to_http_request(), None).unwrap().client;
+        assert_eq!(client("192.0.2.1:5000"), client("192.0.2.1:6000"));
+        assert_ne!(client("192.0.2.1:5000"), client("192.0.2.2:5000"));
+    }
+
+    #[test]
+    fn processes_of_one_user_count_as_one_client() {
+        let terms = |user: u8, process: &str| {
+            let request = request_from("192.0.2.1:5000").insert_header((route::CLIENT_ID, process));
+            job_terms(&request.to_http_request(), Some(&signature_of(user))).unwrap()
+        };
+        assert_eq!(terms(1, "a").client, terms(1, "b").client);
+        assert_ne!(terms(1, "a").process, terms(1, "b").process);
+        assert_ne!(terms(1, "a").client, terms(2, "a").client);
+    }
+
+    #[test]
+    fn deadline_is_the_timeout_after_arrival() {
+        let request = TestRequest::default().insert_header((route::TIMEOUT_MS, "30000")).to_http_request();
+        let earliest = now() + Duration::from_secs(30);
+        let deadline = job_terms(&request, None).unwrap().deadline.unwrap();
+        let latest = now() + Duration::from_secs(30);
+        assert!((earliest..=latest).contains(&deadline), "{deadline:?}");
+    }
+}

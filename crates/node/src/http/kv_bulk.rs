@@ -188,3 +188,27 @@ async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Resu
     *remaining_bytes -= value_bytes;
     Ok(KvBulkItemResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_fails_only_if_all_items_fail_and_a_retry_may_help() {
+        use ProblemCode::{BadRequest, NoLeader, OutcomeUnknown, Overloaded};
+
+        let rejected = |code| KvBulkItemResult::Refused(ProblemDetails::new(code, "rejected"));
+        let error = |items: &[KvBulkItemResult]| retryable_error_if_all_failed(items).map(|problem| problem.code);
+        assert_eq!(error(&[BadRequest, NoLeader, Overloaded].map(rejected)), Some(NoLeader));
+        assert_eq!(error(&[NoLeader, OutcomeUnknown, Overloaded].map(rejected)), Some(OutcomeUnknown));
+        assert_eq!(error(&[rejected(BadRequest)]), None);
+        assert_eq!(error(&[rejected(NoLeader), KvBulkItemResult::Read { commit: 2, revision: 1, item: None }]), None);
+    }
+
+    #[test]
+    fn writes_whose_results_cannot_be_sent_have_an_unknown_outcome() {
+        let ApiError(problem) = lost_write_results_error(&ProblemDetails::new(ProblemCode::Overloaded, "no memory"));
+        assert_eq!(problem.code, ProblemCode::OutcomeUnknown);
+        assert!(problem.detail.starts_with("no memory, "), "{problem:?}");
+    }
+}

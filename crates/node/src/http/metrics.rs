@@ -37,7 +37,8 @@ fn encode_metrics(status: &NodeStatus, request_metrics: &RequestMetrics, node: &
     add_job_metrics(&registry, status, &counters)?;
     add_peer_metrics(&registry, status, &counters)?;
     add_resource_metrics(&registry, status)?;
-    add_blob_metrics(&registry, node)?;
+    let blob_service = &node.kept;
+    add_blob_metrics(&registry, blob_service.report(), blob_service.counters(), node.shared.link_views())?;
     add_log_sync_metrics(&registry, node)?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }
@@ -175,9 +176,13 @@ fn add_resource_metrics(registry: &Registry, status: &NodeStatus) -> prometheus:
 }
 
 /// Adds the metrics of the stored images (blobs) and of share links. The *scrub* rereads blobs to find corrupt ones.
-fn add_blob_metrics(registry: &Registry, node: &Node) -> prometheus::Result<()> {
-    let blob_service = &node.kept;
-    let BlobReport { status: blobs, disk_free_bytes, .. } = blob_service.report();
+fn add_blob_metrics(
+    registry: &Registry,
+    report: BlobReport,
+    counters: BlobCounters,
+    link_views: u64,
+) -> prometheus::Result<()> {
+    let BlobReport { status: blobs, disk_free_bytes, .. } = report;
     let blob_counts = add_labeled_gauge(registry, "image_cloud_blobs", "Referenced blobs on this node.", "state")?;
     for (state, count) in [("stored", blobs.stored), ("missing", blobs.missing), ("lost", blobs.lost)] {
         blob_counts.with_label_values(&[state]).set(count as f64);
@@ -199,7 +204,7 @@ fn add_blob_metrics(registry: &Registry, node: &Node) -> prometheus::Result<()> 
         add_gauge(registry, "image_cloud_blob_disk_free_bytes", "Free space on the blob disk in bytes.", bytes as f64)?;
     }
 
-    let BlobCounters { repaired, corrupt, scrubbed_bytes, scrub_passes } = blob_service.counters();
+    let BlobCounters { repaired, corrupt, scrubbed_bytes, scrub_passes } = counters;
     add_counter(
         registry,
         "image_cloud_blobs_repaired_total",
@@ -219,7 +224,7 @@ fn add_blob_metrics(registry: &Registry, node: &Node) -> prometheus::Result<()> 
         "Scrub passes that this node finished.",
         scrub_passes as f64,
     )?;
-    add_counter(registry, "image_cloud_link_views_total", "Share link views served.", node.shared.link_views() as f64)?;
+    add_counter(registry, "image_cloud_link_views_total", "Share link views served.", link_views as f64)?;
     Ok(())
 }
 
@@ -257,3 +262,6 @@ fn add_counter(registry: &Registry, name: &str, help: &str, value: f64) -> prome
 fn seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1000.0
 }
+
+#[cfg(test)]
+mod tests;

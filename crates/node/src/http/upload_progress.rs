@@ -98,3 +98,29 @@ fn upload_id(request: &HttpRequest) -> Option<u64> {
     let text = request.headers().get(UPLOAD_ID)?.to_str().ok()?;
     text.parse().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use actix_web::test::TestRequest;
+
+    use super::*;
+
+    #[test]
+    fn probe_reports_open_uploads_in_the_requested_order() {
+        let uploads = web::Data::new(OpenUploads::new(Duration::from_secs(2), Duration::from_secs(3)));
+        let request = |ids: &str| {
+            TestRequest::default().app_data(uploads.clone()).insert_header((UPLOAD_ID, ids)).to_http_request()
+        };
+        let probe = |ids: &str| serde_json::from_str::<UploadReport>(&report(&request(ids)).unwrap()).unwrap();
+        let first = UploadCounter::new(&request("7"));
+        let second = UploadCounter::new(&request("8"));
+        first.received_bytes.store(100, Ordering::Relaxed);
+        second.received_bytes.store(250, Ordering::Relaxed);
+
+        let limits = Some(UploadTimeLimits { upload_ms: 2_000, connection_ms: 3_000 });
+        assert_eq!(probe("8,9, 7"), UploadReport { received: vec![Some(250), None, Some(100)], limits });
+        drop(first);
+        assert_eq!(probe("7"), UploadReport { received: vec![None], limits: None });
+        assert_eq!(probe("8").received, [Some(250)]);
+    }
+}

@@ -139,4 +139,33 @@ mod tests {
         let expiring = NodeResources { certificate_ends_unix_ms: 59 * DAY_MS, ..healthy };
         assert_eq!((topics(expiring, false), topics(expiring, true)), (vec![ResourceWarningKind::Certificate], vec![]));
     }
+
+    #[test]
+    fn warnings_state_their_figures() {
+        let expiry_ms = 19 * 24 * 3_600_000;
+        let resources = NodeResources {
+            ledger_bytes: 9 << 20,
+            ledger_limit_bytes: 10 << 20,
+            disk_free_bytes: 100 << 20,
+            disk_bytes: 20 << 30,
+            certificate_ends_unix_ms: expiry_ms,
+        };
+        let texts: Vec<String> = health_warnings(NodeId(3), &resources, 1_000, true).map(|(_, text)| text).collect();
+        let [ledger, disk, certificate] = texts.as_slice() else { panic!("{texts:?}") };
+        assert!(ledger.contains("90% of its 10.0 MiB limit"), "{ledger}");
+        assert!(disk.contains("100.0 MiB is free on the data disk of node 3"), "{disk}");
+        assert!(disk.contains("64.0 MiB is reserved"), "{disk}");
+        assert!(certificate.contains(&format!("node 3 expires on {}", format_local(expiry_ms))), "{certificate}");
+    }
+
+    #[test]
+    fn disk_warning_starts_at_five_percent_but_between_1_and_10_gib() {
+        for (disk_bytes, threshold) in [(4 << 30, 1 << 30), (100 << 30, 5 << 30), (1_000 << 30, 10 << 30)] {
+            let warns = |disk_free_bytes: u64| {
+                let resources = NodeResources { disk_free_bytes, disk_bytes, ..NodeResources::default() };
+                full_disk_warning(NodeId(1), &resources).is_some()
+            };
+            assert_eq!([warns(threshold - 1), warns(threshold)], [true, false], "{disk_bytes}");
+        }
+    }
 }

@@ -39,3 +39,17 @@ impl HoldBackoff {
         Some(delay)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delay_doubles_up_to_its_cap_and_ends_at_the_deadline() {
+        let mut backoff = HoldBackoff::new(MonotonicTime::from_millis(1_000));
+        let times = [1_000, 1_001, 1_003, 1_007, 1_015, 1_031, 1_195].map(MonotonicTime::from_millis);
+        let delays = times.map(|now| backoff.next_delay(now).unwrap().as_millis());
+        assert_eq!(delays, [1, 2, 4, 8, 16, 20, 5]);
+        assert_eq!(backoff.next_delay(MonotonicTime::from_millis(1_200)), None);
+    }
+}

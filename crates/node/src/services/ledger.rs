@@ -576,7 +576,11 @@ mod tests {
     fn slow_round_trip_is_explained_with_the_settings_to_raise() {
         let explain = |millis| explain_round_trip(Duration::from_millis(millis), Duration::from_millis(1_200));
         assert_eq!(explain(500), None);
-        assert!(explain(1_450).unwrap().1.contains("raft_election_min_ms = 12000, raft_election_max_ms = 18000"));
+        assert!(explain(601).is_some());
+        let (cause, remedy) = explain(1_450).unwrap();
+        assert!(cause.contains("about 1500 ms"), "{cause}");
+        assert!(remedy.contains("raft_election_min_ms = 12000, raft_election_max_ms = 18000"), "{remedy}");
+        assert!(remedy.contains("round_timeout_ms = 4500 and nominee_timeout_ms = 7500"), "{remedy}");
     }
 
     #[test]

@@ -534,4 +534,25 @@ mod tests {
         let change: ConditionalChange = serde_json::from_str(released).unwrap();
         assert_eq!(serde_json::to_string(&change).unwrap(), released);
     }
+
+    #[test]
+    fn failed_handshake_names_the_joining_node_and_each_of_its_addresses() {
+        let bundle =
+            " --secrets node-4` (create the bundle with `cloud-node init --out secrets --add 4=192.0.2.4:8004`)";
+        for (host, ending) in [("127.0.0.1", "`"), ("192.0.2.4", bundle)] {
+            let addresses = MemberAddresses::from_http(&format!("{host}:8004").parse().unwrap()).unwrap();
+            let error = DialError::Refused { address: addresses.peer.clone() };
+            let text = describe_failed_handshake(error, MemberId::from(1), NodeId(4), &addresses);
+            assert!(text.starts_with("cannot reach node 4 "), "{text}");
+            assert!(text.contains(&format!("`cloud-node 4 --listen {host}:8004 --join{ending},")), "{text}");
+            assert!(text.ends_with(&format!("its peer address is not {host}:9004")), "{text}");
+        }
+    }
+
+    #[test]
+    fn unanswered_change_has_an_unknown_outcome() {
+        let problem = outcome_unknown_error(NodeId(3), "timed out");
+        assert_eq!(problem.code, ProblemCode::OutcomeUnknown);
+        assert!(problem.detail.contains("node 3 is unknown (timed out)"), "{problem:?}");
+    }
 }

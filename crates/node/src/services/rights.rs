@@ -512,3 +512,17 @@ fn open_data_key(ring: &KeyRing, cluster: ClusterId, signer: AuthenticatedUser, 
     let data_key = ring.keys().find_map(|key| ClusterKeyPair::new(key.secret_bytes()).open(sealed, &purpose))?;
     data_key.try_into().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_lasts_between_a_millisecond_and_a_year() {
+        const DAY_MS: u64 = 24 * 3_600_000;
+        let check = |millis| check_lease_duration(Duration::from_millis(millis));
+        assert_eq!([0, 1, 365 * DAY_MS].map(|millis| check(millis).is_ok()), [false, true, true]);
+        let detail = check(366 * DAY_MS).unwrap_err().detail;
+        assert!(detail.ends_with("1ms and 365d, found 366d"), "{detail}");
+    }
+}

@@ -263,3 +263,44 @@ fn encode_leaderless_since(time: MonotonicTime) -> u64 {
 fn decode_leaderless_since(encoded: u64) -> Option<MonotonicTime> {
     if encoded == HAS_COORDINATOR { None } else { Some(MonotonicTime(encoded - 1)) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shared_state() -> SharedNodeState {
+        let address = SocketAddr::from(([127, 0, 0, 1], 8001));
+        SharedNodeState::new(MemberId::from(1), address, MemberAddresses::new(address, address))
+    }
+
+    #[test]
+    fn each_simulated_failure_counts_once() {
+        let shared = shared_state();
+        let mut counts = Vec::new();
+        for state in [NodeState::Active, NodeState::Failed, NodeState::Failed, NodeState::Recovering, NodeState::Failed]
+        {
+            shared.publish(NodeLeadershipView { state, ..shared.view() });
+            counts.push(shared.failures());
+        }
+        assert_eq!(counts, [0, 1, 1, 1, 2]);
+    }
+
+    #[test]
+    fn new_term_without_a_coordinator_does_not_restart_the_leaderless_time() {
+        let shared = shared_state();
+        let lost_at = MonotonicTime::from_millis(123_456);
+        shared.leaderless_since.store(encode_leaderless_since(lost_at), Ordering::Release);
+        shared.publish(NodeLeadershipView { term: Term(2), ..shared.view() });
+        assert_eq!(shared.leaderless_since(), Some(lost_at));
+    }
+
+    #[test]
+    fn load_parts_of_the_latest_elections_are_retained() {
+        let shared = shared_state();
+        for term in 1..=66 {
+            shared.record_load_parts(ElectedCoordinator { term: Term(term), node: NodeId(1) }, Vec::new());
+        }
+        let terms: Vec<u64> = shared.load_parts.lock().keys().map(|winner| winner.term.0).collect();
+        assert_eq!(terms, (3..=66).collect::<Vec<u64>>());
+    }
+}

@@ -311,4 +311,12 @@ mod tests {
         assert_eq!(missing_acks(1), [0, 1, 1, 2]);
         assert_eq!(missing_acks(9), [1, 2, 2, 3], "a learner");
     }
+
+    #[test]
+    fn failed_replication_names_the_nodes_without_space() {
+        assert_eq!(replication_error(&BTreeSet::new()).code, ProblemCode::NoQuorum);
+        let problem = replication_error(&BTreeSet::from([NodeId(2), NodeId(5)]));
+        assert_eq!(problem.code, ProblemCode::StorageFull);
+        assert!(problem.detail.contains("on node 2 and 5;"), "{problem:?}");
+    }
 }

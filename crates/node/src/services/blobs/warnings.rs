@@ -220,4 +220,34 @@ mod tests {
         assert_eq!([update(200, 0, 1, 110), update(201, 0, 2, 110), update(260, 0, 2, 110)], [(1, 1), (1, 0), (1, 1)]);
         assert_eq!(update(201 + 24 * 3600, 0, 2, 110), (0, 0));
     }
+
+    #[test]
+    fn warnings_state_their_figures_and_when_they_first_appeared() {
+        let status = r#"{"is_current": true, "referenced": 9, "missing": 3, "missing_bytes": 700, "lost": 2}"#;
+        let health = BlobHealth {
+            node: NodeId(6),
+            status: &serde_json::from_str::<BlobStatus>(status).unwrap(),
+            corrupt: 5,
+            free_bytes: Some(40),
+            store: &BlobStore { directory: "kept".into(), reserved: 100 },
+            profile: &BackendProfile { bucket: None, medium: String::new(), recovery_hint: "", gc_batch_size: 1 },
+            max_blob_bytes: 10,
+        };
+        let mut warnings = BlobWarnings::default();
+        warnings.update(MonotonicTime::from_millis(0), 70_000, &health);
+        warnings.update(MonotonicTime::from_millis(5_000), 75_000, &health);
+
+        let expected = [
+            ("lost 2 stored images", 70_000),
+            ("node 6 is missing 3 of 9 stored images (700 B)", 75_000),
+            ("node 6 found 5 stored images corrupt", 70_000),
+            ("node 6 is full (40 B free, 100 B reserved)", 70_000),
+        ];
+        let active = warnings.active();
+        assert_eq!(active.len(), expected.len());
+        for (warning, (figures, since_unix_ms)) in active.iter().zip(expected) {
+            assert!(warning.text.contains(figures), "{warning:?}");
+            assert_eq!(warning.since_unix_ms, since_unix_ms, "{warning:?}");
+        }
+    }
 }
