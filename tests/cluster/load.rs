@@ -30,6 +30,12 @@ async fn added_load_diverts_jobs_and_is_explained() {
         assert!(response.load >= 50.0.into(), "{response:?}");
     }
     assert_eq!(cluster.wait_for_status(leader).await.placements, 5, "the client's choice is not counted");
+    let resources = wait_for("the node has measured its resources", async || {
+        Some(cluster.status(leader).await?.resources).filter(|resources| resources.disk_bytes > 0)
+    })
+    .await;
+    assert_eq!(resources.ledger_limit_bytes, 512 << 20);
+    assert!(resources.disk_free_bytes <= resources.disk_bytes, "{resources:?}");
     let status = cluster.run_client("status").await.1;
     assert!(status.contains("+ added 50.00 (expires in ") && status.contains("transfers leadership to"), "{status}");
     let events = cluster.run_client("events").await.1;

@@ -80,12 +80,15 @@ async fn pending_node_receives_no_data_or_jobs() {
         (time::now().since(start) > Duration::from_millis(2_500)).then_some(())
     })
     .await;
+    let hint = format!("`client members add 4 {}`", cluster.http_address(4));
+    assert!(cluster.log(4).contains(&hint), "{}", cluster.log(4));
     let seal_response = cluster.post(4, job_route::SEAL, test_png(1)).await.unwrap();
     assert_eq!(seal_response.status().as_u16(), 503);
     let read_response = testkit::http::get(cluster.url(4) + "/api/v1/kv/secret?stale=true").await.unwrap();
     assert_eq!(read_response.status().as_u16(), 404);
     assert!(!cluster.log(1).contains("node 4"), "node 4 should not have contacted a peer: {}", cluster.log(1));
     assert!(cluster.wait_for_status(1).await.peers.is_empty());
+    assert!(cluster.log(4).contains(&format!("listening on {},", cluster.url(4))), "{}", cluster.log(4));
 }
 
 /// Invalid changes are rejected with a reason and have no effect. Every change request requires the admin token.
@@ -188,7 +191,8 @@ async fn running_node_with_stale_data_can_be_replaced() {
     std::fs::remove_dir_all(&data).unwrap();
     copy_dir(&backup, &data);
     cluster.spawn(id);
-    wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
+    let stale = wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
+    assert!(stale.has < stale.had, "{stale:?}");
     wait_for("the node withdraws from elections", async || cluster.status(id).await?.is_outsider.then_some(())).await;
 
     // Invariant 22: a later leader could not detect the stale data, so the node must remember it.

@@ -11,7 +11,7 @@ use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
-use testkit::program::quote;
+use testkit::program::{Program, quote};
 use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -282,6 +282,21 @@ async fn raft_strategy_replaces_killed_coordinator() {
     cluster.kill(first.node.0);
     let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_ne!(first.node, second.node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux's `script`")]
+async fn node_in_a_terminal_narrates_its_election_and_failure() {
+    let cluster = TestCluster::configure(1, "");
+    let words: Vec<String> = cluster.node_command(1).command_line().iter().map(quote).collect();
+    let script = Program::at("script", cluster.home()).args(["/dev/null", "-qc"]);
+    // When `script` is killed, the terminal closes, which ends the node.
+    let terminal = script.arg(format!("exec {}", words.join(" "))).stdin(Stdio::piped()).spawn();
+    terminal.stdout_line(&format!("node 1 is listening on {}", cluster.url(1))).await;
+    terminal.stdout_line("node 1 elected coordinator in term 1").await;
+    terminal.stdout_line("node 1 is active").await;
+    cluster.inject_failure(1, Duration::from_secs(500)).await;
+    terminal.stdout_line("node 1 failed: simulated failure for 500.0 s").await;
 }
 
 /// The README sends readers to the debug log to see the election, the multicast and the state sync.

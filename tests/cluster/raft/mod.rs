@@ -3,13 +3,14 @@
 
 mod harness;
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use futures::poll;
+use futures::{FutureExt, poll};
 use image_cloud_base::id::{NodeId, RequestId, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ElectionRoundId};
 use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, LedgerWriteCommand as LedgerWrite};
@@ -82,6 +83,27 @@ fn bootstrap_elects_leader_and_assigns_cluster_id() {
         let result = cluster.node(2).block_on(cluster.node(2).raft.group().initialize(cluster.initial_members()));
         matches!(result, Err(ElectionCampaignError::AlreadyInitialised { .. })).then_some(())
     });
+}
+
+#[test]
+fn abandoned_joint_configuration_is_completed_with_the_new_voters() {
+    let (cluster, _) = cluster_with_first_marker();
+    let leader = cluster.node(1);
+    let group = leader.raft.group();
+    let before = group.membership();
+    let removed = BTreeSet::from([cluster.node(3).member]);
+    eventually("the change has begun", || {
+        // A call that is dropped after one poll proposes only the first of its two entries.
+        let _ = leader.block_on(async { group.change_voters(&before, None, &removed).now_or_never() });
+        (group.membership().log_length > before.log_length).then_some(())
+    });
+    let voters = eventually("the change is complete", || {
+        // Raft rejects this until the first entry is committed.
+        let _ = leader.block_on(group.finish_change(&group.membership()));
+        let membership = group.membership();
+        (!membership.is_changing()).then_some(membership.voters)
+    });
+    assert_eq!(voters, BTreeSet::from([leader.member, cluster.node(2).member]));
 }
 
 #[test]

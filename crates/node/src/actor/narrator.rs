@@ -1,6 +1,9 @@
 //! The short messages that a node shows in a terminal instead of its detailed log: elections, failed peers, and the
 //! node's *situation*, i.e. which coordinator it follows or which nodes it is waiting for.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

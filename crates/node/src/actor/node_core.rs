@@ -14,7 +14,7 @@ mod election_history;
 mod events;
 mod peers;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod tick_schedule;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -85,4 +85,20 @@ mod tests {
             assert_eq!(summary, (jobs > own_lines).then(|| format!("finished {} jobs, load 0.00", jobs - own_lines)));
         }
     }
+
+    #[test]
+    fn summary_counts_the_unshown_placements_of_each_node() {
+        let summarize = |nodes: &[u16]| {
+            let mut activity = Activity::default();
+            for _ in 0..MAX_LINES + 4 {
+                activity.record(None);
+            }
+            for node in nodes {
+                activity.record(Some(NodeId(*node)));
+            }
+            activity.take_summary(MonotonicTime::from_millis(1000), NodeLoad::from_hundredths(125)).unwrap()
+        };
+        assert_eq!(summarize(&[7, 7]), "finished 4 jobs, load 1.25; placed 2 on node 7");
+        assert_eq!(summarize(&[7, 5, 6, 5, 7, 5]), "finished 4 jobs, load 1.25; placed 3, 1, 2 on nodes 5, 6, 7");
+    }
 }

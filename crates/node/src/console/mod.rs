@@ -75,6 +75,12 @@ fn strip_node_prefix(message: &str) -> &str {
 
 /// Shows one of `node`'s events. Skips the kinds, such as elections, that the node's actor already describes.
 pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
+    if let Some(text) = describe_event(node, event) {
+        log::log!(level, "{text}");
+    }
+}
+
+fn describe_event(node: NodeId, event: &NodeEventKind) -> Option<String> {
     use NodeEventKind::{
         CampaignRefused, CoordinatorKnown, Elected, HandOverRefused, HandedOver, PeerBack, PeerSilent, Recovered,
         StateChanged, Suspected,
@@ -91,10 +97,10 @@ pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
         | CampaignRefused { .. }
         | HandOverRefused { .. }
         | PeerSilent { .. }
-        | PeerBack { .. } => return,
+        | PeerBack { .. } => return None,
         event => event.to_string(),
     };
-    log::log!(level, "{text}");
+    Some(text)
 }
 
 /// Logs a message that `node` sends or receives, at the debug level.
@@ -119,5 +125,44 @@ pub fn summarize_jobs(now: MonotonicTime, load: NodeLoad) {
     let summary = ACTIVITY.lock().take_summary(now, load);
     if let Some(summary) = summary {
         log::info!("{summary}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_nodes_name_and_term_are_stripped() {
+        assert_eq!(strip_node_prefix("node 1: cannot save: disk full"), "cannot save: disk full");
+        assert_eq!(strip_node_prefix("node 1 term 3: leader"), "leader");
+        for message in ["node 1 failed: test", "cannot save: disk full", "node 1 is active"] {
+            assert_eq!(strip_node_prefix(message), message);
+        }
+    }
+
+    #[test]
+    fn record_has_the_label_of_its_level_and_a_line_for_its_hint() {
+        for (level, label) in [(Level::Error, "error:"), (Level::Warn, "warning:"), (Level::Info, "")] {
+            let text =
+                format_record(&Record::builder().level(level).args(format_args!("node 1: full; hint: wait")).build());
+            // The time comes first. Where lines wrap depends on the terminal.
+            let words: String = text.split_whitespace().skip(1).collect();
+            assert!(words.starts_with(&format!("{label}fullhint:wait")), "{text}");
+            assert!(text.lines().any(|line| line.trim_start().starts_with("hint:")), "{text}");
+        }
+    }
+
+    #[test]
+    fn failure_and_recovery_are_described_once() {
+        use NodeState::{Active, Failed, Recovering};
+        let describe = |event: NodeEventKind| describe_event(NodeId(2), &event);
+        let change = |from, to| NodeEventKind::StateChanged { from, to, why: "test".to_owned() };
+        assert_eq!(describe(change(Active, Failed)).unwrap(), "node 2 failed: test");
+        assert_eq!(describe(change(Failed, Recovering)).unwrap(), "node 2 is recovering: test");
+        assert_eq!(describe(change(Recovering, Active)), None);
+        let recovered = NodeEventKind::Recovered { from: Some(NodeId(3)), entries: 14, took_ms: 57 };
+        assert_eq!(describe(recovered).unwrap(), "node 2 is active: synced 14 log entries from node 3 in 57 ms");
+        assert!(describe(NodeEventKind::Alarm { text: "disk full".to_owned() }).unwrap().contains("disk full"));
     }
 }

@@ -154,3 +154,27 @@ fn find_moved_members(service: &MembershipService) -> Vec<(MemberId, MemberAddre
     }
     moved
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_error_names_the_originals_http_address_and_suggests_a_reset_only_on_loopback() {
+        for (host, suggests_reset) in [("127.0.0.1", true), ("192.0.2.1", false)] {
+            let address = |port: u16| format!("{host}:{port}").parse().unwrap();
+            let original = MemberAddresses { http: address(8002), peer: address(9002), since_unix_ms: None };
+            let text = copy_error(NodeId(2), &original).to_string();
+            assert!(text.contains(&format!("node 2 is already running at {host}:8002,")), "{text}");
+            assert_eq!(text.contains("`cloud-node reset all`"), suggests_reset, "{text}");
+        }
+    }
+
+    #[test]
+    fn moved_node_also_searches_its_previous_and_current_hosts() {
+        let [hinted, previous, current] = [1, 2, 3].map(|host: u8| IpAddr::from([192, 0, 2, host]));
+        let address = |host: IpAddr| HostAndPort::Ip((host, 9001).into());
+        assert_eq!(search_hosts(&[hinted], None, &address(current)), [hinted]);
+        assert_eq!(search_hosts(&[hinted], Some(&address(previous)), &address(current)), [hinted, previous, current]);
+    }
+}

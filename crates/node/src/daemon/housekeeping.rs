@@ -241,3 +241,27 @@ fn is_same_problem(old: &NodeHealthWarning, kind: ResourceWarningKind, text: &st
     let is_slow_disk = text == SLOW_DISK_WARNING;
     old.about == kind && was_slow_disk == is_slow_disk
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_continues_when_its_figures_change_but_not_when_its_problem_does() {
+        let old = NodeHealthWarning { about: ResourceWarningKind::Disk, text: "91% full".to_owned(), since_unix_ms: 0 };
+        assert!(is_same_problem(&old, ResourceWarningKind::Disk, "92% full"));
+        assert!(!is_same_problem(&old, ResourceWarningKind::Ledger, "91% full"));
+        assert!(!is_same_problem(&old, ResourceWarningKind::Disk, SLOW_DISK_WARNING));
+        let slow = NodeHealthWarning { text: SLOW_DISK_WARNING.to_owned(), ..old };
+        assert!(is_same_problem(&slow, ResourceWarningKind::Disk, SLOW_DISK_WARNING));
+    }
+
+    #[test]
+    fn expiry_floor_is_reported_once_it_is_ahead_by_more_than_the_allowed_skew() {
+        let floor = UnixMillis(1_000_000 + MAX_SIGNATURE_SKEW_MS);
+        assert_eq!(expiry_floor_warning(floor, UnixMillis(1_000_000)), None);
+        let (kind, text) = expiry_floor_warning(floor, UnixMillis(999_999)).unwrap();
+        assert_eq!(kind, ResourceWarningKind::Ledger);
+        assert!(text.contains(&format_utc(floor.0)), "{text}");
+    }
+}

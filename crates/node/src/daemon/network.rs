@@ -146,16 +146,17 @@ async fn check_not_a_copy(
         log::info!("node {node}: moving from {} to {}", recorded.http, advertised.http);
         return Ok(());
     }
-    log::warn!(
+    log::warn!("{}", describe_unrecorded_move(node, recorded, advertised));
+    Ok(())
+}
+
+fn describe_unrecorded_move(node: NodeId, recorded: &MemberAddresses, advertised: &MemberAddresses) -> String {
+    format!(
         "node {node}: the membership lists this node at {}, until a peer finds it at {}; hint: if the other nodes have \
          moved too, pass the new address of one of them with --via; if a port has changed, run `client members replace \
          {node} {} --peer {}`",
-        recorded.http,
-        advertised.http,
-        advertised.http,
-        advertised.peer
-    );
-    Ok(())
+        recorded.http, advertised.http, advertised.http, advertised.peer
+    )
 }
 
 /// Sends Raft RPCs over the peer connections.
@@ -177,5 +178,25 @@ impl RaftTransport for PeerRaftTransport {
             })
         }
         .boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn addresses(http: &str, peer: &str) -> MemberAddresses {
+        MemberAddresses { http: http.parse().unwrap(), peer: peer.parse().unwrap(), since_unix_ms: None }
+    }
+
+    #[test]
+    fn warning_about_a_move_suggests_the_new_addresses() {
+        let text = describe_unrecorded_move(
+            NodeId(3),
+            &addresses("old.example:81", "old.example:91"),
+            &addresses("new.example:82", "new.example:92"),
+        );
+        assert!(text.contains("at old.example:81, until a peer finds it at new.example:82;"), "{text}");
+        assert!(text.contains("`client members replace 3 new.example:82 --peer new.example:92`"), "{text}");
     }
 }

@@ -185,3 +185,45 @@ pub(super) fn move_to(options: &mut NodeOptions, host: IpAddr) {
         options.place = node.addresses();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::config::{ConfiguredNode, JoinStage};
+
+    use super::*;
+    use crate::daemon::settings_tests::node_options;
+
+    fn node(id: u16, host: &str) -> ConfiguredNode {
+        let address = |port: u16| format!("{host}:{port}").parse().unwrap();
+        ConfiguredNode { id: NodeId(id), http: address(8000 + id), peer: Some(address(7000 + id)) }
+    }
+
+    fn options() -> NodeOptions {
+        node_options(ClusterConfig {
+            nodes: vec![node(1, "192.0.2.1"), node(2, "192.0.2.2")],
+            ..ClusterConfig::default()
+        })
+    }
+
+    #[test]
+    fn move_changes_only_this_nodes_host() {
+        let mut options = options();
+        move_to(&mut options, "192.0.2.9".parse().unwrap());
+        assert_eq!(options.config.nodes, [node(1, "192.0.2.9"), node(2, "192.0.2.2")]);
+        assert_eq!(options.place, node(1, "192.0.2.9").addresses());
+    }
+
+    #[test]
+    fn node_is_discoverable_only_if_it_joined_without_an_address() {
+        use AddressPolicy::{Discoverable, Following, Restricted};
+        let roaming = RoamingOptions { follows_computer: true, ..RoamingOptions::default() };
+        for (has_one_address, policy) in [(Some(true), Restricted), (Some(false), Discoverable), (None, Following)] {
+            let preferred = node(1, "192.0.2.1");
+            let joined = JoinedNode { stage: JoinStage::Done, has_one_address, preferred, nodes: Vec::new() };
+            let chooser = AddressChooser::new(&options(), &roaming, Some(&joined)).unwrap();
+            assert_eq!(chooser.policy, policy);
+            assert_eq!(chooser.is_discoverable(), policy == Discoverable);
+        }
+        assert!(AddressChooser::new(&options(), &RoamingOptions::default(), None).is_none());
+    }
+}

@@ -149,4 +149,14 @@ mod tests {
         );
         assert!(format_status(member(4), &view, 0).contains(": learner of node 1,"));
     }
+
+    #[test]
+    fn interval_doubles_up_to_ten_minutes() {
+        let leadership = Leadership { term: Term(3), leader: None };
+        let mut status = LoggedStatus { leadership, logged_at: MonotonicTime(0), backoff: MIN_LOG_INTERVAL };
+        for seconds in [20, 40, 80, 160, 320, 600, 600] {
+            status.backoff = status.doubled_backoff();
+            assert_eq!(status.backoff, Duration::from_secs(seconds));
+        }
+    }
 }

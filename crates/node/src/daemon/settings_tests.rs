@@ -305,7 +305,7 @@ fn check_shutdown(keys: &mut Keys, config: &ClusterConfig) {
     assert_eq!(shutdown.drain_delay, keys.duration("http.drain_s"));
 }
 
-fn node_options(config: ClusterConfig) -> NodeOptions {
+pub(super) fn node_options(config: ClusterConfig) -> NodeOptions {
     NodeOptions {
         id: NodeId(1),
         place: config.nodes[0].addresses(),

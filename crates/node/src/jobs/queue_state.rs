@@ -393,4 +393,26 @@ mod tests {
         assert_eq!(Vec::from_iter(turns), [(bulk[4], false), (bulk[3], false)]);
         assert_eq!((state.admission.counters().queued, state.admission.counters().refused), (4, 4));
     }
+
+    #[test]
+    fn busy_time_and_report_distinguish_ended_running_and_waiting_jobs() {
+        let at = MonotonicTime::from_millis;
+        let mut state = empty_queue();
+        let tickets = [(1, 7), (2, 7), (4, 8), (8, 7), (16, 9), (32, 9)].map(|(work, process): (u8, u64)| {
+            let terms = JobTerms { process, ..JobTerms::default() };
+            let outcome = state.admit(NOW, RequestId([work; 16]), (1, JobWork(work.into())), terms);
+            let AdmissionOutcome::Admitted(ticket) = outcome else { panic!("the queue should have room") };
+            state.enqueue(NOW, ticket);
+            ticket
+        });
+        state.start(at(10), tickets[0]);
+        state.end(at(30), tickets[0], None);
+        state.start(at(35), tickets[1]);
+        state.end(at(85), tickets[1], None);
+        state.start(at(93), tickets[2]);
+
+        assert_eq!(state.busy_time(at(100)), Duration::from_millis(20 + 50 + 7));
+        let report = state.report_to(at(100), 7, true);
+        assert_eq!((report.jobs_ended, report.others.jobs, report.others.work.0), (2, 3, 4 + 16 + 32));
+    }
 }

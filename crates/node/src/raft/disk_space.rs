@@ -110,3 +110,23 @@ fn measure_spare_bytes(directory: &Path) -> u64 {
         Err(_) => u64::MAX,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserve_is_64_mib_or_a_quarter_of_a_small_disk() {
+        assert_eq!(reserved_bytes(1 << 30), 64 << 20);
+        assert_eq!(reserved_bytes(100 << 20), 25 << 20);
+    }
+
+    #[test]
+    fn admitted_writes_and_the_next_snapshot_reduce_the_headroom() {
+        let space = DiskSpace { spare_bytes: Mutex::new(1000), peers: Mutex::default(), sampler: OnceLock::new() };
+        let voters = BTreeSet::from([MemberId::from(1)]);
+        assert!(space.try_reserve(450, 300, &voters));
+        assert!(!space.try_reserve(260, 300, &voters));
+        assert_eq!(space.headroom(300), 250);
+    }
+}

@@ -267,3 +267,19 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{Incarnation, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn errors_name_the_member_and_its_progress() {
+        let member = MemberId { node: NodeId(4), incarnation: Incarnation(9) };
+        let text = MembershipError::Behind { member, has: 12, of: 345, limit: Duration::from_secs(60) }.to_string();
+        assert!(text.contains("12 of 345 entries after 60 s") && text.contains("`client members remove 4`"), "{text}");
+        let text = MembershipError::NotLeader { leader: Some(member) }.to_string();
+        assert_eq!(text, format!("node {member} is the leader"));
+    }
+}

@@ -584,4 +584,14 @@ mod tests {
         assert_eq!(batch.len(), 1);
         assert_eq!(rejection.try_recv().unwrap(), Err(ProposeError::Overloaded));
     }
+
+    #[test]
+    fn deletions_are_exempt_from_the_dedup_limit() {
+        let is_exempt = |operations: Vec<KvOperation>| {
+            is_exempt_from_dedup_limit(&LedgerWriteCommand::kv(RequestId([1; 16]), operations))
+        };
+        let delete = || KvOperation::Delete { key: Bytes::from_static(b"k") };
+        assert!(is_exempt(vec![delete()]));
+        assert!(!is_exempt(vec![delete(), add()]));
+    }
 }

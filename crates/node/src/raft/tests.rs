@@ -1,5 +1,6 @@
 //! Tests of a single Raft node. `tests/model/openraft_conformance.rs` runs openraft's own suite against the stores.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
 
+use crate::raft::membership_changes::MembershipError;
 use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse};
 use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::server_changes::ServerChanges;
@@ -161,5 +163,27 @@ async fn concurrent_state_hash_is_rejected() {
     }
     let empty_state = codec::encode(&ReplicatedState::default()).unwrap();
     assert_eq!(raft.state_hash().unwrap(), (0, *blake3::hash(&empty_state).as_bytes()));
+    raft.shutdown().await;
+}
+
+#[tokio::test]
+async fn unreachable_learner_is_reported_as_behind() {
+    let directory = tempfile::tempdir().unwrap();
+    let (local_id, learner) = (MemberId::from(1), MemberId::from(2));
+    let config = RaftConfig::new(local_id, directory.path().join("raft"));
+    let raft = RaftNode::open(config, Arc::new(NoPeers)).await.unwrap();
+    bootstrap(&raft, local_id).await;
+    raft.views().wait_for(|view| view.leader == Some(NodeId(1))).await.unwrap();
+    let group = raft.group();
+    group.propose(RaftCommand::ProveLeadership).await.unwrap();
+    let before = group.membership();
+    group.add_learner(&before, learner, MemberAddresses::default()).await.unwrap();
+
+    let result = group.wait_until_caught_up(learner, Duration::ZERO).await;
+    assert!(
+        matches!(result, Err(MembershipError::Behind { member, has: 0, of: 3.., .. }) if member == learner),
+        "{result:?}"
+    );
+    assert_eq!(group.change_voters(&before, Some(learner), &BTreeSet::new()).await, Err(MembershipError::Changed));
     raft.shutdown().await;
 }

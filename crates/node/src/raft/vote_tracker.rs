@@ -48,3 +48,29 @@ impl VoteTracker {
         if votes.term == term { votes.voters.clone() } else { BTreeSet::new() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_votes_of_the_latest_term_count() {
+        let tracker = VoteTracker::default();
+        for (term, voter) in [(6, 2), (7, 3), (6, 4), (7, 5)] {
+            tracker.record_vote(Term(term), MemberId::from(voter));
+        }
+        assert_eq!(tracker.voters(Term(7)), BTreeSet::from([MemberId::from(3), MemberId::from(5)]));
+        assert!(tracker.voters(Term(6)).is_empty());
+        assert!(tracker.voters(Term(8)).is_empty());
+    }
+
+    #[test]
+    fn sent_messages_are_counted_by_type() {
+        let tracker = VoteTracker::default();
+        for message_type in ["vote_request", "other", "vote_request"] {
+            tracker.count_sent(message_type);
+        }
+        let counts = tracker.sent_messages();
+        assert_eq!((counts["vote_request"], counts["other"]), (2, 1));
+    }
+}

@@ -93,3 +93,33 @@ impl PeerAddresses {
 pub fn is_own_network_address(host: IpAddr) -> bool {
     !host.is_loopback() && net::is_local(host)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(text: &str) -> HostAndPort {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn alternatives_keep_the_registered_port_and_omit_the_current_address() {
+        let peer = PeerAddresses::new(address("192.0.2.1:91"), Some(&address("192.0.2.2:92")));
+        peer.record_source("192.0.2.3".parse().unwrap());
+        peer.move_to(address("192.0.2.4:91"));
+        let hosts: [IpAddr; 2] = ["192.0.2.4", "192.0.2.5"].map(|host| host.parse().unwrap());
+        let expected = ["192.0.2.1:91", "192.0.2.2:92", "192.0.2.3:91", "192.0.2.5:91"].map(address);
+        assert_eq!(peer.alternatives(&hosts), BTreeSet::from(expected));
+        assert!(PeerAddresses::new(address("node.example:91"), None).alternatives(&hosts).is_empty());
+    }
+
+    #[test]
+    fn found_address_is_used_until_the_registered_one_changes() {
+        let peer = PeerAddresses::new(address("192.0.2.1:91"), None);
+        peer.move_to(address("192.0.2.2:91"));
+        peer.register(&address("192.0.2.1:91"));
+        assert_eq!(peer.current(), address("192.0.2.2:91"));
+        peer.register(&address("192.0.2.3:91"));
+        assert_eq!(peer.current(), address("192.0.2.3:91"));
+    }
+}

@@ -11,18 +11,22 @@ use image_cloud_base::protocol::status::ElectedCoordinator;
 use super::*;
 use crate::jobs::LoadSample;
 
-const NOW: MonotonicTime = MonotonicTime::from_millis(1000);
+pub const NOW: MonotonicTime = MonotonicTime::from_millis(1000);
 
-fn member(node: u16) -> MemberId {
+pub fn member(node: u16) -> MemberId {
     MemberId { node: NodeId(node), incarnation: Incarnation(1) }
 }
 
 /// Returns node 1 of three, which is Recovering.
 fn start() -> NodeCore {
+    start_among(3)
+}
+
+pub fn start_among(nodes: u16) -> NodeCore {
     let (every, shortest, longest) = (Duration::from_secs(30), Duration::ZERO, Duration::ZERO);
     let settings = NodeCoreSettings {
-        election: election::ElectionSettings::new(member(1), (1..=3).map(NodeId).collect()),
-        liveness: failure_detector::FailureDetectorSettings::new((2..=3).map(NodeId).collect()),
+        election: election::ElectionSettings::new(member(1), (1..=nodes).map(NodeId).collect()),
+        liveness: failure_detector::FailureDetectorSettings::new((2..=nodes).map(NodeId).collect()),
         recovery: node_lifecycle::NodeRecoverySettings::new(NodeId(1)),
         failures: failure_injection::FailureInjectorSettings {
             random: false,
@@ -31,7 +35,7 @@ fn start() -> NodeCore {
             shortest,
             longest,
         },
-        configured: (1..=3).map(|node| (NodeId(node), format!("127.0.0.1:800{node}").parse().unwrap())).collect(),
+        configured: (1..=nodes).map(|node| (NodeId(node), format!("127.0.0.1:800{node}").parse().unwrap())).collect(),
     };
     let mut core = NodeCore::new(NOW, 0, settings);
     core.on_tick(
@@ -43,7 +47,7 @@ fn start() -> NodeCore {
     core
 }
 
-fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
+pub fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
     let (load, pressure) = (0.3.into(), 0.4.into());
     let heartbeat = Heartbeat {
         member: member(node),
@@ -70,6 +74,22 @@ fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
         heartbeat,
         HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() },
     );
+}
+
+/// Returns the result of one of Raft's own elections.
+pub fn won_by(node: u16, term: u64) -> ElectionResult {
+    ElectionResult {
+        coordinator: ElectedCoordinator { term: Term(term), node: NodeId(node) },
+        vacancy: None,
+        caller: None,
+        cause: ElectionCause::NoCoordinator,
+        standings: Vec::new(),
+        campaign: None,
+        votes: Vec::new(),
+        voters: 3,
+        took_micros: 0,
+        handed_over_to: None,
+    }
 }
 
 fn place(core: &mut NodeCore, now: MonotonicTime) -> Option<NodeId> {
@@ -131,4 +151,45 @@ fn election_round_gets_the_averaged_load() {
         _ => None,
     });
     assert_eq!(load, Some(NodeLoad::from_hundredths(10)));
+}
+
+#[test]
+fn peer_status_shows_each_peers_state_averaged_load_and_heartbeat_age() {
+    let mut core = start_among(4);
+    hear(&mut core, 2, NodeState::Stopping, 10);
+    hear(&mut core, 4, NodeState::Active, 10);
+    let now = NOW + Duration::from_millis(70);
+    let statuses = core.peers.statuses(now, |node| (node == NodeId(3)).then(|| "refused".to_owned()));
+    let rows: Vec<_> = statuses
+        .iter()
+        .map(|peer| (peer.node.0, peer.state, peer.load.hundredths(), peer.last_seen_ms, peer.problem.as_deref()))
+        .collect();
+    let expected = [
+        (2, NodeState::Stopping, 30, Some(70), None),
+        (3, NodeState::Recovering, 0, None, Some("refused")),
+        (4, NodeState::Active, 30, Some(70), None),
+    ];
+    assert_eq!(rows, expected);
+    assert_eq!(core.peers.active(now), BTreeSet::from([NodeId(4)]));
+    assert!(core.peers.active(NOW + Duration::from_millis(500)).is_empty());
+}
+
+#[test]
+fn latest_64_elections_are_proposed_oldest_first_and_retried_after_five_seconds() {
+    let mut elections = UnrecordedElections::default();
+    for term in 1..70 {
+        elections.remember(won_by(2, term));
+    }
+    elections.on_decided(NOW, won_by(1, 70));
+    let last_log = LogPosition { term: Term(70), length: 90 };
+    let raft = RaftView { term: Term(70), last_log, applied: 90, ..RaftView::default() };
+    let mut propose = |millis, recorded_term| {
+        elections.next_proposal(NOW + Duration::from_millis(millis), &raft, || Some(Term(recorded_term)))
+    };
+    assert_eq!(propose(0, 3), Some(won_by(2, 7)));
+    assert_eq!(propose(4_999, 3), None);
+    assert_eq!(propose(5_000, 3), Some(won_by(2, 7)));
+    assert_eq!(propose(5_001, 7), Some(won_by(2, 8)));
+    assert_eq!(propose(5_002, 69), Some(won_by(1, 70)));
+    assert_eq!(propose(5_003, 70), None);
 }
