@@ -446,4 +446,10 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn measurements_expire_after_ten_of_the_fastest_jobs_but_at_least_five_seconds() {
+        assert_eq!(model(&[node(3000, 0, 0), node(2000, 0, 0)]).expiry(), 20.0);
+        assert_eq!(model(&[node(3000, 0, 0), node(100, 0, 0)]).expiry(), 5.0);
+    }
 }

@@ -209,4 +209,25 @@ mod tests {
         let failed_transfer = NodeEventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
         assert_eq!(failed_transfer.to_string(), "leadership transfer to node 3 failed in term 4: its log is behind");
     }
+
+    #[test]
+    fn events_show_their_nodes_terms_and_times() {
+        let coordinator = ElectedCoordinator { term: Term(4), node: NodeId(1) };
+        let peer = NodeId(3);
+        let cause = ElectionCause::Preferred;
+        for (event, expected) in [
+            (NodeEventKind::Suspected { coordinator, why: String::new() }, "node 1 (term 4)"),
+            (NodeEventKind::CoordinatorKnown { coordinator }, "node 1 is coordinator for term 4"),
+            (NodeEventKind::HandedOver { coordinator, to: peer, cause, took_micros: 12_700 }, "to node 3 in 12.7 ms"),
+            (NodeEventKind::Recovered { from: Some(peer), entries: 7, took_ms: 90 }, "node 3: 7 entries in 90 ms"),
+            (NodeEventKind::Recovered { from: None, entries: 7, took_ms: 90 }, "sync: 7 entries in 90 ms"),
+            (NodeEventKind::PeerSilent { peer, for_ms: 5200 }, "node 3 is unreachable: no heartbeat for 5 s"),
+            (
+                NodeEventKind::MembersChanged { voters: vec![NodeId(1), NodeId(2)], learners: vec![peer] },
+                "voters 1, 2; learners 3",
+            ),
+        ] {
+            assert!(event.to_string().contains(expected), "{event}");
+        }
+    }
 }

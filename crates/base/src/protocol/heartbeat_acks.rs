@@ -54,3 +54,18 @@ impl HeartbeatAcks {
         HeartbeatAcks { sent_at: now, peers }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delay_is_added_to_every_echo() {
+        let acks = |sent_at, echoes: [Option<u64>; 3]| {
+            let peers = echoes.map(|echo| PeerAck::new(MemberId::default(), echo.map(MonotonicTime), true));
+            HeartbeatAcks::new(MonotonicTime(sent_at), peers.to_vec())
+        };
+        let delayed = acks(500, [Some(100), None, Some(900)]).delayed_until(MonotonicTime(530));
+        assert_eq!(delayed, acks(530, [Some(130), None, Some(930)]));
+    }
+}

@@ -315,4 +315,21 @@ mod tests {
             assert_eq!(MemberAddresses::from_http(&address(64_536)), None);
         }
     }
+
+    #[test]
+    fn one_shared_port_is_an_overlap_but_not_a_match() {
+        let address = |port| HostAndPort::Name("localhost".to_owned(), port);
+        let at = |http, peer| MemberAddresses::new(address(http), address(peer));
+        for other in [at(1, 3), at(3, 1), at(2, 3), at(3, 2)] {
+            assert!(at(1, 2).overlaps(&other), "{other:?}");
+            assert!(!at(1, 2).has_same_addresses(&other), "{other:?}");
+        }
+        assert!(!at(1, 2).overlaps(&at(3, 4)));
+    }
+
+    #[test]
+    fn quorum_loss_suggests_rescuing_the_survivor() {
+        let text = format_quorum_loss(&[NodeId(1), NodeId(3)], NodeId(2));
+        assert!(text.contains("(node 1, 3)") && text.contains("`cloud-node rescue 2`"), "{text}");
+    }
 }

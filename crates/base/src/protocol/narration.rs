@@ -72,3 +72,84 @@ pub fn recovery(node: NodeId, from: Option<NodeId>, entries: u64, took_ms: u64) 
         _ => format!("node {node} is active"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{LogPosition, NodeLoad, Term};
+    use crate::protocol::election::ProbeVerdict;
+    use crate::protocol::status::ElectedCoordinator;
+
+    /// Node 3 succeeds node 2. Node 4 has the lowest load, but is recovering.
+    fn result(cause: ElectionCause) -> ElectionResult {
+        let candidate = |node: u64, load, state| CandidateStatus {
+            member: node.into(),
+            load: NodeLoad::from_hundredths(load),
+            last_log: LogPosition::default(),
+            state,
+            finding: ProbeVerdict::Gone,
+        };
+        ElectionResult {
+            coordinator: ElectedCoordinator { term: Term(8), node: NodeId(3) },
+            vacancy: Some(ElectedCoordinator { term: Term(7), node: NodeId(2) }),
+            caller: Some(NodeId(1)),
+            cause,
+            standings: vec![
+                candidate(3, 12, NodeState::Active),
+                candidate(5, 30, NodeState::Active),
+                candidate(1, 50, NodeState::Active),
+                candidate(4, 6, NodeState::Recovering),
+            ],
+            campaign: None,
+            votes: Vec::new(),
+            voters: 5,
+            took_micros: 0,
+            handed_over_to: None,
+        }
+    }
+
+    #[test]
+    fn nodes_are_listed_by_load_with_the_states_that_differ() {
+        let mut result = result(ElectionCause::Silence);
+        let expected = "\
+node 3 elected coordinator in term 8: lowest eligible load
+  node 4   load  0.06   Recovering   ranks lower: not active
+  node 3   load  0.12   [COORDINATOR]
+  node 5   load  0.30
+  node 1   load  0.50";
+        assert_eq!(election(&result, " in term 8"), expected);
+        let table = result.to_string();
+        let rows = table.lines().filter_map(|line| line.strip_prefix("    node "));
+        assert_eq!(rows.map(|row| &row[..1]).collect::<Vec<_>>(), ["4", "3", "5", "1"]);
+
+        for candidate in &mut result.standings {
+            candidate.state = NodeState::Recovering;
+        }
+        assert!(!election(&result, "").contains("Recovering"));
+    }
+
+    #[test]
+    fn winner_is_compared_with_its_closest_eligible_rival() {
+        let (_, reason) = explain_win(&result(ElectionCause::Silence)).unwrap();
+        assert!(reason.ends_with("(0.12 vs. 0.30)"), "{reason}");
+    }
+
+    #[test]
+    fn transfer_names_the_previous_coordinator() {
+        assert_eq!(reason_suffix(&result(ElectionCause::PlannedStop)), ": node 2 is stopping");
+        assert_eq!(reason_suffix(&result(ElectionCause::LessLoaded)), ": much lower load than node 2");
+        for cause in [
+            ElectionCause::HandOver,
+            ElectionCause::Preferred,
+            ElectionCause::DiskStall,
+            ElectionCause::MembershipChange,
+        ] {
+            assert_eq!(reason_suffix(&result(cause)), ": transfer from node 2");
+        }
+    }
+
+    #[test]
+    fn node_does_not_report_a_sync_from_itself() {
+        assert_eq!(recovery(NodeId(3), Some(NodeId(3)), 4, 9), "node 3 is active");
+    }
+}

@@ -313,3 +313,19 @@ fn hint_is_recursive_only_for_a_known_layout_with_little_else() {
         }
     }
 }
+
+#[test]
+fn new_admin_token_reaches_every_bundle() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let out = temp_dir.path().join("secrets");
+    bundles::generate(&out, &ClusterConfig::default().nodes, BundleAction::Create).unwrap();
+    let token = |name: &str| AdminToken::read(&out.join(name).join(ADMIN_TOKEN_FILE)).unwrap();
+    assert!(!token("operator").is_replacement());
+
+    let names = ["node-1", "node-2", "node-3"];
+    assert_eq!(bundles::rotate_token(&out).unwrap(), names.map(|name| out.join(name)));
+    assert!(token("operator").is_replacement());
+    for name in names {
+        assert_eq!(token(name).secret(), token("operator").secret(), "{name}");
+    }
+}
