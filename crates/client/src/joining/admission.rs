@@ -38,12 +38,7 @@ pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str))
             return Ok(record.nodes.len());
         }
 
-        let change = match record.stage {
-            JoinStage::Done | JoinStage::Create => None,
-            JoinStage::Add => Some(MembershipChangeKind::Add),
-            JoinStage::Replace => Some(MembershipChangeKind::Replace),
-        };
-        if let Some(change) = change
+        if let Some(change) = pending_change(record.stage)
             && let Err(error) = request_admission(selected, change, record.current()).await
         {
             if error.is_usage_error() {
@@ -56,6 +51,14 @@ pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str))
             }
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn pending_change(stage: JoinStage) -> Option<MembershipChangeKind> {
+    match stage {
+        JoinStage::Done | JoinStage::Create => None,
+        JoinStage::Add => Some(MembershipChangeKind::Add),
+        JoinStage::Replace => Some(MembershipChangeKind::Replace),
     }
 }
 
@@ -91,4 +94,15 @@ async fn request_admission(
     }
     cluster.change_members(&request).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_stage_requests_its_own_change() {
+        let changes = [JoinStage::Create, JoinStage::Add, JoinStage::Replace, JoinStage::Done].map(pending_change);
+        assert_eq!(changes, [None, Some(MembershipChangeKind::Add), Some(MembershipChangeKind::Replace), None]);
+    }
 }

@@ -181,9 +181,8 @@ pub async fn prepare_node(
     };
 
     let node = configured_node(id, addresses);
-    let stage = if replaces.is_some() { JoinStage::Replace } else { JoinStage::Add };
     let record = JoinedNode {
-        stage,
+        stage: initial_stage(replaces),
         has_one_address: Some(location.is_explicit),
         preferred: node.clone(),
         nodes: [vec![node], peers].concat(),
@@ -198,6 +197,10 @@ pub async fn prepare_node(
         })?;
     }
     Ok(record)
+}
+
+fn initial_stage(replaces: Option<NodeId>) -> JoinStage {
+    if replaces.is_some() { JoinStage::Replace } else { JoinStage::Add }
 }
 
 /// Returns the record of the data directory's node, if that node belongs to the cluster of `code` and is to be kept.
@@ -411,3 +414,6 @@ fn parse_member(member: &MemberStatus) -> Option<ConfiguredNode> {
 fn configured_node(id: NodeId, addresses: MemberAddresses) -> ConfiguredNode {
     ConfiguredNode { id, http: addresses.http, peer: Some(addresses.peer) }
 }
+
+#[cfg(test)]
+mod tests;

@@ -126,3 +126,17 @@ pub async fn read_line(terminal: &mut TerminalLineReader) -> io::Result<Vec<u8>>
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompt_repeats_only_while_more_input_can_help() {
+        let incomplete = ParseCodeError::Incomplete { kind: "join", prefix: "" };
+        assert!(request_for_more(&Err(incomplete), b"abc\n").unwrap().contains("incomplete"));
+        assert!(request_for_more(&Err(ParseCodeError::Missing), b"abc\n").unwrap().contains("not a code"));
+        assert_eq!(request_for_more(&Err(incomplete), b"\r\n"), None);
+        assert_eq!(request_for_more(&Err(ParseCodeError::Newer), b"abc\n"), None);
+    }
+}

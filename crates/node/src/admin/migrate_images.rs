@@ -111,3 +111,14 @@ async fn migrate_blob(bucket: &Bucket, contents: &BlobDirectoryContents, blob: B
     }
     Ok(Outcome::Copied)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_separates_copied_and_present_files() {
+        let report = ImageMigrationReport { copied: 5, present: 2, target: "s3://photos/home".parse().unwrap() };
+        assert!(report.to_string().contains("5 copied, 2 already in s3://photos/home"), "{report}");
+    }
+}

@@ -440,3 +440,6 @@ fn resolve_addresses(
     let Some(previous) = previous else { return usable_configured };
     if config.has_explicit_nodes() && usable_configured.is_ok() { usable_configured } else { Ok(previous) }
 }
+
+#[cfg(test)]
+mod tests;
