@@ -26,9 +26,11 @@ async fn log_shows_the_last_entries_and_clock_entries_only_on_request() {
 async fn dry_runs_of_rescue_restore_and_reset_change_nothing() {
     let mut cluster = TestCluster::start(2, RELAXED_TIMINGS).await;
     cluster.run_client_ok("backup cluster.icb").await;
-    cluster.kill(1);
     cluster.kill(2);
     cluster.wipe(2);
+    let running = format!("node 1 is running at {}", cluster.url(1));
+    cluster.command("cloud-node restore cluster.icb 2").run().expect_failure(1, &running);
+    cluster.kill(1);
     // From here on, only `--secrets` leads to the keys.
     fs::rename(cluster.directory().join("data/cluster"), cluster.home().join("saved")).unwrap();
 

@@ -8,9 +8,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::join_all;
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::NodeProcesses;
+use image_cloud_client::node_runner::control_socket::{RunnerControlRequest, send_request};
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};
 use testkit::program::{CommandOutcome, Program, quote};
 use testkit::signals::{Signal, send_signal};
@@ -60,7 +62,12 @@ async fn options_reach_the_background_runner_and_its_node() {
     let ports = Program::new("cloud-node ports --config own.toml --data", cluster.home()).arg(&data);
     assert_eq!(ports.run().code, Some(1), "the directory of a running node is locked");
 
-    send_signal(wait_for("the node is ready", async || pid(&cluster, 1)).await, Signal::KILL);
+    // The dashboard kills nodes with this request.
+    let kill = RunnerControlRequest::Kill(NodeId(1));
+    let mut lines = Vec::new();
+    let reply = send_request(&data.join("run"), &kill, |line| lines.push(line.to_owned())).await;
+    assert_eq!(reply.unwrap(), Some(true));
+    assert_eq!(lines, ["node 1 was killed and will not be restarted"]);
     wait_for("the runner leaves the node down", async || {
         fs::read_to_string(data.join("run/nodes.log")).unwrap().contains("not restarting").then_some(())
     })
@@ -209,7 +216,7 @@ async fn externally_started_nodes_are_not_managed() {
 #[cfg_attr(windows, ignore = "needs sh")]
 fn process_ignoring_sigterm_is_killed_after_timeout() {
     let mut processes = NodeProcesses::default();
-    let node = image_cloud_base::id::NodeId(1);
+    let node = NodeId(1);
     let mut command = Command::new("sh");
     command.args(["-c", "trap '' TERM; echo; while :; do sleep 0.1; done"]).stdout(Stdio::piped());
     let child = processes.start(node, &mut command).unwrap();
@@ -224,7 +231,7 @@ fn process_ignoring_sigterm_is_killed_after_timeout() {
 #[cfg_attr(windows, ignore = "needs sh")]
 fn killed_process_never_sees_its_input_close() {
     let mut processes = NodeProcesses::default();
-    let node = image_cloud_base::id::NodeId(1);
+    let node = NodeId(1);
     for attempt in 0..200 {
         let mut command = Command::new("sh");
         command.args(["-c", "echo; read line; echo closed"]).stdout(Stdio::piped());

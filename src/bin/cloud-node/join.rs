@@ -195,7 +195,7 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
     let finish = async move {
         let warn = |reason: &str| log::warn!("node {id}: not a member yet, still trying: {reason}");
         let member_count = joining::finish_joining(&selected, warn).await?;
-        print_next_steps(id, &node, member_count);
+        diagnostic!("{}", next_steps(id, &node, member_count));
         // The first node of a cluster shows how to add the others.
         if member_count == 1 {
             let hint = "run `cloud-node code` in this directory for a join code";
@@ -221,19 +221,19 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
     });
 }
 
-fn print_next_steps(id: NodeId, node: &ConfiguredNode, member_count: usize) {
+fn next_steps(id: NodeId, node: &ConfiguredNode, member_count: usize) -> String {
     let next = match member_count {
         2 => "\nTwo nodes tolerate no failure, so run `cloud-node join` on a third computer.",
         3.. => "\nRun `client status` here, or `client join` on another computer.",
         _ => "",
     };
-    diagnostic!(
+    format!(
         "\nNode {id} is a voter, and the cluster has {}.\nAllow incoming TCP ports {} and {} in this computer's \
          firewall.\nTo start this node again, run `cloud-node {id}` in this directory.{next}",
         pluralize(member_count as u64, "node", "nodes"),
         node.http.port(),
         node.peer_address().port()
-    );
+    )
 }
 
 /// Whether stdout is redirected to the same place as the log on stderr. The secret join code must not end up there.
@@ -252,5 +252,14 @@ mod tests {
         let location = arguments.location().unwrap();
         assert_eq!((location.host, location.port), (IpAddr::from([127, 0, 0, 2]), Some(21103)));
         assert!(location.is_explicit);
+    }
+
+    #[test]
+    fn next_steps_name_the_node_and_both_of_its_ports() {
+        let steps = |member_count| next_steps(NodeId(4), &ConfiguredNode::localhost(4), member_count);
+        for expected in ["Node 4 is", "has 2 nodes", "ports 8004 and 9004", "`cloud-node 4`", "a third computer"] {
+            assert!(steps(2).contains(expected), "{expected}");
+        }
+        assert!(steps(3).contains("`client status`"));
     }
 }

@@ -93,4 +93,17 @@ mod tests {
         }
         assert!(parse("--home=cellar").is_err());
     }
+
+    #[test]
+    fn home_lists_the_client_ports_and_its_omission_warns_once() {
+        let root = tempfile::tempdir().unwrap();
+        let mut selected = SelectedCluster { config: Default::default(), file: None };
+        selected.config.data = root.path().to_owned();
+        fs::create_dir(selected.directory()).unwrap();
+        let addresses = [IpAddr::from([127, 0, 0, 2]), IpAddr::from([127, 0, 0, 3])];
+        let notice = update_marker_and_describe(&selected, Some(&addresses)).unwrap();
+        assert!(notice.contains("at 127.0.0.2 and 127.0.0.3 (ports 8001, 8002, 8003)"), "{notice}");
+        assert!(update_marker_and_describe(&selected, None).unwrap().contains("localhost"));
+        assert_eq!(update_marker_and_describe(&selected, None), None);
+    }
 }

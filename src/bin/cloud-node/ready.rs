@@ -391,4 +391,21 @@ mod tests {
         assert_eq!(blocking([0b01, 0b11]), [false, true]);
         assert_eq!(blocking([0b01, 0b10]), [true, true]);
     }
+
+    #[test]
+    fn one_copying_node_blocks_and_is_checked_again() {
+        let states = |lost| {
+            let mut status = BlobStatus::default();
+            status.lost = lost;
+            ReadinessByNode::from([
+                (NodeId(1), NodeReadiness::Removed),
+                (NodeId(2), NodeReadiness::Ready(Some(BlobStatus::default()))),
+                (NodeId(3), NodeReadiness::Copying(status)),
+            ])
+        };
+        assert!(!are_all_ready(&states(0)));
+        assert!(!NodeReadiness::Removed.is_blocking());
+        assert_eq!(cache_ready_nodes(states(0)).into_keys().collect::<Vec<_>>(), [NodeId(2)]);
+        assert!(cache_ready_nodes(states(1)).is_empty(), "lost images need fresh counts from all nodes");
+    }
 }

@@ -439,4 +439,26 @@ mod tests {
             assign_addresses(candidates).into_iter().map(|(node, addresses)| (node.0, addresses.http.port())).collect();
         assert_eq!(assigned, [(1, 8001), (2, 8012), (3, 8003), (5, 8005)]);
     }
+
+    #[test]
+    fn next_commands_add_each_other_node_at_its_own_addresses() {
+        let root = tempfile::tempdir().unwrap();
+        let config = ClusterConfig { data: root.path().to_owned(), ..ClusterConfig::default() };
+        for id in [2, 3] {
+            std::fs::create_dir(config.node_directory(NodeId(id))).unwrap();
+        }
+        let mut addresses: AddressesByNode = config.nodes.iter().map(|node| (node.id, node.addresses())).collect();
+        addresses.get_mut(&NodeId(3)).unwrap().peer = "127.0.0.1:7003".parse().unwrap();
+        let lock = DataLock::shared(root.path()).unwrap();
+        let recovery = ClusterRecoveryContext { config, config_file: None, data: None, bundle: None, _lock: lock };
+        let expected = "Next:
+  cloud-node reset 3 --yes
+  cloud-node up --detach --nodes 1,2
+  client members add 1 127.0.0.1:8001
+  cloud-node 3 --join --listen 127.0.0.1:8003 --peer-listen 127.0.0.1:7003
+  client members add 3 127.0.0.1:8003 --peer 127.0.0.1:7003
+";
+        let text = recovery.next_commands(NodeId(2), &addresses);
+        assert!(text.ends_with(expected), "{text}");
+    }
 }

@@ -275,4 +275,10 @@ mod tests {
             assert_eq!(roaming.on_start.is_some(), records_start, "{flag}");
         }
     }
+
+    #[test]
+    fn home_without_a_value_leaves_the_addresses_to_detection() {
+        assert_eq!(options_for("").0.home, None);
+        assert_eq!(options_for("--home").0.home, Some(Vec::new()));
+    }
 }

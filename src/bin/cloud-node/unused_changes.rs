@@ -83,3 +83,23 @@ fn command_line(program: &Path, mut arguments: Vec<String>, paths: &ClusterPathA
     words.extend(arguments.iter().map(|argument| ShellSyntax::NATIVE.quote(argument).into_owned()));
     words.join(" ")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_restart_the_outdated_nodes_or_repeat_the_options_of_the_runner() {
+        let mut comparison = BuildComparison::default();
+        comparison.running = vec![NodeId(1), NodeId(2), NodeId(4)];
+        comparison.outdated = vec![NodeId(2), NodeId(4)];
+        comparison.node_arguments = vec!["--with-parent".into(), "--home".into(), "--failures".into()];
+        assert_eq!(steps_to_this_build(&comparison, 5), [["restart", "2,4"]]);
+
+        comparison.starts_other_build = true;
+        let up = vec!["up", "--detach", "--nodes=1,2,4", "--home", "--failures", "--no-auto-restart"];
+        assert_eq!(steps_to_this_build(&comparison, 5), [vec!["down"], up]);
+        comparison.restarts = true;
+        assert_eq!(steps_to_this_build(&comparison, 3)[1], ["up", "--detach", "--home", "--failures"]);
+    }
+}
