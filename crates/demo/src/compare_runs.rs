@@ -166,7 +166,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::test_fixtures::sample_report;
+    use crate::test_fixtures::{assert_phrases, sample_report};
 
     #[test]
     fn comparison_leads_with_p95_and_notes_conditions_missing_from_old_reports() {
@@ -259,5 +259,35 @@ mod tests {
         });
         assert!(text.contains("-10.00 pt inconclusive"), "{text}");
         assert!(text.contains("new: workers changed between the repeats."), "{text}");
+    }
+
+    #[test]
+    fn each_row_and_caveat_belongs_to_its_own_metric_and_side() {
+        let text = compare_repeats(|run, side, repeat| {
+            let report = &mut run.base;
+            report.metrics.requests_per_sec = [[90.0, 40.0, 50.0], [40.0, 45.0, 10.0]][side][repeat];
+            let ms = report.metrics.latency_ms.as_mut().unwrap();
+            [ms.mean, ms.p50, ms.p95, ms.p99] = [[100.0, 200.0, 400.0, 500.0], [200.0, 300.0, 500.0, 600.0]][side];
+            let mut views = report.all_latencies();
+            views.latency_ms.as_mut().unwrap().p50 = [20.0, 12.0][side];
+            report.by_operation.insert("view".to_owned(), views);
+            report.failures.push(report.failures[0].clone());
+            report.failures[1].failover.as_mut().unwrap().took_ms = 420.0;
+            if side == 1 {
+                report.failures.clear();
+                report.run.partial = true;
+            }
+        });
+        let expected = [
+            "(req/s) 50.0 40.0 -20.0%",
+            "mean latency 100 ms 200 ms +100.0%",
+            "p50 latency 200 ms 300 ms +50.0%",
+            "p95 latency 400 ms 500 ms +25.0%",
+            "p99 latency 500 ms 600 ms +20.0%",
+            "view p50 20.0 ms 12.0 ms -40.0%",
+            "failover time 300 ms – –",
+            "new: interrupted.",
+        ];
+        assert_phrases(&text, &expected);
     }
 }

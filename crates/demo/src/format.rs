@@ -120,4 +120,16 @@ mod tests {
     fn thousands_are_separated_by_commas() {
         assert_eq!([0, 999, 1000, 1_234_567].map(format_thousands), ["0", "999", "1,000", "1,234,567"]);
     }
+
+    #[test]
+    fn estimates_are_rounded_to_a_fitting_unit() {
+        let estimates = [0, 99, 149, 150, 9000].map(std::time::Duration::from_secs).map(format_estimate);
+        assert_eq!(estimates, ["about 1 s", "about 99 s", "about 2 min", "about 3 min", "about 2.5 h"]);
+    }
+
+    #[test]
+    fn small_and_large_values_keep_their_significant_digits() {
+        assert_eq!([0.0012, 0.0456, 1234.6].map(format_value), ["0.0012", "0.046", "1,235"]);
+        assert_eq!([999.0, 1250.0].map(format_latency), ["999 ms", "1.25 s"]);
+    }
 }

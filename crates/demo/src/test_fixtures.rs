@@ -237,3 +237,12 @@ pub fn write_run(
     crate::render::files::write_report_files(directory, &report, record.requests.records()).unwrap();
     report.base
 }
+
+/// Asserts that `text` has each phrase, however its words are aligned or wrapped.
+#[track_caller]
+pub fn assert_phrases(text: &str, phrases: &[&str]) {
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    for phrase in phrases {
+        assert!(words.contains(phrase), "{phrase:?} is missing in\n{text}");
+    }
+}

@@ -297,3 +297,6 @@ impl Evidence<'_> {
         None
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -98,3 +98,23 @@ fn end_with_load(mut columns: Vec<Column>, end_s: f64) -> Vec<Column> {
     }
     columns
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::{build_report, failed_record, success_record};
+
+    #[test]
+    fn narrow_column_has_its_own_counts_and_percentiles() {
+        // Latencies of 1 to 100 ms end in the second column.
+        let mut records = Vec::from_iter((1..=100).map(|ms| success_record(ms, 1, 150 - ms, 150)));
+        records.extend([160, 170, 290].map(|at_ms| failed_record(at_ms, "busy", 0, at_ms)));
+        let columns = narrow_columns(&build_report(&[], &[], &records, None), &records);
+        let counts = Vec::from_iter(columns.iter().map(|column| (column.from_s, column.completed, column.failed)));
+        assert_eq!(counts, [(0.0, 0, 0), (0.1, 100, 2), (0.2, 0, 1)]);
+        let Column { p50, p95, p99, max, .. } = columns[1];
+        for (actual, expected) in [(p50, 50.0), (p95, 95.0), (p99, 99.0), (max, 100.0)] {
+            assert!((actual.unwrap() - expected).abs() < 0.9, "{actual:?} instead of {expected}");
+        }
+    }
+}

@@ -342,3 +342,26 @@ fn notes(manifest: &RunManifest, end_s: f64) -> Vec<String> {
     notes.extend(manifest.generator_limits.iter().map(|limit| limit.message.clone()));
     notes
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::{assert_phrases, events, manifest, sample_records};
+
+    #[test]
+    fn notes_give_the_overrun_and_the_chance_of_a_random_failure() {
+        let mut manifest = manifest();
+        manifest.conditions.duration_s = Some(4.0);
+        manifest.run.failures = "random".to_owned();
+        manifest.node_settings.insert("failures.every_s".to_owned(), 7.into());
+        manifest.node_settings.insert("failures.probability".to_owned(), 0.15.into());
+        let requests = Box::new(sample_records());
+        let mut record =
+            RunRecord { directory: "run".into(), manifest, events: events(), requests, warnings: Vec::new() };
+        assert!(report_of(&record).additions.warnings.is_empty());
+        record.events.clear();
+        let report = report_of(&record);
+        assert_phrases(&report.additions.warnings.concat(), &["a 15% chance only every 7 s"]);
+        assert_phrases(&report.notes.concat(), &["completed 1.9 s after"]);
+    }
+}

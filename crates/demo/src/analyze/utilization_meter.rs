@@ -384,3 +384,6 @@ fn transfer_s_on_idle_link(link: &Link, size_class: i32) -> f64 {
 fn node_index(node: NodeId) -> usize {
     usize::from(node.0).wrapping_sub(1)
 }
+
+#[cfg(test)]
+mod tests;

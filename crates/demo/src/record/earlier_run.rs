@@ -210,4 +210,16 @@ mod tests {
         assert_eq!(names.map(|name| out.join(name).exists()), [false, true, false, true, true]);
         assert_eq!(parts.map(|part| part.exists()), [true, false, true, true, true]);
     }
+
+    #[test]
+    fn all_logs_of_a_killed_run_are_renamed() {
+        let temporary = tempfile::tempdir().unwrap();
+        let out = temporary.path();
+        for name in ["requests.csv", "node-1.log", "node-2.log", "node-2.log.1", "node-3.log"] {
+            fs::write(out.join(name), name).unwrap();
+        }
+        rotate_logs(out, 1).unwrap();
+        let renamed = ["node-1.log.1", "node-2.log.2", "node-3.log.1"].map(|name| fs::read_to_string(out.join(name)));
+        assert_eq!(renamed.map(Result::unwrap), ["node-1.log", "node-2.log", "node-3.log"]);
+    }
 }

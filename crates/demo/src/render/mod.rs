@@ -16,3 +16,6 @@ pub mod svg;
 pub(crate) mod table;
 pub mod text;
 mod utilization;
+
+#[cfg(test)]
+mod tests;

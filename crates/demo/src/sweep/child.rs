@@ -118,3 +118,18 @@ pub fn last_error(directory: &Path) -> Option<String> {
     let log = format!("\n{}", String::from_utf8_lossy(&log));
     log.rsplit_once("\nerror: ").map(|(_, error)| error.trim_end().to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_error_and_last_line_come_from_the_end_of_the_log() {
+        let run = tempfile::tempdir().unwrap();
+        for earlier in [String::new(), "error: earlier\n".repeat(100)] {
+            fs::write(run.path().join(LOG_FILE), earlier + "error: disk full\nhint: free space\n").unwrap();
+            assert_eq!(last_error(run.path()).unwrap(), "disk full\nhint: free space");
+            assert_eq!(last_log_line(run.path()).unwrap(), "hint: free space");
+        }
+    }
+}

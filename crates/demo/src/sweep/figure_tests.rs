@@ -4,18 +4,19 @@ use image_cloud_base::id::NodeId;
 use serde_json::{Value, json};
 
 use super::axis::Axis;
+use super::conditions::varying_table;
 use super::data::render_json;
 use super::findings::findings;
 use super::measurements::{RunMeasurements, THROUGHPUT};
 use super::plan::tests::plan;
 use super::results::tests::sample_results;
 use super::results::{RunOutcome, SweepResults};
-use super::text::details_table;
+use super::text::{details_table, problems, render_conditions};
 use crate::analyze::failure::{NodeCatchUpStats, NodeFailureReport};
 use crate::analyze::report::{Bottleneck, RunReport};
 use crate::analyze::utilization::{NodeUtilization, ProcessorShares};
 use crate::load::host_info::HostMachineSpecs;
-use crate::test_fixtures::sample_report;
+use crate::test_fixtures::{assert_phrases, sample_report};
 
 /// Returns a run in which node 2 replaces node 1 after 180 ms, of which the election takes 30 ms and 7 messages.
 /// The nodes' loads are then 0.51, 0.25 and 0.53. Node 1 later fetches 12 entries in 140 ms. One request fails.
@@ -234,4 +235,36 @@ fn missed_threshold_outranks_a_failed_check() {
     results.outcomes[1].exit_code = 99;
     assert_eq!(column(&results, "runs", "status"), json!(["check failed", "threshold missed", "ok"]));
     assert_eq!(results.exit_code(), 99);
+}
+
+#[test]
+fn varying_conditions_are_listed_for_each_combination() {
+    let mut runs = vec![RunMeasurements::from(failover_report()); 4];
+    for (run, (clients, workers)) in runs.iter_mut().zip([(5, 1), (9, 2), (5, 1), (9, 3)]) {
+        run.conditions.set("clients", clients);
+        run.conditions.set("workers", workers);
+    }
+    let results = sweep(&[(Axis::CLIENTS, "5,9")], 2, &runs);
+    assert_phrases(&render_conditions(&results), &["between the runs: workers: 1 or 2 or 3."]);
+    assert_phrases(&varying_table(&results).unwrap().to_text(), &["5 clients workers: 1 9 clients workers: 2 or 3"]);
+    assert_finding(&results, "changed between repeats: workers.");
+}
+
+#[test]
+fn only_the_first_five_problems_are_listed() {
+    let mut results = sweep(&[], 8, &[10.0; 8].map(with_throughput));
+    for outcome in &mut results.outcomes[1..] {
+        outcome.exit_code = 99;
+    }
+    let expected = ["Run 6 (repeat 6): 0.00 req/s, threshold missed.", "2 more runs had problems; see runs.csv."];
+    assert_eq!(problems(&results)[4..], expected);
+}
+
+#[test]
+fn advice_without_an_overload_depends_on_the_highest_rate() {
+    for (last, expected) in [(Some(true), "30 req/s; add a higher rate"), (None, "20 req/s; higher rates are")] {
+        let runs =
+            [Some(true), Some(true), last].map(|sustained| RunMeasurements { sustained, ..with_throughput(9.0) });
+        assert_finding(&sweep(&[(Axis::RATE, "10,20,30")], 1, &runs), expected);
+    }
 }

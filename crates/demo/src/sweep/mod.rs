@@ -315,7 +315,14 @@ pub fn not_a_run_error(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use super::results::tests::sample_results;
     use super::*;
+    use crate::test_fixtures::{assert_phrases, parse_arguments};
+
+    fn sample_sweep() -> Sweep {
+        let spec = parse_arguments(&[]).into();
+        Sweep { plan: sample_results().plan, spec, command: String::new(), notes: Vec::new(), warnings: [].into() }
+    }
 
     #[test]
     fn only_a_sweep_with_finished_runs_is_protected() {
@@ -325,5 +332,41 @@ mod tests {
         assert!(check_not_overwritten(out.path()).is_ok());
         fs::write(out.path().join(SUMMARY_FILE), r#"{"finished_runs": 1}"#).unwrap();
         assert!(check_not_overwritten(out.path()).unwrap_err().to_string().contains("already contains a sweep"));
+    }
+
+    #[test]
+    fn header_and_position_count_the_runs() {
+        let mut sweep = sample_sweep();
+        sweep.plan.seed = 77;
+        let header = render_header(&sweep, Some(Duration::from_secs(45)), Path::new("out"));
+        assert_phrases(&header, &["6 runs (2 combinations × 3 repeats), seed 77, about 45 s Directory: out"]);
+        assert_eq!(format_position(&sweep.plan, &sweep.plan.runs[3]), "[4/6]");
+    }
+
+    #[test]
+    fn error_ends_a_sweep_without_results_or_with_several_machines() {
+        let mut sweep = sample_sweep();
+        let results = sample_results();
+        assert!(must_stop_after_error(&sweep, &SweepResults { outcomes: Vec::new(), ..sample_results() }));
+        let stopped = &results.outcomes[5];
+        let partial = RunOutcome { was_stopped: false, ..stopped.clone() };
+        let crashed = RunOutcome { measurements: None, ..partial.clone() };
+        let with_failed_requests = &results.outcomes[3];
+        for (machines, are_several) in [(1, false), (2, true)] {
+            sweep.spec.arguments.conditions.team.machines = Some(machines);
+            assert_eq!(must_stop_after_error(&sweep, &results), are_several);
+            let errors = [with_failed_requests, stopped, &partial, &crashed].map(|run| ended_with_error(&sweep, run));
+            assert_eq!(errors, [false, false, are_several, true]);
+        }
+    }
+
+    #[test]
+    fn sweep_in_place_of_a_run_suggests_its_first_run() {
+        let out = tempfile::tempdir().unwrap();
+        let summary = out.path().join(SUMMARY_FILE);
+        fs::write(&summary, r#"{"runs": [{"directory": "first"}, {"directory": "second"}]}"#).unwrap();
+        let error = not_a_run_error(&summary).unwrap();
+        let [run, page] = ["first", "report.html"].map(|name| out.path().join(name));
+        assert!(error.contains(&format!("e.g. {}; hint: open {} ", run.display(), page.display())), "{error}");
     }
 }

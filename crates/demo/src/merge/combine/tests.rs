@@ -1,12 +1,13 @@
 use image_cloud_base::id::NodeId;
 
 use super::*;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::analyze::statistics::RequestStatistics;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::history::Silence;
 use crate::load::request_record::in_completion_order;
-use crate::test_fixtures::{self, START_UNIX_MS, failed_record, success_record};
+use crate::render::text::render_run_report;
+use crate::test_fixtures::{self, START_UNIX_MS, assert_phrases, failed_record, success_record};
 
 /// Returns `count` requests of about `latency_ms` each, which span 10 s.
 fn records(count: u64, latency_ms: u64) -> Vec<LoadRequestRecord> {
@@ -105,7 +106,7 @@ fn merged_run_can_be_merged_again_but_not_with_its_parts() {
 fn runs_must_overlap() {
     let merge_with = |late_ms| merge(&[run("b", late_ms, 0, &records(5, 10)), run("a", 0, 0, &records(5, 10))]);
     let error = merge_with(13_000).err().unwrap().to_string();
-    assert!(error.contains("3.0 s before b started"), "{error}");
+    assert_phrases(&error, &[&format!("a ended at {}, 3.0 s before b started", format_utc(START_UNIX_MS + 10_000))]);
     assert!(merge_with(8000).unwrap().manifest.notes[0].contains("overlap for only 2.0 s of 18.0 s"));
 }
 
@@ -156,4 +157,79 @@ fn merge_by_an_older_release_has_an_unknown_timeout() {
     let mut merged = merge(&runs).unwrap().manifest;
     merged.inherited_conditions = ConditionList::default();
     assert_eq!(ConditionList::of(&merged).text("timeout"), "unknown");
+}
+
+/// Returns two runs. The second starts 2 s later, and its clock is a minute ahead.
+fn staggered_runs() -> [RunRecord; 2] {
+    [run("a", 0, 0, &records(2, 10)), run("b", 2000, 60_000, &records(3, 20))]
+}
+
+#[test]
+fn amounts_add_up_and_the_busiest_machine_is_shown() {
+    let mut runs = staggered_runs();
+    for (run, factor) in runs.iter_mut().zip([1_u8, 10]) {
+        let manifest = &mut run.manifest;
+        manifest.run.clients = 2 * u32::from(factor);
+        manifest.run.rate = Some(3.0 * f64::from(factor));
+        manifest.planned = Some(4 * u64::from(factor));
+        manifest.target_in_flight = Some(5 * u32::from(factor));
+        manifest.host.cores = factor.into();
+        manifest.verification = VerificationStats {
+            checked: 6 * u64::from(factor),
+            wrong: 7 * u64::from(factor),
+            work_s: 8.0 * f64::from(factor),
+            clients_waited_s: 9.0 * f64::from(factor),
+            workers: factor.into(),
+        };
+    }
+    let merged = merge(&runs).unwrap();
+    let requests = Vec::from_iter(merged.requests.records().map(|record| (record.client, record.sent.as_millis())));
+    assert_eq!(requests, [(0, 0), (2, 2000), (3, 6991), (1, 9991), (4, 11_982)]);
+    assert_phrases(&report_of(&merged).story.join(" "), &["2 runs with 22 clients", "start the merged runs together"]);
+    let manifest = merged.manifest;
+    assert_eq!((manifest.run.rate, manifest.planned, manifest.target_in_flight), (Some(33.0), Some(44), Some(55)));
+    let VerificationStats { checked, wrong, work_s, clients_waited_s, workers } = manifest.verification;
+    assert_eq!((checked, wrong, work_s, clients_waited_s, workers), (66, 77, 88.0, 99.0, 11));
+    assert_eq!(manifest.host.cores, 1);
+}
+
+#[test]
+fn observations_of_the_run_that_saw_most_jobs_move_to_the_merged_clock() {
+    let mut runs = staggered_runs();
+    runs[0].manifest.cluster.worker_limits.insert(NodeId(2), 3);
+    runs[0].manifest.cluster.has_gaps = true;
+    let late = &mut runs[1].manifest;
+    late.pauses_ms.push((START_UNIX_MS + 63_000, START_UNIX_MS + 65_000));
+    late.cluster.until_ms = START_UNIX_MS + 73_000;
+    late.cluster.nodes[0].jobs_done = 25;
+    late.cluster.node_load.interval_s = 1;
+    late.cluster.node_load.by_node.insert(NodeId(1), vec![Some(0.5)]);
+    let RunManifest { cluster, pauses_ms, .. } = merge(&runs).unwrap().manifest;
+    assert_eq!(pauses_ms, [(START_UNIX_MS + 3000, START_UNIX_MS + 5000)]);
+    assert_eq!((cluster.until_ms, cluster.clocks[0].offset_ms), (START_UNIX_MS + 13_000, 0));
+    assert_eq!(cluster.node_load.by_node[&NodeId(1)], [None, None, Some(0.5)]);
+    assert_eq!((cluster.nodes[0].jobs_done, cluster.worker_limits[&NodeId(2)], cluster.has_gaps), (25, 3, true));
+}
+
+#[test]
+fn most_precise_pair_of_measurements_aligns_the_clocks() {
+    let [mut reference, mut other] = staggered_runs().map(|run| run.manifest);
+    let clock = |node, offset_ms, error_ms| NodeClock { node: NodeId(node), offset_ms, error_ms };
+    reference.cluster.clocks = vec![clock(1, 10, 1), clock(2, 20, 3), clock(3, 30, 9)];
+    other.cluster.clocks = vec![clock(3, 900, 1), clock(2, 500, 4), clock(1, 100, 8)];
+    assert_eq!(clock_shift_ms(&other, &reference), 480);
+}
+
+#[test]
+fn merged_report_lists_each_run_and_its_problems() {
+    let mut runs = staggered_runs();
+    runs[0].manifest.run.failures = "none".to_owned();
+    runs[0].manifest.generator_limits.push(GeneratorLimitHit::machine_lost("b", "timeout"));
+    runs[1].manifest.generator_limits.push(GeneratorLimitHit::verification(2, 0.5));
+    runs[1].manifest.run.partial = true;
+    let report = merged_report(&runs);
+    assert_eq!((report.run.partial, report.run.failures.as_str()), (true, "scenario"));
+    assert_eq!(report.generator_limits.len(), 1);
+    let expected = ["a +0.0 s 10.0 s 50 2", "b +2.0 s 10.0 s 50 3", "b: Verification", "one run was interrupted"];
+    assert_phrases(&render_run_report(&RunReport::from(&report)), &expected);
 }

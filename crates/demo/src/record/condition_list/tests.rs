@@ -3,6 +3,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::record::command::RunCommand;
 use crate::test_fixtures::manifest;
 
 fn random_list(rng: &mut Xoshiro256PlusPlus) -> ConditionList {
@@ -44,4 +45,22 @@ fn unknown_condition_is_shown_but_is_no_disagreement() {
     let merged = ConditionList::merge(&[&old, &new]);
     assert_eq!(merged.text("queue limit"), "50 per worker | unknown");
     assert_eq!(merged.disagreements().count(), 0);
+}
+
+#[test]
+fn builds_of_the_demo_and_of_attached_nodes_are_told_apart() {
+    let mut list = ConditionList::of(&manifest());
+    list.set("cluster", "attached");
+    assert_eq!(list.describe_builds(), "debug demo");
+    list.set("node build", "release");
+    assert_eq!(list.describe_builds(), "debug demo, release nodes");
+}
+
+#[test]
+fn command_of_an_older_run_shows_whether_its_images_were_generated() {
+    for (option, expected) in [("seed", NONE), ("images", UNKNOWN)] {
+        let mut manifest = manifest();
+        manifest.command = Some(RunCommand::default().with(option, 1));
+        assert_eq!(ConditionList::of(&manifest).text("image checksum"), expected);
+    }
 }
