@@ -1,13 +1,14 @@
-//! `demo compare` reads what a real sweep has written.
+//! `demo compare` and `client dashboard RUN` read what a real sweep has written.
 
 use std::fs;
 
 use serde_json::{Value, json};
 use testkit::demo::DemoSandbox;
+use testkit::local_pages::PageServerProcess;
 use testkit::program::Program;
 
-#[test]
-fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
+#[tokio::test(flavor = "multi_thread")]
+async fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
     let sandbox = DemoSandbox::new();
     let options = "--nodes 1 --clients 1 --requests 2 --repeat 2 --simulated-load 70";
     sandbox.demo_command(&[]).words(options).run().expect_success();
@@ -19,6 +20,7 @@ fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
     assert_eq!(second["run"]["seed"], 8);
     assert_eq!(second["totals"]["successful"], 2);
     assert!(second["nodes"][0]["load_max"].as_f64() >= Some(70.0), "{}", second["nodes"]);
+    assert_replays(&sandbox, "out/run-2", &second).await;
 
     let text = compare("out out/sweep.json --out page").expect_success();
     let page = fs::read_to_string(path("page/report.html")).unwrap();
@@ -45,7 +47,23 @@ fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
     };
     let text = compare_changed("/runs/1/requests", Value::Null).expect_success();
     assert!(text.contains("only 1 of 2 repeats finished") && text.contains("few samples"), "{text}");
+    let text = compare_changed("/runs/1/status", json!("threshold missed")).expect_success();
+    assert!(text.contains("threshold missed in 1 repeat."), "{text}");
     compare_changed("/combinations", json!([{}, {}])).expect_failure(3, "pass two sweeps");
     compare_changed("/runs", json!([])).expect_failure(3, "no finished run");
     compare_changed("/runs/0/directory", json!("../page")).expect_failure(6, "is corrupt");
+}
+
+async fn assert_replays(sandbox: &DemoSandbox, run: &str, report: &Value) {
+    let server = PageServerProcess::start(Program::new("client dashboard --port 0", &sandbox.directory).arg(run)).await;
+    let (address, code) = server.address.split_once('#').unwrap();
+    let request = testkit::http::client().get(format!("{address}api/state")).header("x-code", code);
+    let body = request.send().await.unwrap().text().await.unwrap();
+    let state: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!(state["run"], report["run"]["id"]);
+    assert_eq!(state["story"][0], "All 2 requests succeeded.");
+    assert_eq!(state["totals"]["requests_per_sec"], report["metrics"]["requests_per_sec"]);
+    let frames = state["frames"].as_array().unwrap();
+    assert!(frames.iter().any(|frame| frame["nodes"][0]["word"] == "coordinator"), "{body}");
+    assert!(frames.iter().any(|frame| frame["figures"]["per_s"].as_f64() > Some(0.0)), "{body}");
 }
