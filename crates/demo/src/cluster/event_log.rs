@@ -273,4 +273,15 @@ mod tests {
         assert_eq!(log.take_due_lines(START, START), [""; 0]);
         assert_eq!(log.take_due_lines(START + 200, START), ["  60.0 s  ahead"]);
     }
+
+    #[test]
+    fn peer_ends_only_an_unconfirmed_outage() {
+        let mut log = EventLog::default();
+        log.on_outage(NodeId(1), Outage::Unconfirmed, "stopped responding");
+        log.add_failure(START, NodeId(2));
+        let back = |peer| test_fixtures::event(3, 1, 0, NodeEventKind::PeerBack { peer: NodeId(peer) });
+        assert_eq!(log.apply_event(&back(2), &[]), None);
+        assert_eq!(log.apply_event(&back(1), &[]).unwrap(), "node 1 is reachable again");
+        assert_eq!(log.apply_event(&back(1), &[]), None);
+    }
 }

@@ -705,3 +705,6 @@ fn is_better_evidence(event: &NodeEvent, other: &NodeEvent) -> bool {
     }
     event.at_unix_ms < other.at_unix_ms
 }
+
+#[cfg(test)]
+mod tests;

@@ -125,3 +125,21 @@ impl LessonTranscript {
             && self.steps.iter().all(|step| matches!(step.verdict, Some(LessonStepVerdict::Passed(_))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn lesson_passes_only_if_every_step_has_passed() {
+        let mut transcript = LessonTranscript::new(DemoLesson::Log, |_, _| {}, None);
+        assert!(!transcript.has_passed());
+        transcript.start_step(LessonStep::default()).await;
+        transcript.pass("stored");
+        assert!(transcript.has_passed());
+        transcript.start_step(LessonStep::default()).await;
+        assert!(!transcript.has_passed());
+        transcript.fail("lost");
+        assert!(!transcript.has_passed());
+    }
+}

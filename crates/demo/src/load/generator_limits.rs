@@ -240,4 +240,22 @@ mod tests {
         assert_eq!(open_loop_in_flight(50, 3, files_needed(300, 3)), 300);
         assert_eq!(open_loop_in_flight(50, 3, 0), 1);
     }
+
+    #[test]
+    fn each_limit_states_its_figures() {
+        use GeneratorLimitHit as Hit;
+        for (hit, name, limit, text) in [
+            (Hit::in_flight(30, 7), "in_flight", 30, "30 requests in flight, and sent 7 late or not at all. Raise"),
+            (Hit::in_flight(4096, 7), "in_flight", 4096, "Lower --rate."),
+            (Hit::verification(3, 0.25), "verification", 3, "3 threads, so the clients spent 25%"),
+            (Hit::paused(Duration::from_millis(2500)), "paused", 1000, "for 2.5 s"),
+            (Hit::open_files(200), "open_files", 200, "200 open files"),
+            (Hit::machine_lost("b", "killed"), "machine_lost", 0, "machine b are missing from this report: killed"),
+        ] {
+            assert_eq!((hit.name, hit.limit), (name, limit));
+            assert!(hit.message.contains(text), "{hit:?}");
+            assert_eq!(hit.requests, (name == "in_flight").then_some(7));
+            assert_eq!(hit.limits_load(), name != "machine_lost");
+        }
+    }
 }

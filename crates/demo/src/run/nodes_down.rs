@@ -155,3 +155,29 @@ fn failure_duration(recover_at: Option<MonotonicTime>) -> Duration {
         None => MAX_FAILURE_DURATION,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::Term;
+    use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+
+    use super::*;
+    use crate::run::spec::RunSpec;
+    use crate::test_fixtures::parse_arguments;
+
+    #[test]
+    fn coordinator_goes_down_first_except_in_a_sweep() {
+        let snapshot = PolledClusterState {
+            nodes: (1..=5).map(|node| (NodeId(node), Some(NodeState::Active))).collect(),
+            coordinator: Some(ElectedCoordinator { term: Term(1), node: NodeId(4) }),
+        };
+        let mut spec = RunSpec::from(parse_arguments(&["--nodes", "5", "--down", "2"]));
+        assert_eq!(choose_nodes(&spec.arguments.conditions, &snapshot), [4, 1].map(NodeId));
+
+        spec.arguments.conditions.team.sweep_id = Some("sweep".to_owned());
+        let json = serde_json::to_string(&(spec.shared_options(), spec.local_options())).unwrap();
+        let (shared, local) = serde_json::from_str(&json).unwrap();
+        let child = RunSpec::from_parts(shared, local).unwrap();
+        assert_eq!(choose_nodes(&child.arguments.conditions, &snapshot), [1, 2].map(NodeId));
+    }
+}

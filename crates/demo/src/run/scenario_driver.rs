@@ -222,3 +222,6 @@ pub async fn execute_command(
 fn injection_error_prefix(node: NodeId) -> String {
     format!("cannot inject a failure into node {node} for")
 }
+
+#[cfg(test)]
+mod tests;

@@ -36,3 +36,20 @@ impl SetupError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_lists_all_nodes_and_mentions_the_ca_only_with_tls() {
+        for (list, uses_tls) in [("http://a:1,http://b:2", false), ("http://a:1,https://b:2", true)] {
+            let urls: Vec<String> = list.split(',').map(str::to_owned).collect();
+            let error = SetupError::unavailable_at("no response", &urls);
+            assert_eq!(error.exit_code(), 4);
+            let text = error.to_string();
+            assert!(text.starts_with("no response; hint: ") && text.contains(list), "{text}");
+            assert_eq!(text.contains("--ca"), uses_tls, "{text}");
+        }
+    }
+}

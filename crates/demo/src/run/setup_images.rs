@@ -65,3 +65,16 @@ fn skipped_files_note(reason: &str, names: &[String]) -> String {
     let more = if names.len() > MAX_NAMES { ", …" } else { "" };
     format!("skipped {count} in --images ({reason}): {listed}{more}")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn note_counts_all_skipped_files_and_names_the_first_ten() {
+        let names: Vec<String> = ('a'..='k').map(String::from).collect();
+        let note = |count: usize| skipped_files_note("empty", &names[..count]);
+        assert_eq!(note(10), "skipped 10 files in --images (empty): a, b, c, d, e, f, g, h, i, j");
+        assert_eq!(note(11), "skipped 11 files in --images (empty): a, b, c, d, e, f, g, h, i, j, …");
+    }
+}

@@ -347,3 +347,15 @@ fn describe_undelivered(cause: &str, directory: &str, lead_directory: &str) -> S
         ShellSyntax::NATIVE.quote(directory)
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn undelivered_records_get_a_merge_command_instead_of_the_causes_hint() {
+        let text = describe_undelivered("disk full; hint: free some space", "mine", "theirs");
+        assert!(text.contains("delivered: disk full; hint: if the first"), "{text}");
+        assert!(text.ends_with("copy mine there, and run `demo merge theirs/* mine`"), "{text}");
+    }
+}

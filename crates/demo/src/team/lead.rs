@@ -380,3 +380,17 @@ fn lost_machines_error(lost: &[LostMachine<'_>], paths: &[String]) -> anyhow::Er
 fn part_path(label: &str) -> PathBuf {
     Path::new(PARTS_DIRECTORY).join(label)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_each_lost_machine_and_the_runs_to_merge() {
+        let lost =
+            [("b", "killed"), ("c", "disk full")].map(|(label, cause)| LostMachine { label, cause: cause.to_owned() });
+        let text = lost_machines_error(&lost, &["a".to_owned(), "d".to_owned()]).to_string();
+        assert!(text.contains("machine b (killed) and c (disk full);"), "{text}");
+        assert!(text.ends_with("`demo merge a d DIR`"), "{text}");
+    }
+}

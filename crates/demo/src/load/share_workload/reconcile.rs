@@ -299,4 +299,32 @@ mod tests {
         });
         assert_eq!(unauthorized, [1, 0, 0, 0, 0], "key released to an unauthorized user");
     }
+
+    #[test]
+    fn every_counter_is_summed_over_the_images() {
+        let mut account = ImageViewAccounting { number: 6, ..valid_account() };
+        outcomes_mut(&mut account).denied = 9;
+        outcomes_mut(&mut account).unknown = (10..18).map(id).collect();
+        let balance =
+            ViewBalance { granted: 40, left: 3, spent: 4, revoked: 5, burnt: 6, leased: 7, is_revoked: false };
+        account.told.as_mut().unwrap().rights.insert(RECIPIENT, balance);
+
+        let totals = ViewReconciliationTotals::from_accounts(&[account.clone(), account]);
+        assert_eq!([totals.granted, totals.left, totals.spent], [80, 6, 8]);
+        assert_eq!([totals.revoked, totals.burnt, totals.leased], [10, 12, 14]);
+        assert_eq!([totals.keys_released, totals.refused, totals.unanswered], [4, 18, 16]);
+        assert_eq!([totals.overspent, totals.lost, totals.refused_wrongly], [0, 30, 2]);
+        assert_eq!(totals.faults[0], "image 7: 8 requests have an unknown outcome");
+        assert!(totals.faults.last().unwrap().ends_with("having 3 views left"), "{totals:?}");
+    }
+
+    #[test]
+    fn every_key_without_an_audit_entry_is_overspent() {
+        let mut account = valid_account();
+        outcomes_mut(&mut account).released = (1..=5).map(id).collect();
+        let totals = ViewReconciliationTotals::from_accounts(&vec![account; 11]);
+        assert_eq!(totals.overspent, 33);
+        assert_eq!(totals.faults.len(), 10);
+        assert!(totals.faults[0].contains("received 5 keys and has 2 audit entries"), "{totals:?}");
+    }
 }

@@ -95,3 +95,35 @@ fn are_different_clusters(first_file: &Path, second_file: &Path) -> bool {
     let have_common_ca = second.iter().any(|ca| first.contains(ca));
     first_names_cluster && second_names_cluster && !have_common_ca
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::config::ClusterConfig;
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+    use crate::test_fixtures::parse_arguments;
+
+    #[test]
+    fn clusters_differ_only_if_both_are_known() {
+        let root = tempfile::tempdir().unwrap();
+        let [first, second] = ["first", "second"].map(|name| {
+            let config = ClusterConfig { data: root.path().join(name), ..ClusterConfig::default() };
+            config.node_secrets(NodeId(1)).unwrap();
+            config.secrets_directory().join(CA_CERT_FILE)
+        });
+        let missing = root.path().join("missing");
+        assert!(are_different_clusters(&first, &second));
+        assert!(!are_different_clusters(&first, &first));
+        assert!(!are_different_clusters(&first, &missing));
+        assert!(!are_different_clusters(&missing, &second));
+    }
+
+    #[test]
+    fn unreadable_secret_names_its_option() {
+        for option in ["--ca", "--admin-token-file"] {
+            let spec = RunSpec::from(parse_arguments(&["--attach=https://h:1", option, "no-such-file"]));
+            assert!(matches!(load_credentials(&spec), Err(CliUsageError::Secret { flag, .. }) if flag == option));
+        }
+    }
+}
