@@ -3,6 +3,7 @@
 
 mod options;
 mod run_files;
+mod tour;
 
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,65 @@
 //! Tests of the `demo lesson` command.
 
+use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output};
+use testkit::wait_for;
+
+/// Presses each button that the lesson's page shows, up to the last one. Returns their number.
+async fn press_all_buttons(url: &str) -> usize {
+    let (address, code) = url.split_once('#').unwrap();
+    let http = testkit::http::client();
+    let mut presses = 0;
+    loop {
+        let label = wait_for("the page shows a button", async || {
+            let response = http.get(format!("{address}api/state")).header("x-code", code).send().await.unwrap();
+            let state: Value = response.json().await.unwrap();
+            state["go_on"].as_str().map(str::to_owned)
+        })
+        .await;
+        let response = http.post(format!("{address}api/go-on")).header("x-code", code).send().await;
+        presses += 1;
+        // After the last button, the demo may exit before it responds.
+        if label == "End" {
+            return presses;
+        }
+        assert!(response.unwrap().status().is_success());
+    }
+}
+
+/// All lessons pass on a healthy cluster. Each step prints the expected result, the equivalent manual command and the
+/// verdict, within 80 columns.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_lessons_pass_at_the_pace_of_the_page() {
+    let sandbox = DemoSandbox::new();
+    let demo = sandbox.base_command(&["lesson", "all", "--page"]).spawn();
+    let find_url = async || demo.stdout().lines().find(|line| line.starts_with("http://")).map(str::to_owned);
+    let url = wait_for("the page's URL is printed", find_url).await;
+    let presses = press_all_buttons(&url).await;
+    let output = demo.wait();
+    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    assert!(stdout.ends_with("\n5 of 5 lessons passed\n") && !stdout.contains("FAIL"), "{stdout}");
+    let count = |label: &str| stdout.lines().filter(|line| line.starts_with(&format!("   {label} "))).count();
+    let steps = count("expected");
+    assert!((15..=25).contains(&steps) && ["try it", "PASS"].map(count) == [steps; 2], "{stdout}");
+    let words = stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    for term in ["follower", "candidate", "LoadQuery", "RequestVote", "AppendEntries", "at least as up to date"] {
+        assert!(words.contains(term), "{term:?} not found in\n{stdout}");
+    }
+    for figures in [
+        "with values from 1 to 50",
+        "50 increments, 50 distinct values",
+        "All 100 writes were acknowledged",
+        "has 200 of 200 values",
+        "has 1 of 2 views left",
+        "has 3 of 3 keys",
+    ] {
+        assert!(words.contains(figures), "{figures:?} not found in\n{stdout}");
+    }
+    assert!(stdout.lines().all(|line| line == url || line.chars().count() <= 80), "{stdout}");
+    assert_eq!(presses, steps + 5, "the page should start each step and end each lesson");
+    sandbox.assert_cleaned_up();
+}
 
 /// The election walkthrough page is self-contained and needs no running node.
 #[test]

@@ -1,5 +1,4 @@
-//! Long-running demo tests: the tour, the sharing workload that verifies that no view is lost, and the load
-//! generator's limits.
+//! Long-running demo tests: the sharing workload that verifies that no view is lost, and the load generator's limits.
 
 use std::fs;
 use std::process::Output;
@@ -7,36 +6,6 @@ use std::process::Output;
 use testkit::demo::{DemoSandbox, combined_output, report_schema};
 use testkit::json_schema::find_violation;
 use testkit::program::Program;
-
-#[test]
-fn tour_writes_expected_images_and_cleans_up() {
-    let _shared = testkit::HOST_LOCK.blocking_read();
-    let sandbox = DemoSandbox::new();
-    let output = sandbox.tour_command().output();
-    assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
-    let read_image = |name: &str| fs::read(sandbox.output_dir().join(name)).unwrap();
-    for viewed in ["3-bob-opens.jpg", "5-bob-opens-again.jpg", "8-mallory-opens.jpg", "10-bob-offline.jpg"] {
-        assert!(read_image(viewed) == read_image("1-photo.jpg"), "{viewed} should be identical to the original");
-    }
-    for denied in ["4-bob-denied.png", "6-carol-denied.png", "7-mallory-denied.png"] {
-        assert!(read_image(denied) == read_image("2-locked.png"), "{denied} should be the cover image");
-    }
-    assert!(read_image("9-changed.png") != read_image("2-locked.png"));
-    let stdout = String::from_utf8(output.stdout).unwrap();
-    let page = fs::read_to_string(sandbox.output_dir().join("index.html")).unwrap();
-    let image_names = ["1-photo.jpg", "2-locked.png", "3-bob-opens.jpg", "9-changed.png", "10-bob-offline.jpg"];
-    for narration in [stdout, page] {
-        let positions =
-            image_names.map(|name| narration.find(name).unwrap_or_else(|| panic!("{name} not found in\n{narration}")));
-        assert!(positions.is_sorted(), "{narration}");
-        assert!(
-            narration.contains("no views left for this image") && narration.contains("header was modified"),
-            "{narration}"
-        );
-        assert!(!narration.contains("hint:"), "{narration}");
-    }
-    sandbox.assert_cleaned_up();
-}
 
 #[test]
 fn racing_views_are_conserved_under_failures() {

@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use image_cloud_base::config::{ClusterConfig, ElectionStrategyName};
 use serde_json::Value;
 use testkit::TestCluster;
 use testkit::demo::{DemoSandbox, combined_output, wait_for};
@@ -69,6 +70,33 @@ fn coordinator_follows_the_election_rule_and_is_kept_down() {
     }
 }
 
+#[test]
+fn nodes_and_links_receive_their_options() {
+    let sandbox = DemoSandbox::new();
+    let options = "--nodes 2 --workers 3,5 --election raft --failures random --bandwidth 0.5";
+    let demo = sandbox.demo_command(&[]).words(options).words("-c 1 -n 1 --no-page --keep-running").spawn();
+    wait_for("the report is written", || demo.stdout().contains("The nodes are still running"));
+
+    let cluster = fs::read_dir(sandbox.directory.path().join("tmp")).unwrap().next().unwrap().unwrap().path();
+    for (file, workers) in [("cluster-1.toml", 3), ("cluster-2.toml", 5)] {
+        let config = ClusterConfig::load(Some(&cluster.join(file))).unwrap();
+        assert_eq!(config.jobs.workers, workers);
+        assert_eq!(config.election.strategy, ElectionStrategyName::Raft);
+        assert_eq!([config.election.raft_election_min_ms, config.election.raft_election_max_ms], [150, 300]);
+        assert!(config.failures.random);
+    }
+    // The response has more than 10 kB, which take 160 ms at this bandwidth.
+    let times = &sandbox.report()["concurrency"]["job_time"];
+    assert!(times["transfer_ms"].as_f64() > Some(150.0), "{times}");
+    drop(demo);
+    sandbox.assert_cleaned_up();
+}
+
+fn start_ms(run: &Path) -> u64 {
+    let record: Value = serde_json::from_slice(&fs::read(run.join("run.json")).unwrap()).unwrap();
+    record["manifest"]["run"]["started_unix_ms"].as_u64().unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn machines_of_one_team_divide_the_schedule_and_their_runs_merge() {
     let cluster = TestCluster::single("").await;
@@ -98,10 +126,16 @@ async fn machines_of_one_team_divide_the_schedule_and_their_runs_merge() {
     assert_eq!(schedule_ms(&parts[0]), [0, 1414]);
     assert_eq!(schedule_ms(&parts[1]), [1000, 1732]);
 
-    let merge = || Program::new("demo merge --out both", &lead_sandbox.directory).args(&parts).run();
-    merge().expect_success();
-    assert_eq!(schedule_ms(&lead_sandbox.directory.path().join("both")).len(), 4);
-    merge().expect_failure(2, "both already exists");
+    let merge = |out: &str| Program::new("demo merge --out", &lead_sandbox.directory).arg(out).args(&parts).run();
+    merge("pictures").expect_failure(2, "pictures already exists");
+    let merged = merge("both");
+    if merged.stderr.contains("do not overlap") {
+        // This is correct only if a busy computer delayed one machine by the length of the other's run.
+        assert!(start_ms(&parts[0]).abs_diff(start_ms(&parts[1])) > 500, "{}", merged.stderr);
+    } else {
+        merged.expect_success();
+        assert_eq!(schedule_ms(&lead_sandbox.directory.path().join("both")).len(), 4);
+    }
 }
 
 #[test]
