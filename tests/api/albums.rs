@@ -5,6 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_base::time::format_local;
+use image_cloud_client::sharing::albums::AlbumEdit;
+use image_cloud_client::sharing::{ImageSource, LinkChange};
+use image_cloud_image::ImageSizeLimits;
 use serde_json::{Value, json};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
@@ -86,7 +90,8 @@ async fn link_edits_are_applied_or_rejected_as_a_whole() {
     let url = fixture.run_client("album Trip @trip --recursive --link Grandma --user alice").await.1;
     let link = ShareLinkClient::new(&fixture, &url);
 
-    fixture.run_ok("album Trip --link Grandma=1 --user alice").await;
+    let output = fixture.run_ok("album Trip --link Grandma=1 --user alice").await;
+    assert!(output.contains("Grandma already has a share link to Trip; it was reset (1 view,"), "{output}");
     fixture.run_ok("album Trip --link Grandma=5 --expires 365d --user alice").await;
     assert_eq!(link_views(&link).await, [5, 5]);
     let days_left = (link.status().await.unwrap().until.0 - image_cloud_base::time::unix_millis()) / 86_400_000;
@@ -252,6 +257,7 @@ async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
     fixture.run_ok("revoke @private.png Grandma --user alice").await;
     let output = fixture.run_ok("album Trip --link Grandma --expires 90d --to bob=1 --user alice").await;
     assert!(output.contains("cannot open private.png, which you revoked"), "{output}");
+    assert!(output.contains("the share link for Grandma now expires"), "{output}");
     assert_eq!(open_views().await, [3]);
 
     fixture.run_ok("revoke @locked_private.png bob --user alice").await;
@@ -268,7 +274,7 @@ async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
     assert_eq!(link_views(&ShareLinkClient::new(&fixture, &url)).await, [5]);
     fixture.run_ok("expire @locked_photo.png --in 1ms --user alice").await;
     let stderr = fixture.run_client("album Trip --link Grandpa --user alice").await.2;
-    assert!(stderr.contains("omits photo.png"), "{stderr}");
+    assert!(stderr.contains("link for Grandpa omits photo.png"), "{stderr}");
 
     let hinted = output.split('`').find_map(|text| text.strip_prefix("client grant ")).unwrap();
     fixture.run_ok(&format!("grant {}", hinted.replace("--views N", "--views 1"))).await;
@@ -393,4 +399,48 @@ async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one()
 
     let output = fixture.run_ok("album Trip --remove e.png --user alice").await;
     assert!(output.contains("e.png also removes") && output.contains("b.png, because"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edit_repairs_each_link_and_delivers_despite_a_banned_recipient() {
+    let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
+    fixture.run_ok("album Trip @photo.png --to bob=4,carol=5 --link Ann=1 --link Ben=2 --link Cy=3 --user alice").await;
+    fixture.run_ok("withdraw 5 --user alice").await;
+    fixture.cluster.run_client_ok("expel bob").await;
+
+    // An earlier expiry in the record stands for a change that a restore has undone.
+    let tomorrow = image_cloud_base::time::unix_millis() + 86_400_000;
+    let path = album_file(&fixture, "Trip");
+    let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    for link in record["state"]["links"].as_object_mut().unwrap().values_mut() {
+        let until = if link["name"] == "ann" { 1 } else { tomorrow };
+        link["until"] = json!(until);
+    }
+    fs::write(path, record.to_string()).unwrap();
+    let alice = testkit::p2p::open_session(&fixture, "alice").await;
+    let status = alice.album_status("Trip", &ImageSizeLimits::default()).await.unwrap();
+    let wrong_expiry = format!("share link 4 for Ben should expire on {}", format_local(tomorrow));
+    let expected = [
+        "share link 3 for Ann was closed, but is open in the cluster",
+        wrong_expiry.as_str(),
+        "share link 5 has expired, was withdrawn or was lost in a restore",
+    ];
+    assert_eq!(status.differences, expected);
+
+    write_image(&fixture, "new.png", &test_png(1));
+    let mut edit = AlbumEdit::default();
+    edit.add.push(ImageSource::file(fixture.path("new.png")));
+    let outcome = alice.edit_album("Trip", &edit, &|_| ()).await.unwrap();
+    let failure = outcome.failures[0].to_string();
+    assert!(failure.starts_with("new.png: recipient bob ") && failure.contains("album Trip --remove"), "{failure}");
+    let image = &outcome.images[0];
+    let offers: Vec<_> = image.offers.iter().map(|offer| (offer.user.as_str(), offer.views, offer.number)).collect();
+    assert_eq!(offers, [("carol", 5, Some(6))]);
+    assert_eq!(image.encryption.unwrap().0, fixture.read("new.png").len());
+    assert_eq!(image.file_bytes, fixture.read("locked_new.png").len());
+    let link = &outcome.links[0];
+    assert_eq!((link.number, link.views, link.until.0, link.image_count), (4, Some(2), tomorrow, 2));
+    assert_eq!(link.change, LinkChange::Extended(vec![image.image]));
+    let links = alice.share_links().await.unwrap();
+    assert_eq!(Vec::from_iter(links.iter().map(|link| (link.number, link.until.0))), [(4, tomorrow)]);
 }

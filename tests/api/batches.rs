@@ -11,6 +11,8 @@ use std::process::Stdio;
 
 use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_client::sharing::batch::{BatchInputs, Scan, ScanOptions, Wanted};
+use image_cloud_image::ImageSizeLimits;
 use serde_json::{Value, json};
 use testkit::program::CommandOutcome;
 use testkit::signals::Signal;
@@ -117,6 +119,14 @@ async fn run_unfinished(fixture: &SharingFixture, command: &str) -> UnfinishedRu
     UnfinishedRun { is_resumed: stderr.contains("resuming"), results }
 }
 
+/// `copies` are a damaged and an intact file of one image.
+fn assert_intact_copy_is_shared(copies: &[PathBuf; 2]) {
+    let options =
+        ScanOptions { wanted: Wanted::Originals, is_recursive: false, limits: ImageSizeLimits::default(), store: None };
+    let (inputs, _) = BatchInputs::plan(Scan::new(copies, options));
+    assert_eq!(inputs.best_path(&inputs.images[0]), copies[1].as_path());
+}
+
 /// Drops the private chunk that follows the PNG header, as an image editor does.
 fn save_again(fixture: &SharingFixture, file: &str) {
     let mut png = fixture.read(file);
@@ -148,6 +158,15 @@ async fn revoking_a_folder_closes_every_image_or_names_it() {
     assert!(output.contains("all 7 images") && output.contains("Grandma has its own copy of b."), "{output}");
     let output = fixture.run_ok("revoke @trip Grandma --recursive --user alice").await;
     assert!(output.contains("all 3 images") && output.contains("locked_b.png: does not identify"), "{output}");
+
+    // The first link and the four offers have the numbers 1 to 5.
+    for _ in 0..2 {
+        fixture.run_ok("share @trip/private.png @trip/day/d.png --link Bob=1 --user alice").await;
+    }
+    let stderr = fixture.run_client("revoke @trip/private.png @trip/day bob --recursive --user alice").await.2;
+    for expected in ["link 7 is also named bob, and keeps its access to 2 images", "revoke --recursive ", "(6 or 7)"] {
+        assert!(stderr.contains(expected), "{expected}: {stderr}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,6 +194,7 @@ async fn unfinished_view_and_lease_resume_without_paying_twice() {
     let mut damaged = fixture.read("got/locked_b.png");
     *damaged.iter_mut().nth_back(40).unwrap() ^= 1;
     fs::write(fixture.path("got/locked_b-damaged.png"), damaged).unwrap();
+    assert_intact_copy_is_shared(&[fixture.path("got/locked_b-damaged.png"), fixture.path("got/locked_b.png")]);
 
     // The blocked image sorts first, and has the same name as one that is saved.
     let view = "view @got --user bob -o @opened/ --force";
@@ -188,6 +208,7 @@ async fn unfinished_view_and_lease_resume_without_paying_twice() {
     reopen_saved_requests(&fixture);
     let output = fixture.run_ok(view).await;
     assert!(output.contains("resuming") && output.contains("opened all 3 images"), "{output}");
+    assert!(output.contains("locked_b-damaged.png is damaged; used "), "{output}");
     assert_eq!(counters(&fixture, "got", "spent").await, [1, 2, 1]);
     for (opened, original) in [("a.png", "1/a.png"), ("a-2.png", "2/a.png"), ("b.png", "b.png")] {
         assert!(fixture.read(&format!("opened/{opened}")) == fixture.read(&format!("trip/{original}")), "{opened}");

@@ -1,9 +1,13 @@
 //! After the owner takes a photo away, a recipient can open it only after a command that granted it by name or warned.
 //! The command in the warning takes it away again, and changes nothing else.
+//!
+//! A user whom the cluster has lost regains access by registering again.
 
 use std::fs;
 
 use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_client::keystore::KeyStore;
+use image_cloud_client::sharing::{RegistrationOptions, SharingError, check_registration, join, register};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -190,4 +194,36 @@ async fn albums_and_shares_announce_each_others_revocations() {
         let output = run(format!("share @{photo} {flag} {name}=3")).await;
         assert!(output.contains("to undo this"), "{output}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_user_registers_again_with_the_same_keys_and_spelling() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    let alice = testkit::p2p::open_session(&fixture, "alice").await;
+    let cluster = &alice.cluster;
+    let mut about = alice.about.clone();
+    let store = KeyStore::open(&fixture.path("keys")).unwrap();
+    let no_passphrase = |_: &str| unreachable!("no passphrase");
+    let options = |name: &'static str| RegistrationOptions { name, invitation: None, passphrase: None };
+
+    // Keys that the cluster has never seen stand for users whom a restore has lost.
+    let mut lost_users = Vec::new();
+    for name in ["Bob", "Carol"] {
+        let mut identity = store.prepare(about.cluster_id, name, None, &no_passphrase).unwrap();
+        identity.finish_registration(identity.user()).unwrap();
+        lost_users.push((name, identity.user()));
+    }
+    register(cluster, &about, &store, options("bob"), &no_passphrase).await.unwrap();
+    join(cluster, &about, &store, options("carol"), about.now, &no_passphrase).await.unwrap();
+    for (name, id) in lost_users {
+        let user = alice.get_user(name).await.unwrap();
+        assert_eq!((user.name.as_str(), user.id), (name, id));
+    }
+
+    fixture.cluster.run_client_ok("expel Bob").await;
+    let result = check_registration(cluster, &about, &store, &options("bob")).await;
+    assert!(matches!(&result, Err(SharingError::Expelled { name }) if name == "Bob"), "{result:?}");
+    about.needs_invitation = true;
+    let result = check_registration(cluster, &about, &store, &options("dave")).await;
+    assert!(matches!(result, Err(SharingError::NeedsInvitation)), "{result:?}");
 }

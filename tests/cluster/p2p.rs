@@ -4,10 +4,11 @@
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::protocol::inbox::UserPresence;
-use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
+use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pServer, P2pTransferError, fetch};
 use image_cloud_client::sharing::UserSession;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -20,7 +21,9 @@ use testkit::{SharingFixture, env_or, test_png};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_image_is_fetched_and_viewed() {
-    let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
+    // No disk has an exbibyte free, so the cluster rejects every upload.
+    let config = "[limits]\nkept_free_mib = 1099511627776\n";
+    let fixture = SharingFixture::start_with_config(&["alice", "bob", "carol"], config).await;
     let share_output = fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     assert!(share_output.contains("locked_photo.png") && share_output.contains("offered to bob"), "{share_output}");
     let inbox = fixture.run_ok("inbox --user bob").await;
@@ -81,6 +84,10 @@ async fn shared_image_is_fetched_and_viewed() {
     assert!(!fixture.path("locked_photo-2.png").exists());
     fixture.run_expecting(5, "share --no-keep @locked_photo.png --to carol=2 --user bob").await;
     fixture.run_expecting(2, "share --no-keep @photo.png --to alice=2 --user alice").await;
+
+    let stderr = fixture.run_expecting(1, "share @photo.png --to bob=4,carol=5 --user alice").await;
+    let retry = stderr.split('`').rfind(|text| text.starts_with("client share ")).expect(&stderr);
+    assert!(retry.replace(['"', '\''], "").ends_with("locked_photo.png --to bob=4,carol=5 --user alice"), "{stderr}");
 
     if cfg!(unix) {
         assert_eq!(signal_and_wait(server, Signal::INT).await, 0);
@@ -201,6 +208,17 @@ async fn blob_fetch_resumes() {
     };
     let file = fetch(&bob, &connections, &offer, &directory, &require_resumed).await.unwrap();
     assert!(fs::read(file).unwrap() == fixture.read("locked_large.png"), "the fetched file differs");
+    assert_only_the_latest_server_clears_the_presence(&fixture).await;
+}
+
+async fn assert_only_the_latest_server_clears_the_presence(fixture: &SharingFixture) {
+    let alice = Arc::new(open_session(fixture, "alice").await);
+    let earlier = P2pServer::open(alice.clone(), 0).await.unwrap();
+    let latest = P2pServer::open(alice.clone(), 0).await.unwrap();
+    earlier.close().await;
+    assert_eq!(sender_presence(fixture, "bob").await.addresses, latest.addresses().await);
+    latest.close().await;
+    assert_eq!(alice.inbox_item(1).await.unwrap().letter.presence, None);
 }
 
 /// Fetches an offer into `directory`, and cancels the download once `limit` bytes have arrived.
@@ -231,6 +249,9 @@ async fn assert_changed_file_is_discarded(fixture: &SharingFixture, bob: &UserSe
         assert!(matches!(result, Err(P2pTransferError::Wrong { .. })), "interrupted at {interruption:?}: {result:?}");
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
     }
+    fs::write(fixture.path("locked_photo.png"), &offered[1..]).unwrap();
+    let result = fetch_up_to(bob, offer, &directory, u64::MAX).await;
+    assert!(matches!(result, Err(P2pTransferError::Gone { .. })), "another size: {result:?}");
     fs::write(fixture.path("locked_photo.png"), offered).unwrap();
 }
 

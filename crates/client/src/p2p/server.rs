@@ -278,3 +278,21 @@ fn stream_chunks(file: File) -> impl Stream<Item = io::Result<Bytes>> {
         Ok(Some((Bytes::from(chunk), file)))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_listens_beyond_loopback_only_for_a_remote_cluster() {
+        let local_ips = [Some("127.0.0.1"), Some("::1"), Some("192.0.2.1"), Some("2001:db8::1"), None];
+        let bound = local_ips.map(|ip| bind_address(ip.map(|ip| ip.parse().unwrap())).to_string());
+        assert_eq!(bound, ["127.0.0.1", "::1", "0.0.0.0", "::", "0.0.0.0"]);
+    }
+
+    #[test]
+    fn presence_is_announced_every_minute() {
+        let delay_ms = next_presence_delay().as_millis();
+        assert!((59_001..=60_000).contains(&delay_ms), "{delay_ms}");
+    }
+}

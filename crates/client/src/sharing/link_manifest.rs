@@ -142,3 +142,16 @@ impl ManifestImageEntry {
         self.key.is_empty()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thumbnail_starts_at_the_next_aes_block() {
+        let seed = ThumbnailSeed(Zeroizing::new([1; 32]));
+        let offset =
+            |length: usize| seed.append(&mut vec![0; length], ImageId([2; 32]), PreviewKind::Sharp, b"a").offset;
+        assert_eq!([16, 17, 47].map(offset), [16, 32, 48]);
+    }
+}

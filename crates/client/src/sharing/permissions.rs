@@ -120,3 +120,18 @@ fn needs_new_note(previous_note: &Result<Option<ViewBalance>, SecretsError>, bal
 fn warn_not_noted(error: SecretsError) {
     log::warn!("the change was applied, but you must repeat it if the cluster is restored from a backup: {error}");
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_start_when_access_is_taken_away_and_then_follow_every_change() {
+        let granted = ViewBalance::with_views(5);
+        let lowered = ViewBalance { left: 3, revoked: 2, ..granted };
+        let revoked = ViewBalance { is_revoked: true, ..ViewBalance::default() };
+        let needs = |note| [granted, lowered, revoked].map(|balance| needs_new_note(&Ok(note), balance));
+        assert_eq!(needs(None), [false, true, true]);
+        assert_eq!(needs(Some(lowered)), [true, false, true]);
+    }
+}

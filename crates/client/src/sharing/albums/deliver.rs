@@ -278,3 +278,20 @@ fn pending_offers(plan: &Plan, failed_grants: &BTreeSet<PermissionKey>) -> Vec<P
     }
     offers
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_grant_cancels_only_its_own_offer() {
+        let mut plan = Plan::default();
+        for (byte, names) in [(1, "bob carol"), (2, "bob"), (3, ""), (4, "bob carol")] {
+            plan.offer.insert(ImageId([byte; 32]), names.split_whitespace().map(str::to_owned).collect());
+        }
+        let failed = BTreeSet::from([1, 2].map(|byte| (Holder::User("bob".to_owned()), ImageId([byte; 32]))));
+        let offers = pending_offers(&plan, &failed);
+        let offers: Vec<_> = offers.iter().map(|offer| (offer.image.0[0], offer.recipients.join(" "))).collect();
+        assert_eq!(offers, [(1, "carol".to_owned()), (3, String::new()), (4, "bob carol".to_owned())]);
+    }
+}

@@ -122,3 +122,15 @@ fn relative_path(from: &Path, to: &Path) -> PathBuf {
     }
     to.to_owned()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_path_leads_through_the_common_folder() {
+        let from = PathBuf::from_iter(["trip", "day", "morning"]);
+        let to = PathBuf::from_iter(["trip", "best"]);
+        assert_eq!(relative_path(&from, &to), PathBuf::from_iter(["..", "..", "best"]));
+    }
+}

@@ -360,3 +360,6 @@ fn describe_copy(image: ImageId, catalog: &BTreeMap<ImageId, CatalogEntry>) -> S
         None => image.to_string(),
     }
 }
+
+#[cfg(test)]
+mod tests;

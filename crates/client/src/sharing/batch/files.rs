@@ -138,3 +138,24 @@ pub fn canonical(path: &Path) -> PathBuf {
 pub fn stem(path: &Path) -> String {
     normalize_name(&path.file_stem().unwrap_or_default().to_string_lossy())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_size_limit_is_inclusive_and_names_its_setting() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.png");
+        let limits =
+            ImageSizeLimits { original_bytes: 1 << 20, sealed_bytes: 2 << 20, pixels: 1, ..ImageSizeLimits::default() };
+        File::create(&path).unwrap().set_len(2 << 20).unwrap();
+        assert_eq!(read_any_image(&path, &limits).unwrap().len(), 2 << 20);
+        let error = read_original(&path, &limits).unwrap_err();
+        assert!(matches!(error, BatchError::TooLarge { mebibytes: 1, setting: "limits.original_mib", .. }), "{error}");
+
+        File::create(&path).unwrap().set_len(3 << 20).unwrap();
+        let error = read_any_image(&path, &limits).unwrap_err();
+        assert!(matches!(error, BatchError::TooLarge { mebibytes: 2, setting: "limits.sealed_mib", .. }), "{error}");
+    }
+}

@@ -254,10 +254,11 @@ mod tests {
 
     #[test]
     fn record_lasts_at_most_a_day_however_often_it_is_resumed() {
-        for later in [START + MAX_AGE_MS + 1, START - MAX_AGE_MS - 1] {
+        const DAY_MS: u64 = 86_400_000;
+        for later in [START + DAY_MS + 1, START - DAY_MS - 1] {
             let root = tempfile::tempdir().unwrap();
             open(root.path(), "view", START).append("a", &1).unwrap();
-            assert!(open(root.path(), "view", START + MAX_AGE_MS).is_resumed());
+            assert!(open(root.path(), "view", START + DAY_MS).is_resumed());
             assert!(!open(root.path(), "view", later).is_resumed());
         }
     }

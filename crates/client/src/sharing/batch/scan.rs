@@ -348,3 +348,40 @@ async fn owned_images(owner: &UserSession) -> Result<BTreeSet<ImageId>, ClientEr
     }
     Ok(images)
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn id_prefix_has_at_least_four_hexadecimal_digits() {
+        let prefixes = ["abc", "AbC1", "abcg"].map(|text| as_id_prefix(Path::new(text)));
+        assert_eq!(prefixes, [None, Some("abc1".to_owned()), None]);
+    }
+
+    #[test]
+    fn ambiguous_prefix_lists_each_matching_image_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = KeyStore::open(&directory.path().join("keys")).unwrap();
+        let [first, second, other] = [0xa1, 0xa2, 0xb1].map(|byte| ImageId([byte; 32]));
+        for user in ["alice", "bob"] {
+            let identity = store.prepare(ClusterId([1; 32]), user, None, &|_| unreachable!("no passphrase")).unwrap();
+            for (image, name) in [(first, "x.png"), (second, "y.png"), (other, "z.png")] {
+                let entry = CatalogEntry {
+                    image,
+                    name: name.to_owned(),
+                    file: None,
+                    header: String::new(),
+                    original: None,
+                    link: None,
+                };
+                identity.save_catalog_entry(&entry).unwrap();
+            }
+        }
+        assert_eq!(find_record(&store, "a2".to_owned()).unwrap().image, second);
+        let error = find_record(&store, "a".to_owned()).unwrap_err().to_string();
+        assert!(error.contains(&format!("a is ambiguous, matching {first} (x.png), {second} (y.png);")), "{error}");
+    }
+}

@@ -392,3 +392,29 @@ fn reusable_paths(default_path: &Path, original_name: &str, candidates: &[Catalo
     paths.dedup();
     paths
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_files_of_the_same_name_are_tried_in_numeric_order_in_the_current_folder() {
+        let entry = |name: &str, file: &str| CatalogEntry {
+            image: ImageId([1; 32]),
+            name: name.to_owned(),
+            file: Some(Path::new("old").join(file)),
+            header: String::new(),
+            original: None,
+            link: None,
+        };
+        let candidates = [
+            entry("a.jpg", "locked_a-10.png"),
+            entry("a.jpg", "locked_a-2.png"),
+            entry("a.png", "locked_a-3.png"),
+            entry("a.jpg", "locked_ab.png"),
+            entry("a.jpg", "locked_a.png"),
+        ];
+        let expected = ["locked_a.png", "locked_a-2.png", "locked_a-10.png"].map(|name| Path::new("new").join(name));
+        assert_eq!(reusable_paths(&expected[0], "a.jpg", &candidates), expected);
+    }
+}

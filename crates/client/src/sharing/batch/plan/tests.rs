@@ -214,3 +214,28 @@ fn link_that_was_sealed_before_stands_for_the_photo() {
     let case = Case { files, arguments, wanted: Wanted::Originals, is_recursive: false, is_owner: true };
     assert_eq!(case.plan().images[0].path, Path::new("other/hill.jpg"));
 }
+
+#[test]
+fn images_keep_the_input_order_and_are_labeled_by_their_best_path() {
+    let entry = |path: &str, kind| Entry { path: path.into(), folder: None, kind };
+    let sealed = || EntryKind::Sealed { image: image(2, 0), original: None };
+    let entries = vec![
+        entry("0404", EntryKind::Id(image(2, 0))),
+        entry("a.jpg", EntryKind::Original { file_number: 1, hash: None, copies: vec![image(1, 0), image(2, 0)] }),
+        entry("z.png", sealed()),
+        entry("y.png", sealed()),
+    ];
+    let plan = plan(entries, Wanted::Sealed);
+    let labels: Vec<String> = plan.images.iter().map(PlannedImage::label).collect();
+    assert_eq!(labels, ["z.png", "a.jpg (020202020202)"]);
+    let duplicate =
+        |path: &str| SkippedFile { path: path.into(), reason: SkipReason::Duplicate, image: Some(image(2, 0)) };
+    assert_eq!(plan.skipped, ["y.png", "0404"].map(duplicate));
+}
+
+#[test]
+fn sealed_file_that_the_catalog_lacks_is_a_separate_image_to_share() {
+    let hash = OriginalImageHash::from_bytes(b"a");
+    assert!(!hashes_allow_pair(None, Some(&hash), Wanted::Originals));
+    assert!(hashes_allow_pair(None, Some(&hash), Wanted::Sealed));
+}
