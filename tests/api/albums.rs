@@ -382,6 +382,7 @@ async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one()
     let output = fixture.run_ok("album Trip @trip --recursive --user alice").await;
     assert_eq!(output.matches("is a duplicate of").count(), 4, "{output}");
     assert!(output.contains("bob gets new.png"), "{output}");
+    assert!(output.contains("e.png: it is a duplicate of the album's image "), "{output}");
 
     // Two skipped duplicates are edited differently, in a folder that was moved.
     fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();

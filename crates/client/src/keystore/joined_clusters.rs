@@ -183,4 +183,20 @@ mod tests {
         assert_eq!(require_single_cluster(vec![old.clone(), new.clone()]).unwrap().len(), 2);
         assert!(require_single_cluster(vec![old, unrelated, new]).is_err());
     }
+
+    #[test]
+    fn new_invitation_is_the_latest_even_if_the_clock_was_set_back() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = KeyStore::open(&directory.path().join("keys")).unwrap();
+        let future = u64::MAX / 2;
+        let clusters = [1, 2, 3].map(|byte| ClusterId([byte; 32]));
+        for (cluster, invited_at) in clusters.into_iter().zip([5, future, 7]) {
+            store
+                .save_cluster(&ClusterConnectionDetails::new(cluster, vec!["https://127.0.0.1:1".to_owned()], &[]))
+                .unwrap();
+            store.0.write(&invitation_time_file(cluster), &invited_at.to_string()).unwrap();
+        }
+        store.record_invitation(clusters[0]).unwrap();
+        assert_eq!(clusters.map(|cluster| store.invited_at(cluster)), [future + 1, future, 7]);
+    }
 }

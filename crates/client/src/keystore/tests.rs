@@ -173,6 +173,15 @@ fn pending_view_reuses_request_id_until_closed() {
 }
 
 #[test]
+fn finished_request_closes_only_its_own_journal_entry() {
+    let (_directory, store) = temp_store();
+    let bob = register_user(&store, "bob");
+    drop(RequestJournalEntry::acquire(&bob, IMAGE, ImageRightsAction::View, RequestId([1; 16])).unwrap());
+    RequestJournalEntry::close_if_pending(&bob, IMAGE, ImageRightsAction::View, RequestId([2; 16])).unwrap();
+    assert!(RequestJournalEntry::has_pending_view(&bob, IMAGE).unwrap());
+}
+
+#[test]
 fn journal_lock_serializes_concurrent_requests() {
     let (directory, store) = temp_store();
     let bob = register_user(&store, "bob");

@@ -239,7 +239,11 @@ fn link_id_file(album: &Album, number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::ClusterId;
+
     use super::*;
+    use crate::keystore::KeyStore;
+    use crate::sharing::albums::AlbumLink;
 
     #[test]
     fn album_files_are_compatible_with_the_released_format() {
@@ -268,5 +272,34 @@ mod tests {
         let state = parse_album_record(&json).unwrap().state;
         assert_eq!((state.links[&link].views, state.links[&link].copies[&image]), (Some(3), copy));
         assert_eq!((state.removed_recipients.len(), state.pending_offers.len()), (1, 1));
+    }
+
+    fn new_identity(directory: &tempfile::TempDir) -> UserIdentity {
+        let store = KeyStore::open(&directory.path().join("keys")).unwrap();
+        store.prepare(ClusterId([1; 32]), "alice", None, &|_| unreachable!("no passphrase")).unwrap()
+    }
+
+    #[test]
+    fn albums_are_sorted_without_case_and_found_by_exact_name_first() {
+        let directory = tempfile::tempdir().unwrap();
+        let alice = new_identity(&directory);
+        for name in ["Zoo", "trip", "beach", "Trip", "City"] {
+            let album = Album { name: name.to_owned(), ..Album::default() };
+            alice.save_album_record(&AlbumRecord { album, state: AlbumState::default() }).unwrap();
+        }
+        let names: Vec<String> = alice.albums().unwrap().iter().map(|album| album.name.to_lowercase()).collect();
+        assert_eq!(names, ["beach", "city", "trip", "trip", "zoo"]);
+        let found = ["trip", "Trip", "zoo"].map(|name| alice.find_album(name).unwrap().record.album.name);
+        assert_eq!(found, ["trip", "Trip", "Zoo"]);
+    }
+
+    #[test]
+    fn listed_number_belongs_to_the_first_link_that_claims_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let alice = new_identity(&directory);
+        let mut album = Album::default();
+        album.links.extend([7, 8].map(|number| (number, AlbumLink { views: None, pictures: Default::default() })));
+        let claim = |(number, id): (u64, u8)| alice.claim_link_for_album(&album, number, UserId([id; 32])).unwrap();
+        assert_eq!([(7, 1), (7, 2), (8, 2), (7, 1), (9, 3)].map(claim), [true, false, true, true, false]);
     }
 }
