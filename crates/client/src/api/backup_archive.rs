@@ -155,3 +155,6 @@ impl BackupArchiveDownload {
         Ok(BackupArchiveSummary { metadata, included, withdrawn, missing })
     }
 }
+
+#[cfg(test)]
+mod tests;

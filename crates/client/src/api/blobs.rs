@@ -217,3 +217,29 @@ pub(super) fn choose_recovery(error: &NodeRequestError) -> Recovery {
         _ => Recovery::Fail,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::test_fixtures::{connect, start_node};
+
+    #[tokio::test]
+    async fn only_a_fixed_deadline_includes_the_transfer_time() {
+        let cluster = connect(&[start_node(|_| Vec::new()).await]);
+        let transfer_time = Duration::from_secs(12);
+        let rules = cluster.blob_upload_rules(transfer_time);
+        assert_eq!(rules.deadline.as_secs(), 42);
+        assert_eq!(rules.hedging, Hedging::OnSilenceOrAfter(Duration::from_millis(7500)));
+        assert_eq!(cluster.with_stall_timeout().blob_upload_rules(transfer_time).deadline.as_secs(), 30);
+    }
+
+    #[tokio::test]
+    async fn connection_limit_is_not_reported_as_an_outage() {
+        let cluster = connect(&[start_node(|_| Vec::new()).await]);
+        for (cause, is_outage) in [("exceeded http.connection_s", false), ("reset", true)] {
+            let failure =
+                CallFailure { url: None, error: NodeRequestError::Broken(cause.into()), outcome_unknown: true };
+            assert_eq!(matches!(cluster.blob_call_error(failure), ClientError::NobodyAnswers { .. }), is_outage);
+        }
+    }
+}

@@ -398,4 +398,10 @@ mod tests {
         let early = classify(io::Error::other(rustls::Error::from(CertificateError::NotValidYet)));
         assert!(early.is_diagnostic() && early.to_string().contains("correct the clock"));
     }
+
+    #[test]
+    fn oversized_response_is_reported_with_its_size_and_the_limit() {
+        let error = NodeRequestError::AnswerTooLarge { have: 900, limit: 700 };
+        assert_eq!(error.to_string(), "response of 900 B exceeds the limit of 700 B");
+    }
 }

@@ -263,3 +263,6 @@ fn parse_u64_header(headers: &HeaderMap, name: &str) -> Result<u64, NodeRequestE
     let value = headers.get(name).and_then(|value| value.to_str().ok()?.parse().ok());
     value.ok_or_else(|| NodeRequestError::BadAnswer(format!("the {name} header is missing")))
 }
+
+#[cfg(test)]
+mod tests;

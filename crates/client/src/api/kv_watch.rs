@@ -228,3 +228,49 @@ fn find_terminator(bytes: &[u8]) -> Option<usize> {
 fn choose_recovery(error: &NodeRequestError) -> Recovery {
     if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::problem_details::ProblemCode;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::api::ClientSettings;
+    use crate::api::test_fixtures::{connect, rejection, response, start_node};
+
+    #[tokio::test]
+    async fn watch_skips_an_inactive_node_but_fails_at_a_compacted_revision() {
+        let inactive = start_node(|_| rejection(ProblemCode::NotActive)).await;
+        let active = start_node(|path| match path {
+            "/api/v1/watch?prefix=app&after=5" => response(200, &[], b""),
+            _ => rejection(ProblemCode::Forgotten),
+        })
+        .await;
+        let nodes = [inactive, active];
+        let mut watch = connect(&nodes).watch("app", Some(5));
+        watch.connect().await.unwrap();
+        assert_eq!(watch.current_url(), nodes[1].url);
+
+        let error = connect(&nodes).watch("app", Some(4)).next().await.unwrap_err();
+        assert_eq!(error.problem_code(), Some(ProblemCode::Forgotten));
+    }
+
+    #[tokio::test]
+    async fn each_outage_is_reported_once_with_its_node() {
+        static REPORTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+        let nodes = [start_node(|_| Vec::new()).await, start_node(|_| Vec::new()).await];
+        let mut settings = ClientSettings::new(nodes.to_vec(), 0);
+        settings.on_wait = |reason| REPORTS.lock().push(reason.to_owned());
+        let mut watch = Cluster::new(settings).unwrap().watch("", None);
+        // Only the fourth stream, which is the second node's, makes progress before it loses the quorum.
+        for progress in ["", "", "", "id: 6\n\n"] {
+            let stream = format!(": watching\n\n{progress}: {}\n\n", route::WATCH_WITHOUT_QUORUM);
+            for byte in stream.bytes() {
+                watch.receive_chunk(&[byte]).unwrap();
+            }
+            watch.fail_over();
+        }
+        let expected = nodes.map(|node| format!("{} has no quorum; trying the other nodes", node.url));
+        assert_eq!(*REPORTS.lock(), expected);
+    }
+}

@@ -186,6 +186,8 @@ mod tests {
 
     use super::ChangeProgress::{Done, Pending, Superseded};
     use super::*;
+    use crate::api::test_fixtures::{connect, json_response, start_node};
+    use crate::observe::test_fixtures::status;
 
     fn list(members: &[(u16, u64, MemberRole, &str)]) -> MemberList {
         let members = members.iter().map(|&(node, incarnation, role, address)| MemberStatus {
@@ -249,5 +251,19 @@ mod tests {
         assert_eq!(progress(&add, &list(&[]), &list(&[]), false), Pending);
         assert_eq!(progress(&add, &list(&[]), &list(&[]), true), Superseded);
         assert_eq!(progress(&add, &list(&[]), &list(&[(2, 2, Learner, "a:1")]), true), Pending);
+    }
+
+    #[tokio::test]
+    async fn membership_comes_from_the_leader_or_else_the_highest_commit() {
+        let mut nodes = Vec::new();
+        for (node, leads, commit) in [(1, true, 5), (2, false, 6), (3, false, 8), (4, false, 7)] {
+            let respond = move |path: &str| match path {
+                route::MEMBERS => json_response(&MemberList { leads, commit, ..list(&[]) }),
+                _ => json_response(&status(node)),
+            };
+            nodes.push(start_node(respond).await);
+        }
+        assert_eq!(connect(&nodes).members().await.unwrap().commit, 5);
+        assert_eq!(connect(&nodes[1..]).members().await.unwrap().commit, 8);
     }
 }

@@ -29,6 +29,8 @@ mod network_faults;
 mod node_calls;
 mod node_identity;
 pub mod node_poll;
+#[cfg(test)]
+mod paging_tests;
 mod pinned_ca;
 pub(crate) mod placement_policy;
 mod relay;
@@ -40,6 +42,8 @@ mod settings;
 mod share_links;
 mod sharing;
 mod standby;
+#[cfg(test)]
+pub(crate) mod test_fixtures;
 mod upgrade;
 mod write_guard;
 

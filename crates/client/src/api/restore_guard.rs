@@ -76,3 +76,35 @@ impl Cluster {
         timeout(limit, http::send_for_json(request)).await.unwrap_or(Err(NodeRequestError::Timeout(limit)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::Incarnation;
+
+    use super::*;
+    use crate::api::test_fixtures::{connect, identity_json, json_response, rejection, start_node};
+    use crate::observe::test_fixtures::status;
+
+    #[tokio::test]
+    async fn only_nodes_that_may_hold_the_data_count_as_running() {
+        let cluster = ClusterId([1; 32]);
+        let members = [(1, 7), (3, 6)]
+            .map(|(node, incarnation)| MemberId { node: NodeId(node), incarnation: Incarnation(incarnation) });
+        let mut nodes = Vec::new();
+        for bytes in [
+            json_response(&status(1)),
+            json_response(&NodeStatus { cluster_id: Some(cluster.to_string()), ..status(2) }),
+            json_response(&identity_json(1)),
+            rejection(ProblemCode::Busy),
+            // The remaining nodes have another data directory, another cluster, and no cluster.
+            json_response(&status(3)),
+            json_response(&identity_json(2)),
+            rejection(ProblemCode::NoClusterId),
+        ] {
+            nodes.push(start_node(move |_| bytes.clone()).await);
+        }
+        let running = connect(&nodes).find_running_nodes(cluster, &BTreeSet::from(members)).await;
+        let at = |index: usize, node| RunningNode { address: nodes[index].url.clone(), node };
+        assert_eq!(running, [at(0, Some(NodeId(1))), at(1, Some(NodeId(2))), at(2, None), at(3, None)]);
+    }
+}

@@ -209,3 +209,6 @@ fn cut_peers(status: &NodeStatus) -> BTreeSet<NodeId> {
 fn is_stopping_or_in_standby(status: &NodeStatus) -> bool {
     status.stands_by || status.state == NodeState::Stopping
 }
+
+#[cfg(test)]
+mod tests;

@@ -76,3 +76,13 @@ impl WriteGuard {
         format!("retry with {ids} within {} s of your first attempt, or else {CHECK_ADVICE}", RETRY_WINDOW.as_secs())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_states_the_retry_window() {
+        assert!(WriteGuard::default().advice(None).starts_with("retry with the same request IDs within 30 s "));
+    }
+}

@@ -150,3 +150,15 @@ impl fmt::Display for JobError {
 }
 
 impl std::error::Error for JobError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_that_never_started_reports_its_time_limit() {
+        let last = NodeRequestError::Timeout(Duration::from_secs(2));
+        let error = JobError { id: RequestId([0; 16]), attempts: Vec::new(), last, took: Duration::from_secs(3) };
+        assert!(error.to_string().starts_with("no upload started within 2000 ms"), "{error}");
+    }
+}

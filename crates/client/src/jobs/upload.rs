@@ -231,4 +231,13 @@ mod tests {
         let usernames = vec!["José García".into()];
         assert!(validate_usernames(&JobSpec::Label(ImageLabel { usernames, quota: 1 })).is_ok());
     }
+
+    #[test]
+    fn queue_and_work_times_come_from_their_own_headers() {
+        let mut headers = HeaderMap::new();
+        headers.insert(route::QUEUE_MICROS, 3000_u64.into());
+        assert_eq!(queue_and_work_times(&headers), None);
+        headers.insert(route::WORK_MICROS, 8000_u64.into());
+        assert_eq!(queue_and_work_times(&headers), Some((Duration::from_millis(3), Duration::from_millis(8))));
+    }
 }

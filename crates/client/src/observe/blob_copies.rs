@@ -280,4 +280,20 @@ mod tests {
             [false, false, false, true]
         );
     }
+
+    #[test]
+    fn progress_describes_the_current_member_that_misses_the_fewest_images() {
+        let members = [
+            (NodeId(1), status(false, 0, 0, 0)),
+            (NodeId(2), status(true, 5, 3, 1)),
+            (NodeId(3), status(true, 2, 6, 1)),
+        ];
+        let (node, closest) = closest_to_complete(&members).unwrap();
+        assert_eq!(node, NodeId(2));
+        let mut closest = closest.clone();
+        closest.missing_bytes = 700;
+        assert_eq!(describe_blob_progress(&closest), "copying images: 5 of 8 files stored, 700 B left");
+        closest.problem = Some("the disk is full".into());
+        assert_eq!(describe_blob_progress(&closest), "missing 3 image files: the disk is full");
+    }
 }

@@ -100,3 +100,22 @@ fn moved_peers_advice(member: &NodeStatus) -> Option<String> {
         format_nodes(&silent_ids)
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observe::test_fixtures::{peer, status};
+
+    #[test]
+    fn member_without_a_majority_names_its_silent_peers() {
+        let with_address = PeerStatus { address: Some("192.0.2.4:8001".into()), ..peer(4, 5000) };
+        let peers = vec![peer(1, 999), peer(3, 1000), with_address, peer(5, 5000)];
+        let mut member = NodeStatus { address: "192.0.2.2:8001".into(), peers, ..status(2) };
+        let advice = moved_peers_advice(&member).unwrap();
+        assert!(advice.starts_with("node 2 has no contact with nodes 3, 4 and 5;"), "{advice}");
+        assert!(advice.ends_with("`cloud-node 4 --via 192.0.2.2`"), "{advice}");
+
+        member.peers[1] = peer(3, 999);
+        assert_eq!(moved_peers_advice(&member), None);
+    }
+}

@@ -63,3 +63,39 @@ impl ClusterObserver {
         ClusterPollResult { overview: ClusterOverview::from_reports(&reports), reports, events }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::Term;
+    use image_cloud_base::protocol::event::NodeEventKind;
+    use image_cloud_base::protocol::status::NodeState;
+
+    use super::*;
+    use crate::api::test_fixtures::{connect, json_response, start_node};
+    use crate::observe::test_fixtures::status;
+
+    #[tokio::test]
+    async fn events_are_merged_by_time_and_returned_once() {
+        let mut nodes = Vec::new();
+        for (node, first, second) in [(1, 20, 60), (2, 30, 50), (3, 10, 40)] {
+            let events = [(1, first), (2, second)].map(|(seq, at_unix_ms)| NodeEvent {
+                seq,
+                at_unix_ms,
+                node: NodeId(node),
+                term: Term(1),
+                state: NodeState::Active,
+                what: NodeEventKind::Alarm { text: String::new() },
+            });
+            let respond = move |path: &str| match path {
+                "/api/v1/events?since=1" => json_response(&events),
+                "/api/v1/events?since=2" => json_response(&[&events[1]]),
+                _ => json_response(&status(node)),
+            };
+            nodes.push(start_node(respond).await);
+        }
+        let mut observer = ClusterObserver::new(connect(&nodes));
+        let times = |poll: ClusterPollResult| poll.events.iter().map(|event| event.at_unix_ms).collect::<Vec<_>>();
+        assert_eq!(times(observer.poll_node(NodeId(2)).await), [30, 50]);
+        assert_eq!(times(observer.poll().await), [10, 20, 40, 60]);
+    }
+}

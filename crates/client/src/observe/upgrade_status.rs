@@ -167,6 +167,7 @@ impl ClusterUpgradeStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::observe::test_fixtures::status;
 
     /// Builds the upgrade status of a cluster whose coordinator is node 2.
     fn upgrade(version: u16, specs: &[(u16, &str, u16)]) -> ClusterUpgradeStatus {
@@ -251,5 +252,20 @@ mod tests {
             "{description}"
         );
         assert!(!upgrade.is_finished());
+    }
+
+    #[test]
+    fn unavailable_node_blocks_until_the_coordinator_has_raised_the_version() {
+        let statuses = [(1, 8), (2, 7)].map(|(node, version)| NodeStatus {
+            level: ClusterVersion(version),
+            newest_level: ClusterVersion(8),
+            ..status(node)
+        });
+        let blocker = |coordinator| {
+            ClusterUpgradeStatus::from_statuses(&statuses.each_ref(), coordinator, vec![NodeId(3)]).unwrap().blocker()
+        };
+        assert!(blocker(Some(NodeId(2))).unwrap().contains("`client members remove 3`"));
+        assert_eq!(blocker(Some(NodeId(1))), None);
+        assert_eq!(blocker(None), None, "without a coordinator, the highest version counts");
     }
 }

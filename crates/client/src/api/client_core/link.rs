@@ -224,3 +224,41 @@ pub(super) fn with_wait(estimate: LinkEstimate, unanswered_for: Duration) -> Lin
 fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each round trip is its end and its duration, in milliseconds.
+    fn link_with(round_trips: &[(u64, u64)]) -> Link {
+        let mut link = Link::default();
+        for &(at, time) in round_trips {
+            link.record_round_trip(MonotonicTime::from_millis(at), Duration::from_millis(time));
+        }
+        link
+    }
+
+    #[test]
+    fn one_slow_round_trip_is_a_loss_and_several_are_a_queue() {
+        let at = MonotonicTime::from_millis;
+        let lossy = link_with(&[(0, 10), (500, 200), (1000, 12)]);
+        assert_eq!((lossy.shortest_round_trip.as_millis(), lossy.longest_round_trip.as_millis()), (10, 200));
+        assert!(lossy.has_loss(at(10_999)) && !lossy.has_loss(at(11_000)) && !lossy.has_queue());
+
+        assert!(link_with(&[(0, 10), (2000, 35), (2500, 210)]).has_queue());
+        assert!(!link_with(&[(0, 10), (2000, 34), (2500, 210)]).has_queue());
+        assert!(!link_with(&[(0, 10), (2000, 200), (2500, 210), (3000, 12)]).has_loss(at(3000)));
+    }
+
+    #[test]
+    fn job_measures_one_direction_up_to_its_share_of_the_total_time() {
+        let end = MonotonicTime::from_millis(5000);
+        for (concurrency, expected) in [(1.0, 750_000), (4.0, 500_000)] {
+            let mut link = link_with(&[(0, 250)]);
+            link.record_job(end, MonotonicTime::from_millis(1000), Duration::from_millis(750), 2_000_000, concurrency);
+            let measured = link.measured(end);
+            assert_eq!(measured.round_trip_micros, 250_000);
+            assert!(measured.micros_per_mb.abs_diff(expected) <= 1, "{measured:?}");
+        }
+    }
+}

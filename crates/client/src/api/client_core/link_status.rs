@@ -123,7 +123,13 @@ fn describe_progress(transfer: &Transfer, status: &LinkStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::protocol::placement::NodeReport;
+    use image_cloud_base::protocol::upload_progress::{UploadReport, UploadTimeLimits};
+
     use super::*;
+    use crate::api::ClientSettings;
+    use crate::api::client_core::Progress;
+    use crate::api::test_fixtures::{connect, start_node};
 
     #[test]
     fn congestion_names_the_rate_of_each_direction() {
@@ -132,5 +138,42 @@ mod tests {
         let status = LinkStatus { upload_rate: Some(25_000.0), download_rate: Some(500_000.0), ..unmeasured };
         assert!(status.describe_congestion().unwrap().ends_with(" 200 kbit/s up and 4.0 Mbit/s down"));
         assert_eq!(LinkStatus { is_congested: false, ..status }.describe_congestion(), None);
+    }
+
+    /// Explains a download that breaks after 40 s, on a connection that may have been idle for 30 s before.
+    fn explain_broken_download(connection_ms: u64, is_congested: bool) -> String {
+        let start = MonotonicTime::from_millis(10_000);
+        let end = MonotonicTime::from_millis(50_000);
+        let mut core = ClientCore::new(ClientSettings::new(Vec::new(), 0).into(), 0);
+        core.nodes.add("a", None);
+        let report =
+            UploadReport { received: Vec::new(), limits: Some(UploadTimeLimits { upload_ms: 5000, connection_ms }) };
+        core.transfers.on_report(start, 0, Some(report), &mut core.nodes);
+        core.transfers.add_download(start, 1, 0, 3 << 20, &core.nodes);
+        core.transfers.on_progress(end, 1, Progress::Received(1000 << 10), &mut core.nodes);
+        core.nodes.congested_at = is_congested.then_some(end);
+        core.explain_time_limit(end, 1, NodeRequestError::Broken("reset".into())).to_string()
+    }
+
+    #[test]
+    fn connection_limit_is_blamed_only_for_a_long_transfer_on_a_congested_link() {
+        let error = explain_broken_download(70_000, true);
+        assert!(error.contains("connection_s (70s), with 1000 KiB of 3.0 MiB transferred at 205 kbit/s;"), "{error}");
+        assert_eq!(explain_broken_download(71_000, true), "connection lost: reset");
+        assert_eq!(explain_broken_download(70_000, false), "connection lost: reset");
+    }
+
+    #[tokio::test]
+    async fn batch_has_two_jobs_per_active_worker_within_its_bounds() {
+        let cluster = connect(&[start_node(|_| Vec::new()).await]);
+        for (url, is_active, workers, expected) in
+            [("a", true, 1, 4), ("b", true, 4, 10), ("c", false, 2, 10), ("d", true, 5, 16)]
+        {
+            let mut core = cluster.shared.driver.core();
+            core.nodes.add(url, None);
+            core.nodes.all.last_mut().unwrap().report = NodeReport { is_active, workers, ..NodeReport::default() };
+            drop(core);
+            assert_eq!(cluster.batch_size(), expected);
+        }
     }
 }

@@ -189,3 +189,28 @@ impl IndexMut<NodeIndex> for NodeTable {
         &mut self.all[index]
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{RequestId, Term};
+
+    use super::*;
+
+    #[test]
+    fn coordinator_with_the_highest_term_is_remembered() {
+        let mut nodes = NodeTable::default();
+        for (index, (node, term)) in [(NodeId(7), 4), (NodeId(8), 6), (NodeId(9), 5)].into_iter().enumerate() {
+            nodes.add(&node.to_string(), None);
+            let response = EncryptionResponse {
+                request_id: RequestId([0; 16]),
+                node,
+                state: NodeState::Active,
+                load: 0.5.into(),
+                coordinator: Some(ElectedCoordinator { term: Term(term), node }),
+                placement: None,
+            };
+            nodes.record_response(index, &response);
+        }
+        assert_eq!(nodes.coordinator(), Some(1));
+    }
+}

@@ -263,3 +263,53 @@ fn was_cancelled(call: &Call, log_index: usize, winner_index: Option<usize>) -> 
     let was_on_time = call.open.iter().any(|attempt| attempt.log_index == log_index && !attempt.status().is_overdue());
     started_after_winner || was_on_time
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{NodeId, RequestId};
+    use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
+
+    use super::*;
+    use crate::api::ClientSettings;
+    use crate::api::client_core::call::LogEntry;
+    use crate::api::client_core::{AnnouncedJob, CallKind, CallSpec, JobPlacementSource, RetryRules};
+    use crate::api::placement_policy::PlacementPolicy;
+
+    #[test]
+    fn attempts_have_their_own_times_and_end_with_the_winner() {
+        let at = MonotonicTime::from_millis;
+        let mut core = ClientCore::new(ClientSettings::new(Vec::new(), 0).into(), 0);
+        let request =
+            EncryptionRequest { request_id: RequestId([0; 16]), operation: ImageJobKind::Seal, size_bytes: 1 };
+        let kind = CallKind::Job(AnnouncedJob { request, signer: None }, PlacementPolicy::Load);
+        let rules = RetryRules::for_job(&core.settings);
+        let mut call = Call::new(1, CallSpec { kind, rules, started_at: at(0), preferred: None }, None);
+        for (id, started, sent) in [(1, 10, 16), (2, 50, 57), (3, 300, 308), (4, 600, 609), (5, 800, 810)] {
+            core.nodes.add(&NodeId(id).to_string(), Some(NodeId(id)));
+            call.log.push(LogEntry {
+                node: core.nodes.find_id(NodeId(id)),
+                placed_by: JobPlacementSource::Client,
+                started_at: at(started),
+                sent_at: at(sent),
+                failure: None,
+            });
+        }
+        call.log[0].failure = Some((at(40), NodeRequestError::Status(502)));
+
+        let attempts = core.attempt_records(at(1000), &call, Some(2));
+        let mut rows = Vec::new();
+        for JobAttempt { node, took, announce, failure, .. } in &attempts {
+            rows.push((node.unwrap().0, took.as_millis(), announce.as_millis(), failure.as_deref()));
+        }
+        assert_eq!(
+            rows,
+            [
+                (1, 30, 6, Some("http_502")),
+                (2, 950, 7, Some("timeout")),
+                (4, 400, 9, Some("cancelled")),
+                (5, 200, 10, Some("cancelled")),
+                (3, 700, 8, None)
+            ]
+        );
+    }
+}

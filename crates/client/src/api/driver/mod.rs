@@ -354,3 +354,25 @@ async fn run_timer(driver: Weak<Driver>, timer_changed: Arc<Notify>) {
         let _ = timeout(delay, timer_changed.notified()).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reported_wait_is_rounded_down() {
+        assert_eq!(round_down_to_tenth_of_second(Duration::from_millis(2379)), Duration::from_millis(2300));
+    }
+
+    #[tokio::test]
+    async fn only_the_first_wait_of_a_client_is_reported() {
+        static REPORTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+        let mut settings = ClientSettings::new(Vec::new(), 0);
+        settings.on_wait = |reason| REPORTS.lock().push(reason.to_owned());
+        let driver = Driver::start(Arc::new(settings), Handle::current()).unwrap();
+        for seconds in [2, 3] {
+            driver.report_first_wait(&NodeRequestError::Timeout(Duration::from_secs(seconds)));
+        }
+        assert_eq!(*REPORTS.lock(), ["no response within 2000 ms"]);
+    }
+}

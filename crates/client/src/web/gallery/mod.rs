@@ -234,3 +234,28 @@ fn modified_at(path: &Path) -> Option<UnixMillis> {
 fn display_name(path: &Path) -> String {
     path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::ClusterId;
+
+    use super::*;
+    use crate::api::test_fixtures::{connect, identity_json, start_node};
+    use crate::keystore::KeyStore;
+
+    #[tokio::test]
+    async fn each_offer_has_its_own_progress() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = KeyStore::open(&directory.path().join("keys")).unwrap();
+        let session = UserSession {
+            cluster: connect(&[start_node(|_| Vec::new()).await]),
+            about: serde_json::from_str(&identity_json(1).to_string()).unwrap(),
+            identity: store.prepare(ClusterId([1; 32]), "alice", None, &|_| unreachable!()).unwrap(),
+        };
+        let gallery = Data::new(GalleryAppState::new(Arc::new(session), directory.path(), &ImageSizeLimits::default()));
+        *gallery.download_progress.lock() = BTreeMap::from([(3, 700), (5, 900)]);
+        for (number, bytes) in [(3, 700), (4, 0), (5, 900)] {
+            assert_eq!(fetch_progress(gallery.clone(), Query(OfferNumberUrlQuery { number })).await.0, bytes);
+        }
+    }
+}

@@ -292,3 +292,6 @@ pub async fn grant_view(
     let grant = ImageRightsAction::Grant { user: recipient, views: 1 };
     gallery.session.act(&header, grant, new_request_id()).await.map(|_| Json(())).map_err(api_error)
 }
+
+#[cfg(test)]
+mod tests;

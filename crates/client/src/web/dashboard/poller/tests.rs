@@ -7,6 +7,7 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 
 use super::*;
 use crate::ClientSettings;
+use crate::api::test_fixtures::{connect, json_response, start_node};
 use crate::observe::test_fixtures::{overview_of, peer, status};
 
 fn observe(overview: &ClusterOverview) -> Vec<NodeObservation> {
@@ -143,4 +144,19 @@ async fn frames_explain_the_current_election_and_remember_the_last_coordinator()
     assert!(down.details.contains("was node 1, in term 9."));
     assert_eq!(down.heard, Some(healthy.at));
     assert_eq!(timeline, [TimelineEvent { at: down.at, text: "Node 1 is unreachable.".into() }]);
+}
+
+#[tokio::test]
+async fn election_without_an_event_comes_from_the_stored_history() {
+    let history = [8, 9, 10].map(|term| match elected(NodeId(1), Term(term), ElectionCause::Silence).what {
+        NodeEventKind::Elected(election) => election,
+        _ => unreachable!(),
+    });
+    let response = json_response(&history);
+    let cluster = connect(&[start_node(move |_| response.clone()).await]);
+    let [previous, current, _] = history;
+    let state = DashboardPollState { election: Some(previous), ..DashboardPollState::default() };
+    let mut builder = FrameBuilder { cluster, stats: None, state };
+    builder.update_election(&overview_of([status(1)]), Vec::new()).await;
+    assert_eq!(builder.state.election, Some(current));
 }
