@@ -213,4 +213,15 @@ mod tests {
         }
         assert_eq!(nodes.coordinator(), Some(1));
     }
+
+    #[test]
+    fn smallest_failed_job_is_remembered() {
+        let now = MonotonicTime(0);
+        let mut nodes = NodeTable::default();
+        nodes.add("a", None);
+        for work in [500, 300, 700] {
+            nodes.record_failure(now, 0, JobWork(work));
+        }
+        assert_eq!(nodes[0].min_failing_work(now).unwrap().0, 300);
+    }
 }

@@ -596,4 +596,19 @@ mod tests {
                 && no_majority.jobs.works
         );
     }
+
+    #[test]
+    fn missing_quorum_counts_the_voters_of_the_largest_partition() {
+        let isolated = NodeObservation { cut: [2, 3, 6].map(NodeId).into(), ..node(1) };
+        let down = |id| NodeObservation { state: None, ..node(id) };
+        let outsider = NodeObservation { is_outsider: true, ..node(6) };
+        let frame = frame(vec![isolated, node(2), node(3), down(4), down(5), outsider]);
+        assert_eq!(frame.writes.why, "2 of 5 nodes reachable, 3 needed for a majority");
+    }
+
+    #[test]
+    fn majority_without_a_coordinator_is_electing_one() {
+        let frame = frame(vec![NodeObservation { is_without_quorum: true, ..node(1) }, node(2), node(3)]);
+        assert_eq!(frame.headline, "No coordinator: an election is in progress.");
+    }
 }

@@ -104,6 +104,7 @@ impl SealedFileScanner {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::time::Duration;
 
     use super::*;
 
@@ -122,5 +123,17 @@ mod tests {
             scanner.sealed_images().unwrap();
             assert!(scanner.cache.lock().is_empty());
         }
+    }
+
+    #[test]
+    fn files_are_listed_newest_first() {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, seconds) in [("a", 20), ("b", 30), ("c", 10)] {
+            let file = fs::File::create(directory.path().join(name)).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + seconds)).unwrap();
+        }
+        let scanner = SealedFileScanner::new(directory.path().to_owned(), ImageSizeLimits::default());
+        let paths: Vec<PathBuf> = scanner.newest_files().unwrap().into_iter().map(|file| file.path).collect();
+        assert_eq!(paths, ["b", "a", "c"].map(|name| directory.path().join(name)));
     }
 }

@@ -214,3 +214,26 @@ fn is_made_late(alone: f64, before: f64, after: f64, limit: f64, load: LinkLoad)
     let may_miss_limit = after + safety_margin > limit;
     is_delayed && had_a_chance && may_miss_limit
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_job_must_leave_a_running_one_its_safety_margin() {
+        let capacities =
+            [(128.0, 1.0), (4.0, 4.0), (256.0, 1.0)].map(|(rate, connections)| Capacity { rate, connections });
+        let forecast = Forecast { capacities };
+        let job =
+            |amounts, completion| RemainingJob { amounts, limits: EndTimes { upload: NO_TIME_LIMIT, completion } };
+        let jobs = |deadline| [job([128.0, 1.0, 256.0], deadline), job([384.0, 3.0, 512.0], NO_TIME_LIMIT)];
+        let ends: Vec<_> = forecast.simulate(&jobs(5.0)).iter().map(|end| (end.upload, end.completion)).collect();
+        assert_eq!(ends, [(2.0, 4.0), (4.0, 9.0)]);
+
+        // Sharing delays the first job by 1 s. Its margin is 1.25 times that, or half of it under overload.
+        for (load, needed) in [(LinkLoad::Servable, 5.25), (LinkLoad::Overloaded, 4.5)] {
+            assert!(forecast.is_safe(&jobs(needed + 0.1), load));
+            assert!(!forecast.is_safe(&jobs(needed - 0.1), load));
+        }
+    }
+}
