@@ -41,6 +41,7 @@ async fn node_restarts_after_a_crash_and_for_a_new_link_address() {
 
     let (code, output) = cloud_node(&cluster, "up -d --link-address https://photos.example");
     assert!(code == 0 && output.contains("share links: https://photos.example/"), "{output}");
+    assert!(output.contains("point photos.example to") && output.contains("ports 80 and 443 "), "{output}");
     assert_ne!(wait_for("the node is ready", async || pid(&cluster, 1)).await, second);
     assert!(cloud_node(&cluster, "config 1").1.contains("https://photos.example"));
     assert!(fs::read_to_string(cluster.directory().join("data/Caddyfile")).unwrap().contains("photos.example"));
@@ -198,6 +199,8 @@ async fn externally_started_nodes_are_not_managed() {
             assert_eq!(cloud_node(&cluster, command).0, 1, "the runner must not manage an externally started node");
         }
 
+        assert_coordinator_is_restarted_last(&cluster).await;
+
         // Without node 2, a restart of node 1 would break quorum, so only `--yes` gets the request to the runner.
         cluster.wait_until_stable().await;
         cluster.signal(2, Signal::KILL);
@@ -209,6 +212,19 @@ async fn externally_started_nodes_are_not_managed() {
         assert!(cloud_node(&cluster, "restart 1 --yes").1.contains("not started by this runner"));
     }
     assert!(is_listening(&cluster, 1) && !is_listening(&cluster, 3));
+}
+
+/// A rolling restart ends at the first node that the runner does not manage, which shows the order.
+async fn assert_coordinator_is_restarted_last(cluster: &TestCluster) {
+    // The coordinator can change during an attempt.
+    wait_for("the restart begins with a follower", async || {
+        let coordinator = cluster.status(1).await?.coordinator?.node.0;
+        let follower = if coordinator == 1 { 2 } else { 1 };
+        let (_, output) = cloud_node(cluster, &format!("restart {coordinator} {follower} --yes"));
+        let expected = format!("node {follower} is already running on {} ", cluster.http_address(follower));
+        output.starts_with(&expected).then_some(())
+    })
+    .await;
 }
 
 /// A process that ignores SIGTERM is killed after the grace period.
@@ -264,6 +280,7 @@ fn failed_first_start_leaves_no_nodes_and_no_generated_file() {
     let _listener = TcpListener::bind(cluster.peer_address(2)).unwrap();
     let (code, output) = cloud_node(&cluster, "up -n 2 --detach");
     assert!(code == 4 && output.contains("`cloud-node ports`") && !output.contains("next:"), "{output}");
+    assert!(output.contains(&format!("address {} is in use", cluster.peer_address(2))), "{output}");
     for leftover in ["data/run/cluster.toml", "data/node-1"] {
         assert!(!cluster.directory().join(leftover).exists(), "{leftover}");
     }

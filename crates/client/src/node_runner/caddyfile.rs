@@ -128,4 +128,19 @@ mod tests {
         assert!(fs::read_to_string(beside).unwrap().contains("https://c.org {"));
         assert_eq!(read(), edited);
     }
+
+    #[test]
+    fn upstream_is_the_host_of_a_node_only_if_links_are_served_on_the_network() {
+        let remote = ConfiguredNode { http: "192.0.2.2:8002".parse().unwrap(), ..ConfiguredNode::localhost(2) };
+        let nodes = [ConfiguredNode::localhost(1), remote];
+        let mut config = ClusterConfig::default();
+        for (listen, expected) in [
+            (None, ["127.0.0.1:10001", "127.0.0.1:10002"]),
+            (Some("0.0.0.0"), ["127.0.0.1:10001", "192.0.2.2:10002"]),
+            (Some("192.0.2.9"), ["192.0.2.9:10001", "192.0.2.2:10002"]),
+        ] {
+            config.links.listen = listen.map(|ip| ip.parse().unwrap());
+            assert_eq!(nodes.each_ref().map(|node| upstream_address(&config, node).unwrap()), expected);
+        }
+    }
 }

@@ -144,3 +144,22 @@ fn write(path: &Path, contents: &[u8]) -> io::Result<()> {
 fn write_error(path: &Path, source: io::Error) -> MovePortsError {
     MovePortsError::Write { path: path.to_owned(), source }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_nodes_get_consecutive_ports_in_the_order_of_their_ids() {
+        let file = Path::new("cluster.toml");
+        let remote = ConfiguredNode { id: NodeId(3), http: "node.invalid:8003".parse().unwrap(), peer: None };
+        assert!(matches!(choose_ports(vec![remote.clone()], file), Err(MovePortsError::NoLoopbackNode(_))));
+
+        // Node 2 is in both configuration files.
+        let mut nodes = Vec::from([7, 2, 4, 2].map(ConfiguredNode::localhost));
+        nodes.push(remote);
+        let ports = choose_ports(nodes, file).unwrap();
+        let first = ports[&NodeId(2)];
+        assert_eq!(ports, HttpPorts::from([(NodeId(2), first), (NodeId(4), first + 1), (NodeId(7), first + 2)]));
+    }
+}

@@ -34,3 +34,25 @@ pub(super) fn is_data_locked(config: &ClusterConfig, node: NodeId) -> bool {
         Err(error) => error.kind() != ErrorKind::NotFound,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn one_file_counts_as_data_and_one_vote_as_a_cluster() {
+        let root = tempfile::tempdir().unwrap();
+        let config = ClusterConfig { data: root.path().to_owned(), ..ClusterConfig::default() };
+        for (node, file, expected) in [(1, "node.toml", true), (2, "raft", true), (3, "lock", false)] {
+            let directory = config.node_directory(NodeId(node));
+            fs::create_dir(&directory).unwrap();
+            fs::write(directory.join(file), "").unwrap();
+            assert_eq!(has_data(&config, NodeId(node)), expected, "{file}");
+        }
+        assert!(!has_formed_cluster(&config));
+        fs::write(config.node_directory(NodeId(2)).join("raft.begun"), "").unwrap();
+        assert!(has_formed_cluster(&config));
+    }
+}

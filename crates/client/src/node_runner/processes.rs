@@ -167,3 +167,31 @@ impl Drop for NodeProcesses {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::platform::console::HAS_POSIX_SHELL;
+
+    use super::*;
+
+    #[test]
+    fn commands_reach_only_the_named_node_and_stop_closes_its_input() {
+        if !HAS_POSIX_SHELL {
+            // There is no `cat` to stand in for a node.
+            return;
+        }
+        let mut processes = NodeProcesses::default();
+        let nodes = [NodeId(1), NodeId(2)];
+        let outputs = nodes.map(|node| {
+            let child = processes.start(node, Command::new("cat").stdout(Stdio::piped())).unwrap();
+            child.stdout.take().unwrap()
+        });
+        let inputs = processes.inputs();
+        inputs.end_failure(NodeId(2)).unwrap();
+        for node in nodes {
+            inputs.stop(node).unwrap();
+            assert_eq!(inputs.end_failure(node).unwrap_err().kind(), ErrorKind::NotFound);
+        }
+        assert_eq!(outputs.map(|output| io::read_to_string(output).unwrap()), ["stop\n", "recover\nstop\n"]);
+    }
+}

@@ -206,6 +206,8 @@ mod tests {
                 write(after);
                 let warning = unused_settings_warning(&generated, Some(&own)).unwrap_or_default();
                 assert_eq!(warning.is_empty(), before == after, "{warning}");
+                let hint = format!("hint: edit {},", generated.display());
+                assert_eq!(warning.contains(&hint), before != after, "{warning}");
                 for (bit, (key, _)) in settings.iter().enumerate() {
                     assert_eq!(warning.contains(key), (before ^ after) & (1 << bit) != 0, "{warning}");
                 }

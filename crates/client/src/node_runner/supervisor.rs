@@ -718,3 +718,6 @@ impl NodeRunner {
 fn shutdown_message(node: NodeId) -> String {
     format!("cannot start node {node}: all nodes are shutting down; hint: try again in a moment")
 }
+
+#[cfg(test)]
+mod tests;

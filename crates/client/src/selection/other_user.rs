@@ -146,4 +146,12 @@ mod tests {
         assert_eq!(message, format!("no token; hint: {OWN_CLUSTER_ADVICE}"));
         assert_eq!(ann.without_token_hint("no quorum; hint: wait"), "no quorum; hint: wait");
     }
+
+    #[test]
+    fn warning_names_the_configured_address_and_its_user() {
+        let listeners = [("0.0.0.0:7000", 1001), ("0.0.0.0:8002", 1002)]
+            .map(|(address, user_id)| Listener { address: address.parse().unwrap(), user_id });
+        let warning = OtherUser::among(&listeners, &loopback_addresses(&ClusterConfig::default())).unwrap().warning();
+        assert!(warning.starts_with("127.0.0.1:8002 ") && warning.contains("(UID 1002)"), "{warning}");
+    }
 }
