@@ -42,6 +42,8 @@ async fn backups_account_for_every_image() {
     assert!(fixture.read("full.icb") == intact);
     let (code, _, stderr) = back_up("partial.icb", "--with-images --allow-missing").await;
     assert!(code == 0 && stderr.contains("incomplete"), "{stderr}");
+    let stdout = back_up("counted.icb", "--with-images --allow-missing -o json").await.1;
+    assert!(stdout.contains(r#""image_files":1,"omitted_image_files":1"#), "{stdout}");
     for (name, expected) in [("plain.icb", "0 in the backup, 1 only in"), ("partial.icb", "1 in the backup, 0 only in")]
     {
         let (code, output) = restore(name, "--check");

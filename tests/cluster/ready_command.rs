@@ -34,4 +34,6 @@ async fn lost_image_is_reported_unless_images_are_skipped() {
     })
     .await;
     assert_eq!(cloud_node(cluster, "ready --wait 30s --skip-images"), (0, "node 1  ready\n".to_owned()));
+    let output = fixture.run_ok("images --user alice").await;
+    assert!(output.contains("has lost photo.png of offer 1\nhint: run `client withdraw 1`"), "{output}");
 }

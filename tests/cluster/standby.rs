@@ -1,6 +1,7 @@
 //! Standby tests: `client shutdown` puts a node in standby, from which it can rejoin.
 
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
 /// Two concurrent shutdown commands for different nodes must not break the quorum.
@@ -45,12 +46,43 @@ async fn partitioned_node_does_not_count_toward_quorum() {
 /// A process in standby can be stopped normally. The node's next process rejoins immediately.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_does_not_persist_across_restart() {
-    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
-    cluster.run_client_ok("shutdown 2").await;
+    // With node 2 as the coordinator, its successor's ID differs from the term.
+    let mut cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}prefer = [2]\n")).await;
+    let (code, _, stderr) = cluster.run_client("shutdown 2").await;
+    assert!(code == 0 && stderr.contains("`client restart 2`"), "{stderr}");
+    wait_for("the message names an elected coordinator", async || {
+        let events = [cluster.events(1).await, cluster.events(3).await];
+        events.iter().flatten().any(|event| names_election(&stderr, event)).then_some(())
+    })
+    .await;
+    assert_heal_succeeds_without_node_2(&cluster).await;
     cluster.stop(2).await;
     cluster.spawn(2);
     wait_for("node 2 is Active", async || {
         cluster.status(2).await.filter(|status| status.state == NodeState::Active && !status.stands_by)
     })
     .await;
+}
+
+fn names_election(message: &str, event: &NodeEvent) -> bool {
+    let NodeEventKind::Elected(election) = &event.what else { return false };
+    let ElectedCoordinator { node, term } = election.coordinator;
+    message.contains(&format!("node 2 is on standby; node {node} is the coordinator in term {term}\n"))
+}
+
+async fn assert_heal_succeeds_without_node_2(cluster: &TestCluster) {
+    for (loaded, expected) in [(&[3][..], "node 3"), (&[1, 3], "nodes 1, 3")] {
+        for node in loaded {
+            let stderr = cluster.run_client(&format!("load {node} --add 0.25 --for 10m")).await.2;
+            assert!(stderr.contains(&format!("added load 0.25 to node {node} for 10m")), "{stderr}");
+        }
+        let (code, _, stderr) = cluster.run_client("heal").await;
+        assert!(
+            code == 0 && stderr.contains(&format!("nodes 1, 2, 3, and the added load on {expected}\n")),
+            "{stderr}"
+        );
+        for &node in loaded {
+            assert_eq!(cluster.wait_for_status(node).await.added_load, None);
+        }
+    }
 }

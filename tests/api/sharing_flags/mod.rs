@@ -2,6 +2,7 @@
 //! one topic share a node.
 
 mod images;
+mod messages;
 mod permissions;
 mod users;
 

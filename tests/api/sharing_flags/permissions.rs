@@ -6,6 +6,7 @@ use image_cloud_base::time::unix_millis;
 use serde_json::json;
 use testkit::SharingFixture;
 
+use super::messages::assert_messages_show_their_figures;
 use super::{assert_lifetime, run_json};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,6 +23,7 @@ async fn permission_flags_reach_the_ledger() {
     set_and_remove_expiry(&fixture).await;
     approve_only_the_range(&fixture).await;
     verify_subdirectories_only_if_recursive(&fixture).await;
+    assert_messages_show_their_figures(&fixture).await;
 }
 
 async fn lease_and_return_views(fixture: &SharingFixture) {

@@ -114,14 +114,35 @@ impl UserIdentityArguments {
 /// Fetches the cluster's identity. Warns about large clock skew, which makes nodes reject signatures.
 pub async fn fetch_cluster_identity(cluster: &Cluster) -> Result<ClusterIdentityResponse, CommandError> {
     let cluster_identity = cluster.identity().await?;
-    let skew_ms = cluster_identity.now.0.abs_diff(unix_millis());
-    if skew_ms > CLOCK_SKEW_WARNING_MS {
-        warn(format!(
-            "the local clock differs from the cluster's by {} s, and signed requests are rejected if the skew \
-             exceeds {} s; hint: synchronize the clocks",
-            skew_ms / 1000,
-            MAX_SIGNATURE_SKEW_MS / 1000
-        ));
+    if let Some(warning) = clock_skew_warning(cluster_identity.now.0, unix_millis()) {
+        warn(warning);
     }
     Ok(cluster_identity)
+}
+
+fn clock_skew_warning(cluster_ms: u64, local_ms: u64) -> Option<String> {
+    let skew_ms = cluster_ms.abs_diff(local_ms);
+    if skew_ms <= CLOCK_SKEW_WARNING_MS {
+        return None;
+    }
+    Some(format!(
+        "the local clock differs from the cluster's by {} s, and signed requests are rejected if the skew \
+         exceeds {} s; hint: synchronize the clocks",
+        skew_ms / 1000,
+        MAX_SIGNATURE_SKEW_MS / 1000
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skew_of_over_a_minute_in_either_direction_is_reported() {
+        assert_eq!(clock_skew_warning(500_000, 560_000), None);
+        for local_ms in [439_000, 561_000] {
+            let warning = clock_skew_warning(500_000, local_ms).unwrap();
+            assert!(warning.contains("by 61 s") && warning.contains("exceeds 120 s"), "{warning}");
+        }
+    }
 }

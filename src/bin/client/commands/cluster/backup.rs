@@ -132,9 +132,16 @@ async fn download_with_images(
     progress.set_length(download.blob_bytes());
     progress.set_style(progress_style("{wide_bar} {bytes} of {total_bytes}, {eta} left"));
     let summary = download.write(write).await?;
+    let (omitted, warnings) = check_omissions(summary.missing, summary.withdrawn, allow_missing)?;
+    let omitted_image_files = Some(omitted);
+    Ok(BackupContents { metadata: summary.metadata, image_files: summary.included, omitted_image_files, warnings })
+}
+
+/// Returns the number of omitted image files, and the warnings about them.
+fn check_omissions(missing: u64, withdrawn: u64, allow_missing: bool) -> Result<(u64, Vec<String>), CommandError> {
     let mut warnings = Vec::new();
-    if summary.missing > 0 {
-        let problem = format!("no reachable node has {}", format_files(summary.missing));
+    if missing > 0 {
+        let problem = format!("no reachable node has {}", format_files(missing));
         if !allow_missing {
             let message = format!(
                 "the backup is incomplete: {problem}; hint: start the nodes that `client status` lists as \
@@ -144,11 +151,10 @@ async fn download_with_images(
         }
         warnings.push(format!("the backup is incomplete: {problem}; hint: keep your earlier backups"));
     }
-    if summary.withdrawn > 0 {
-        warnings.push(format!("this backup omits {} withdrawn while it was running", format_files(summary.withdrawn)));
+    if withdrawn > 0 {
+        warnings.push(format!("this backup omits {} withdrawn while it was running", format_files(withdrawn)));
     }
-    let omitted_image_files = Some(summary.missing + summary.withdrawn);
-    Ok(BackupContents { metadata: summary.metadata, image_files: summary.included, omitted_image_files, warnings })
+    Ok((missing + withdrawn, warnings))
 }
 
 fn format_files(count: u64) -> String {
@@ -157,4 +163,18 @@ fn format_files(count: u64) -> String {
 
 fn progress_style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or(ProgressStyle::default_spinner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn withdrawn_files_count_as_omitted_but_do_not_fail_the_backup() {
+        let (omitted, warnings) = check_omissions(2, 3, true).unwrap();
+        assert_eq!(omitted, 5);
+        assert!(warnings[0].contains("no reachable node has 2 image files"), "{warnings:?}");
+        assert!(warnings[1].contains("3 image files withdrawn"), "{warnings:?}");
+        assert_eq!(check_omissions(0, 3, false).unwrap(), (3, warnings[1..].to_vec()));
+    }
 }

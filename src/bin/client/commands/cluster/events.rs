@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::time::{format_local, format_local_millis};
 use image_cloud_client::observe::{ClusterObserver, ClusterPollResult};
@@ -122,14 +123,21 @@ pub async fn explain_election(
     print_line(text.trim_end())?;
     // The time comes from the winner's event history, so it is omitted if the winner has restarted since.
     let events = ClusterObserver::new(cluster).poll().await.events;
-    for event in &events {
+    match election_time(&events, details.result.coordinator) {
+        Some(unix_ms) => print_line(&format!("  Time: {}", format_local(unix_ms))),
+        None => Ok(()),
+    }
+}
+
+fn election_time(events: &[NodeEvent], coordinator: ElectedCoordinator) -> Option<u64> {
+    for event in events {
         if let NodeEventKind::Elected(elected) = &event.what
-            && elected.coordinator == details.result.coordinator
+            && elected.coordinator == coordinator
         {
-            return print_line(&format!("  Time: {}", format_local(event.at_unix_ms)));
+            return Some(event.at_unix_ms);
         }
     }
-    Ok(())
+    None
 }
 
 #[cfg(test)]
@@ -149,5 +157,21 @@ mod tests {
             format_event(&event).split_once("  ").map(|(time, message)| (time.to_owned(), message.to_owned())).unwrap();
         assert_eq!(time, format_local_millis(3_723_004));
         assert_eq!(message, "node 2   term 4    Active      Recovering → Active: in sync");
+    }
+
+    #[test]
+    fn election_time_is_that_of_the_requested_term() {
+        let node = NodeId(2);
+        let elected = |term: u64, at_unix_ms| {
+            let result = serde_json::json!({
+                "coordinator": {"term": term, "node": node}, "cause": "first_start", "standings": [], "votes": [],
+                "voters": 3, "took_micros": 0,
+            });
+            let what = NodeEventKind::Elected(serde_json::from_value(result).unwrap());
+            NodeEvent { seq: 1, at_unix_ms, node, term: Term(term), state: NodeState::Active, what }
+        };
+        let events = [elected(4, 1000), elected(5, 2000), elected(7, 3000)];
+        let times = [5, 6].map(|term| election_time(&events, ElectedCoordinator { term: Term(term), node }));
+        assert_eq!(times, [Some(2000), None]);
     }
 }

@@ -114,11 +114,13 @@ impl<'a> SharePrinter<'a> {
         // The last general error fails the command, and the earlier ones are listed as its causes.
         if let Some(mut last_error) = general_errors.pop() {
             let shared_count = outcome.images.len();
-            let is_partial_batch = input_count > 1 && shared_count < input_count;
             // `shared_count` omits the images that went only to a share link, so it is shown only without links.
             let is_count_complete = outcome.links.is_empty();
-            if is_partial_batch && is_count_complete && !self.reporter.is_json {
-                warn(format!("stopped after {shared_count} of {input_count} images; hint: share the others again"));
+            if is_count_complete
+                && !self.reporter.is_json
+                && let Some(warning) = partial_batch_warning(shared_count, input_count)
+            {
+                warn(warning);
             }
             last_error.causes = general_errors.into_iter().filter_map(|error| error.message).collect();
             self.runner.defer_error(last_error);
@@ -209,10 +211,28 @@ impl<'a> SharePrinter<'a> {
     }
 }
 
+fn partial_batch_warning(shared_count: usize, input_count: usize) -> Option<String> {
+    let is_partial_batch = input_count > 1 && shared_count < input_count;
+    is_partial_batch
+        .then(|| format!("stopped after {shared_count} of {input_count} images; hint: share the others again"))
+}
+
 fn command_error(failure: ShareFailure) -> CommandError {
     let error = CommandError::from(failure.error);
     match failure.image {
         Some(image) => error.with_path(Path::new(&image)),
         None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unfinished_batch_reports_where_it_stopped() {
+        assert!(partial_batch_warning(2, 5).unwrap().starts_with("stopped after 2 of 5 images"));
+        assert_eq!(partial_batch_warning(5, 5), None);
+        assert_eq!(partial_batch_warning(0, 1), None);
     }
 }

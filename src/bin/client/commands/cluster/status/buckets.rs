@@ -45,3 +45,15 @@ pub fn describe(buckets: &NodesByBucket) -> String {
     }
     text
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_bucket_lists_its_own_nodes() {
+        let buckets =
+            NodesByBucket::from([("s3://a".into(), vec![NodeId(1), NodeId(3)]), ("s3://b".into(), vec![NodeId(2)])]);
+        assert_eq!(describe(&buckets), "\nnodes 1, 3 store images in s3://a\nnode 2 stores images in s3://b");
+    }
+}
