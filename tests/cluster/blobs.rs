@@ -132,6 +132,11 @@ async fn node_replicates_missing_blobs() {
     fs::remove_file(&file).unwrap();
     fixture.cluster.spawn_unconfigured(4, &[]);
     wait_for("node 4 has the blob again", async || file.exists().then_some(())).await;
+    wait_for("node 4 counts the repair", async || {
+        let metrics = testkit::http::get(fixture.cluster.url(4) + "/metrics").await.ok()?.text().await.ok()?;
+        metrics.find("\nimage_cloud_blobs_repaired_total 1\n")
+    })
+    .await;
     // Node 4 also fetches a rotated cluster key automatically.
     fixture.cluster.command("cloud-node key rotate").run().expect_success();
     let read_key =

@@ -123,3 +123,16 @@ async fn promote(
         _ => Err(MembershipError::Changed.into()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_keep_their_cause() {
+        let rejection = MembershipChangeRejectedError::LastVoter { node: NodeId(3) };
+        let expected = rejection.problem();
+        assert!(matches!(ChangeError::from(rejection), ChangeError::Rejected(problem) if problem == expected));
+        assert!(matches!(ChangeError::from(MembershipError::Changed), ChangeError::Raft(MembershipError::Changed)));
+    }
+}

@@ -400,16 +400,23 @@ impl MembershipService {
         self.node.send(GetLastContact).await.map_err(stopping_error)
     }
 
-    /// Converts a Raft error to an API problem.
     fn problem(&self, error: MembershipError) -> ProblemDetails {
-        match error {
-            MembershipError::NotLeader { leader } => self.ledger.problem(ProposeError::NotLeader { leader }),
-            MembershipError::Changed | MembershipError::Behind { .. } => {
-                ProblemDetails::new(ProblemCode::Conflict, error.to_string())
-            }
-            MembershipError::Unknown(_) => ProblemDetails::new(ProblemCode::OutcomeUnknown, error.to_string()),
-            MembershipError::Stopped(fault) => ProblemDetails::new(ProblemCode::Internal, fault.to_string()),
+        membership_problem(error, |error| self.ledger.problem(error))
+    }
+}
+
+/// Converts a Raft error to an API problem. `ledger_problem` builds the redirect to the leader.
+fn membership_problem(
+    error: MembershipError,
+    ledger_problem: impl FnOnce(ProposeError) -> ProblemDetails,
+) -> ProblemDetails {
+    match error {
+        MembershipError::NotLeader { leader } => ledger_problem(ProposeError::NotLeader { leader }),
+        MembershipError::Changed | MembershipError::Behind { .. } => {
+            ProblemDetails::new(ProblemCode::Conflict, error.to_string())
         }
+        MembershipError::Unknown(_) => ProblemDetails::new(ProblemCode::OutcomeUnknown, error.to_string()),
+        MembershipError::Stopped(fault) => ProblemDetails::new(ProblemCode::Internal, fault.to_string()),
     }
 }
 
@@ -527,6 +534,29 @@ impl From<MembershipChangeError> for ProblemDetails {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn raft_errors_distinguish_conflicts_from_unknown_outcomes() {
+        let behind = MembershipError::Behind { member: MemberId::from(4_u64), has: 1, of: 9, limit: Duration::ZERO };
+        for (error, code) in [
+            (behind, ProblemCode::Conflict),
+            (MembershipError::Changed, ProblemCode::Conflict),
+            (MembershipError::Unknown("timed out".to_owned()), ProblemCode::OutcomeUnknown),
+        ] {
+            let expected = ProblemDetails::new(code, error.to_string());
+            assert_eq!(membership_problem(error, |_| panic!("unexpected redirect")), expected);
+        }
+    }
+
+    #[test]
+    fn redirects_and_rejections_survive_forwarding() {
+        let redirect = ProblemDetails::not_leader(NodeId(3), "http://127.0.0.1:8003".to_owned());
+        for problem in [redirect, MembershipChangeRejectedError::TooMany.problem()] {
+            let json = serde_json::to_string(&MembershipChangeError::from(problem.clone())).unwrap();
+            let received: MembershipChangeError = serde_json::from_str(&json).unwrap();
+            assert_eq!(ProblemDetails::from(received), problem);
+        }
+    }
 
     #[test]
     fn forwarded_change_keeps_the_format_of_cluster_version_13() {

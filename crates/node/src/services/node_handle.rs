@@ -314,3 +314,25 @@ fn not_active_error(state: NodeState) -> ProblemDetails {
     ProblemDetails::new(ProblemCode::NotActive, format!("this node is {state} and {advice}"))
         .retry_after(RETRY_AFTER_MS)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closed_mailbox_is_reported_as_a_stopping_node() {
+        let problem = stopping_error(actix::MailboxError::Closed);
+        assert_eq!(problem.code, ProblemCode::Internal);
+        assert!(problem.detail.starts_with("the node is stopping"), "{problem:?}");
+    }
+
+    #[test]
+    fn advice_of_an_inactive_node_depends_on_its_state() {
+        for (state, advice) in [(NodeState::Stopping, "to another node"), (NodeState::Recovering, "once it is Active")]
+        {
+            let problem = not_active_error(state);
+            assert_eq!((problem.code, problem.retry_after_ms), (ProblemCode::NotActive, Some(20)));
+            assert!(problem.detail.ends_with(advice), "{problem:?}");
+        }
+    }
+}

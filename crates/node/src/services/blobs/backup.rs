@@ -134,3 +134,62 @@ fn cluster_from_name(directory: &Path) -> Option<ClusterId> {
     let name = directory.file_name()?.to_str()?;
     name.strip_prefix("cluster-")?.parse().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::blobs::test_fixtures::{blob, write_blob};
+
+    const OLD: ClusterId = ClusterId([1; 32]);
+    const NEW: ClusterId = ClusterId([2; 32]);
+
+    #[test]
+    fn cluster_is_named_by_the_subdirectory_or_the_owner_file() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().join("kept");
+        assert!(BlobDirectoryContents::read(temporary.path()).is_err());
+        let claim = |cluster, version| claim_blob_directory(&root, cluster, version, &BTreeSet::new()).unwrap();
+        let subdirectory = root.join(format!("cluster-{NEW}"));
+        assert_eq!(claim(OLD, ClusterVersion::BLOB_SUBDIRECTORIES), root);
+        assert_eq!(claim(NEW, ClusterVersion::BLOB_STORAGE), root);
+        assert_eq!(claim(NEW, ClusterVersion::BLOB_SUBDIRECTORIES), subdirectory);
+        assert_eq!(BlobDirectoryContents::read(&root).unwrap().cluster, OLD);
+        assert_eq!(BlobDirectoryContents::read(&subdirectory).unwrap().cluster, NEW);
+    }
+
+    #[test]
+    fn contents_distinguish_intact_corrupt_and_deleted_blobs() {
+        let root = tempfile::tempdir().unwrap();
+        let store = store_at(&root.path().join(format!("cluster-{OLD}")));
+        write_blob(&store.directory, 1);
+        write_blob(&store.quarantine_dir(), 2);
+        fs::write(store.corrupt_path(blob(2).hash), "replaced").unwrap();
+        fs::write(store.path(blob(3).hash), "bad").unwrap();
+        fs::write(store.corrupt_path(blob(4).hash), "torn").unwrap();
+
+        let contents = BlobDirectoryContents::read(&store.directory).unwrap();
+        assert_eq!(contents.blobs, BTreeSet::from([1, 2, 3, 4].map(blob)));
+        let states = [1, 2, 3, 4, 5].map(|number| match contents.open(blob(number)) {
+            Ok(Some(_)) => "intact",
+            Ok(None) => "deleted",
+            Err(_) => "corrupt",
+        });
+        assert_eq!(states, ["intact", "intact", "corrupt", "corrupt", "deleted"]);
+    }
+
+    #[test]
+    fn search_covers_the_root_the_own_subdirectory_and_their_quarantines() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path();
+        let own = root.join(format!("cluster-{NEW}"));
+        write_blob(root, 1);
+        write_blob(&root.join("quarantine"), 2);
+        write_blob(&own, 3);
+        write_blob(&own.join("quarantine"), 4);
+        write_blob(&root.join(format!("cluster-{OLD}")), 5);
+        fs::write(root.join(blob(6).hash.to_string()), "short").unwrap();
+        let find = |number| find_copy(blob_search_path(root, NEW), blob(number), CopyCheck::Size).unwrap();
+        let found: Vec<u8> = (1..=6).filter(|number| find(*number).is_some()).collect();
+        assert_eq!(found, [1, 2, 3, 4]);
+    }
+}

@@ -140,3 +140,26 @@ fn replace_withdrawals(claims: &mut BlobClaims, ledger: &Ledger, hashes: impl It
         claims.reserved.extend(reserved.filter(|hash| claims.withdrawn.contains_key(hash)));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_core::blob_lifecycle::{BlobGcAction, UnreferencedBlob};
+
+    use super::*;
+    use crate::services::blobs::test_fixtures::{ALICE, BOB, NOW, TestLedger, blob};
+
+    #[test]
+    fn each_batch_spares_the_blobs_that_are_referenced_by_then() {
+        let quarantine = |number| {
+            let hash = blob(number).hash;
+            (UnreferencedBlob { hash, modified: NOW, withdrawn: None, is_quarantined: false }, BlobGcAction::Quarantine)
+        };
+        let planned = [1, 2, 3].map(quarantine);
+        let mut state = TestLedger::with_users();
+        let mut checker = ActionChecker::default();
+        state.offer(ALICE, BOB, 2);
+        assert_eq!(checker.confirm(planned.to_vec(), state.ledger.clone()), [1, 3].map(quarantine));
+        state.offer(ALICE, BOB, 1);
+        assert_eq!(checker.confirm(planned.to_vec(), state.ledger), [quarantine(3)]);
+    }
+}

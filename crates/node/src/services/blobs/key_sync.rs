@@ -288,4 +288,12 @@ mod tests {
         assert_eq!(respond(second, true), (true, None));
         assert_eq!(respond(first, true), (true, None), "a peer whose key is retired here should get the ring");
     }
+
+    #[test]
+    fn missing_key_hint_points_to_the_node_that_lacks_the_key() {
+        let key = KeyId([7; 8]);
+        let text = missing_key_text(NodeId(2), key, NodeId(5), true);
+        assert!(text.starts_with(&format!("node 2 lacks cluster key {key}, with which node 5 ")), "{text}");
+        assert!(text.ends_with("the log of node 2"), "{text}");
+    }
 }

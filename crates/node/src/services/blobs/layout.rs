@@ -298,3 +298,22 @@ fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
     })?;
     sync_parent_directory(target)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_old_partial_files_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let store = BlobStore { directory: root.path().to_owned(), reserved: 0 };
+        let hash = FileHash([1; 32]);
+        let [old, recent, complete] = [".1.part", ".2.part", ""].map(|end| root.path().join(format!("{hash}{end}")));
+        fs::write(&recent, "").unwrap();
+        for path in [&old, &complete] {
+            File::create(path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        }
+        assert_eq!(store.list_and_remove_abandoned().unwrap().len(), 1);
+        assert_eq!([old, recent, complete].map(|path| path.exists()), [false, true, true]);
+    }
+}

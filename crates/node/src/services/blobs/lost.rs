@@ -53,3 +53,28 @@ fn find_lost_shares(ledger: &Ledger, owner: UserId, lost: &BTreeSet<BlobRef>) ->
     shares.sort_by_key(|share| share.number);
     LostShareList { shares }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::blobs::test_fixtures::{ALICE, BOB, TestLedger, blob, image, user};
+
+    #[test]
+    fn owner_gets_only_their_lost_images_in_share_order() {
+        let mut state = TestLedger::with_users();
+        state.link(ALICE, 10, &[11, 12, 13]);
+        state.offer(ALICE, BOB, 20);
+        state.offer(ALICE, BOB, 30);
+        state.offer(BOB, ALICE, 40);
+        state.link(ALICE, 50, &[51, 52]);
+        state.link(ALICE, 60, &[61]);
+        state.link(BOB, 70, &[71]);
+        let lost = BTreeSet::from([11, 13, 30, 40, 50, 71].map(blob));
+        let expected = [
+            LostShare { number: 1, is_link: true, images: vec![image(11), image(13)] },
+            LostShare { number: 3, is_link: false, images: vec![image(30)] },
+            LostShare { number: 5, is_link: true, images: vec![image(51), image(52)] },
+        ];
+        assert_eq!(find_lost_shares(&state.ledger, user(ALICE), &lost).shares, expected);
+    }
+}

@@ -35,6 +35,8 @@ mod monitor;
 mod peers;
 mod repair;
 mod store;
+#[cfg(test)]
+mod test_fixtures;
 mod uploads;
 mod verify;
 mod warnings;

@@ -226,3 +226,14 @@ impl Drop for ArrivalGuard<'_> {
         self.service.arriving_uploads.lock().remove(&self.blob);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_wrong_contents_are_blamed_on_the_peer() {
+        assert!(matches!(FetchError::from(BlobStoreError::OtherFile), FetchError::Peer));
+        assert!(matches!(FetchError::from(BlobStoreError::Full { free: 1, reserved: 2 }), FetchError::Store(_)));
+    }
+}

@@ -143,3 +143,39 @@ fn discard_confirmations(outcomes: &mut RepairOutcomes) {
 fn is_absent_on_all(outcome: &RepairOutcome, members: &BTreeSet<MemberId>) -> bool {
     matches!(outcome, RepairOutcome::AbsentOn(confirmed) if members.is_subset(confirmed))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::blobs::test_fixtures::blob;
+
+    fn members(nodes: &[u64]) -> BTreeSet<MemberId> {
+        nodes.iter().copied().map(MemberId::from).collect()
+    }
+
+    fn absent_on(nodes: &[u64]) -> RepairOutcome {
+        RepairOutcome::AbsentOn(members(nodes))
+    }
+
+    #[test]
+    fn each_response_updates_its_own_blob() {
+        let wanted = [1, 2, 3, 4].map(blob);
+        let mut outcomes = RepairOutcomes::from(wanted.map(|blob| (blob, absent_on(&[1]))));
+        outcomes.insert(blob(4), RepairOutcome::Exists);
+        let chunks = vec![BlobChunk::Absent, BlobChunk::Data("ab".into()), BlobChunk::Unknown, BlobChunk::Absent];
+        let found = record_responses(&mut outcomes, MemberId::from(7_u64), &wanted, chunks);
+        assert_eq!(found, [(blob(2), Bytes::from("ab"))]);
+        let expected = [absent_on(&[1, 7]), RepairOutcome::Exists, absent_on(&[1]), RepairOutcome::Exists];
+        assert_eq!(wanted.map(|blob| outcomes[&blob].clone()), expected);
+
+        discard_confirmations(&mut outcomes);
+        let expected = [absent_on(&[]), RepairOutcome::Exists, absent_on(&[]), RepairOutcome::Exists];
+        assert_eq!(wanted.map(|blob| outcomes[&blob].clone()), expected);
+    }
+
+    #[test]
+    fn absence_needs_the_confirmation_of_every_member() {
+        let outcomes = [absent_on(&[1]), absent_on(&[1, 3]), absent_on(&[1, 2, 3]), RepairOutcome::Exists];
+        assert_eq!(outcomes.map(|outcome| is_absent_on_all(&outcome, &members(&[1, 2]))), [false, false, true, false]);
+    }
+}

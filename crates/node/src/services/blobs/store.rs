@@ -377,4 +377,10 @@ mod tests {
         fs::create_dir_all(store.path(blob.hash)).unwrap();
         assert!(matches!(store.verify(blob), Err(CopyError::Unreadable(_))));
     }
+
+    #[test]
+    fn full_disk_error_names_the_free_and_the_reserved_space() {
+        let text = BlobStoreError::Full { free: 2 << 20, reserved: 5 << 20 }.to_string();
+        assert!(text.contains("only 2.0 MiB of free disk space, of which 5.0 MiB is reserved"), "{text}");
+    }
 }

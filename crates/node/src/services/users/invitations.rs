@@ -191,3 +191,33 @@ fn invitation_id(secret: &str, name: Option<&str>) -> InvitationId {
         }
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn secret_depends_on_every_input() {
+        let id = RequestId([2; 16]);
+        let secrets = BTreeSet::from([
+            invitation_secret(&[1; 32], id, UnixMillis(3), 4, None),
+            invitation_secret(&[9; 32], id, UnixMillis(3), 4, None),
+            invitation_secret(&[1; 32], RequestId([9; 16]), UnixMillis(3), 4, None),
+            invitation_secret(&[1; 32], id, UnixMillis(9), 4, None),
+            invitation_secret(&[1; 32], id, UnixMillis(3), 9, None),
+            invitation_secret(&[1; 32], id, UnixMillis(3), 4, Some("bob")),
+        ]);
+        assert_eq!(secrets.len(), 6);
+    }
+
+    #[test]
+    fn named_invitation_matches_only_its_name_in_any_case() {
+        let id = invitation_id("secret", Some("bob"));
+        assert_eq!(invitation_id(" secret\n", Some("Bob")), id);
+        for (secret, name) in [("secret", Some("carol")), ("secret", None), ("other", Some("bob"))] {
+            assert_ne!(invitation_id(secret, name), id);
+        }
+    }
+}

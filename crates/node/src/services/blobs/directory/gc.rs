@@ -168,6 +168,7 @@ mod tests {
     use image_cloud_core::blob_lifecycle::CopyLocation;
 
     use super::*;
+    use crate::services::blobs::test_fixtures::{ALICE, BOB, NOW, TestLedger, blob, write_blob};
 
     const OLD: ClusterId = ClusterId([1; 32]);
     const NEW: ClusterId = ClusterId([2; 32]);
@@ -263,5 +264,22 @@ mod tests {
 
         run_all(DAY);
         assert!(!directory.restore(garbage).unwrap() && root.has(wanted) && unrelated.exists());
+    }
+
+    #[test]
+    fn foreign_root_yields_only_blobs_that_are_unmodified_since_their_withdrawal() {
+        let (_temporary, root) = temp_store();
+        let mut state = TestLedger::with_users();
+        for (number, modified_ms) in [(1, NOW.0 + 60_000), (2, NOW.0 - 60_000), (3, NOW.0 - 60_000)] {
+            state.offer(ALICE, BOB, number);
+            write_blob(&root.directory, number);
+            let file = File::options().write(true).open(root.path(blob(number).hash)).unwrap();
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(modified_ms)).unwrap();
+        }
+        state.withdraw(ALICE, 1);
+        state.withdraw(ALICE, 2);
+        let directory = BlobDirectory::subdirectory(&root, NEW);
+        let copies = directory.withdrawn_in_foreign_root(state.ledger.withdrawals()).unwrap();
+        assert_eq!(copies.iter().map(|copy| copy.blob).collect::<Vec<_>>(), [blob(2)]);
     }
 }

@@ -78,3 +78,32 @@ fn scrub_batch_if_due(monitor: &BlobMonitor, directory: &BlobDirectory, latest: 
         Err(_) => LatestProgress::InMemory(progress),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use image_cloud_core::blob_lifecycle::BlobInput;
+
+    use super::*;
+    use crate::services::blobs::BlobStore;
+    use crate::services::blobs::test_fixtures::{blob, write_blob};
+
+    #[test]
+    fn scrub_counts_bytes_passes_and_corrupt_blobs() {
+        let root = tempfile::tempdir().unwrap();
+        let store = BlobStore { directory: root.path().to_owned(), reserved: 0 };
+        write_blob(root.path(), 20);
+        fs::write(store.path(blob(3).hash), "bad").unwrap();
+        fs::write(store.path(blob(4).hash), "torn").unwrap();
+        let blobs = [20, 3, 4].map(blob);
+        let monitor = BlobMonitor::new();
+        monitor.step(BlobInput::References { added: blobs.to_vec(), removed: Vec::new() });
+        monitor.step(BlobInput::Found(blobs.to_vec()));
+
+        scrub_batch_if_due(&monitor, &BlobDirectory::unowned(&store), LatestProgress::InFile);
+        let counters = *monitor.counters.lock();
+        assert_eq!((counters.scrubbed_bytes, counters.scrub_passes, counters.corrupt), (27, 1, 2));
+        assert_eq!(blobs.map(|blob| store.has(blob)), [true, false, false]);
+    }
+}
