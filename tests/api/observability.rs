@@ -1,5 +1,7 @@
 //! Operability tests: an operator can see what is wrong, when it started, who did what, and how to fix it.
 
+mod response_values;
+
 use std::fs;
 
 use image_cloud_base::protocol::event::NodeEventKind;

@@ -4,9 +4,10 @@
 //! request's signature includes the hash of the body, which is checked after the upload.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use actix_web::http::header::{ACCEPT, CONTENT_LENGTH, TRANSFER_ENCODING};
-use actix_web::{HttpRequest, HttpResponse, web};
+use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, web};
 use bytes::Bytes;
 use futures::StreamExt;
 use image_cloud_base::buffers;
@@ -271,8 +272,18 @@ fn job_response(
     let mut response = HttpResponse::Ok();
     response
         .content_type(if accepts_only_bytes { "application/octet-stream" } else { "image/png" })
-        .insert_header((route::NODE, node.shared.node().to_string()))
-        .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
+        .insert_header((route::NODE, node.shared.node().to_string()));
+    add_job_times(&mut response, output.took, source);
+    job_clients::add_node_report(&mut response, node, request);
+
+    // The image counts against the job queue's memory limit until it has been sent.
+    let job_queue = &node.desk;
+    let memory_guard = job_queue.track_response(output.image.len() as u64);
+    response.body(ChunkedBody::from_image(output.image, Box::new(memory_guard)))
+}
+
+fn add_job_times(response: &mut HttpResponseBuilder, total: Duration, source: OutputSource) {
+    response.insert_header((route::JOB_MICROS, total.as_micros().to_string()));
     match source {
         OutputSource::Worker(times) => {
             response.insert_header((route::QUEUE_MICROS, times.queue.as_micros() as u64));
@@ -282,12 +293,6 @@ fn job_response(
             response.insert_header((route::REPEATED, "true"));
         }
     }
-    job_clients::add_node_report(&mut response, node, request);
-
-    // The image counts against the job queue's memory limit until it has been sent.
-    let job_queue = &node.desk;
-    let memory_guard = job_queue.track_response(output.image.len() as u64);
-    response.body(ChunkedBody::from_image(output.image, Box::new(memory_guard)))
 }
 
 /// Returns the declared size of the image, after checking it against the limit.
@@ -380,5 +385,25 @@ async fn receive_and_verify(
     match tokio::time::timeout(upload_timeout, read).await {
         Ok(result) => result,
         Err(_) => Err(error::upload_timeout_error(upload_timeout)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_report_each_time_in_microseconds() {
+        let times = JobStageTimes { queue: Duration::from_millis(2), work: Duration::from_millis(5) };
+        for (source, expected) in [
+            (OutputSource::Worker(times), [Some("1009000"), Some("2000"), Some("5000"), None]),
+            (OutputSource::Cache, [Some("1009000"), None, None, Some("true")]),
+        ] {
+            let mut builder = HttpResponse::Ok();
+            add_job_times(&mut builder, Duration::from_millis(1009), source);
+            let response = builder.finish();
+            let names = ["x-job-micros", "x-queue-micros", "x-work-micros", "x-repeated"];
+            assert_eq!(names.map(|name| response.headers().get(name).map(|value| value.to_str().unwrap())), expected);
+        }
     }
 }

@@ -81,3 +81,16 @@ fn validate(inbox_request: &InboxRequest) -> Result<(), ApiError> {
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_and_approvals_have_one_to_a_million_views() {
+        for (views, is_valid) in [(0, false), (1, true), (1_000_000, true), (1_000_001, false)] {
+            assert_eq!(validate(&InboxRequest::Request { header: String::new(), views }).is_ok(), is_valid);
+            assert_eq!(validate(&InboxRequest::Approve { number: 7, views: Some(views) }).is_ok(), is_valid);
+        }
+    }
+}

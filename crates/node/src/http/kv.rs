@@ -408,3 +408,47 @@ fn parse_key(request: &HttpRequest, limits: &RequestLimits) -> Result<Bytes, Api
     check_key(key.as_bytes(), limits)?;
     Ok(Bytes::copy_from_slice(key.as_bytes()))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn page_holds_one_mebibyte_of_keys_and_values_but_at_least_one_item() {
+        const HALF: usize = 512 << 10;
+        let item = |bytes: usize| VersionedKeyValue {
+            key: "key".into(),
+            value: vec![0_u8; bytes - 3].into(),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            expires: None,
+        };
+        for (sizes, count) in [([4, 5, 6], 3), ([HALF, HALF, 4], 2), ([HALF, HALF + 1, 4], 1), ([3 * HALF, 4, 5], 1)] {
+            assert_eq!(count_fitting_in_page(&sizes.map(item)), count, "{sizes:?}");
+        }
+    }
+
+    #[test]
+    fn size_errors_name_the_size_and_its_own_limit() {
+        let limits = RequestLimits { original_bytes: 0, upload_time: Duration::ZERO, key_bytes: 3, value_bytes: 1000 };
+        let put = |key: &'static str, bytes: usize| KvOperation::Put {
+            key: key.into(),
+            value: vec![0_u8; bytes].into(),
+            expires_in_ms: None,
+        };
+        check_operations(&[put("key", 1000), put("a", 1000)], &limits).unwrap();
+        for (operations, subject, size, limit, setting) in [
+            (vec![put("a", 1), put("long", 1)], "key", 4, 3, " (limits.key_bytes)"),
+            (vec![put("a", 1), put("key", 1001)], "value", 1001, 1000, " (limits.value_kib)"),
+            (vec![put("key", 997); 67], "request", 67_000, 66_536, ""),
+        ] {
+            let ApiError(problem) = check_operations(&operations, &limits).unwrap_err();
+            assert_eq!((problem.need, problem.have), (Some(size), Some(limit)));
+            let expected = format!("the {subject} is {size} bytes, which exceeds the limit of {limit}{setting}");
+            assert_eq!(problem.detail, expected);
+        }
+    }
+}

@@ -1,5 +1,7 @@
 //! The Prometheus endpoint. Metrics never identify users, images or keys.
 
+use std::time::Duration;
+
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::LoadParts;
@@ -39,7 +41,8 @@ fn encode_metrics(status: &NodeStatus, request_metrics: &RequestMetrics, node: &
     add_resource_metrics(&registry, status)?;
     let blob_service = &node.kept;
     add_blob_metrics(&registry, blob_service.report(), blob_service.counters(), node.shared.link_views())?;
-    add_log_sync_metrics(&registry, node)?;
+    let (sync_count, sync_time) = node.ledger.raft.sync_stats();
+    add_log_sync_metrics(&registry, sync_count, sync_time)?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }
 
@@ -228,8 +231,7 @@ fn add_blob_metrics(
     Ok(())
 }
 
-fn add_log_sync_metrics(registry: &Registry, node: &Node) -> prometheus::Result<()> {
-    let (sync_count, sync_time) = node.ledger.raft.sync_stats();
+fn add_log_sync_metrics(registry: &Registry, sync_count: u64, sync_time: Duration) -> prometheus::Result<()> {
     add_counter(registry, "image_cloud_log_syncs_total", "Number of log fsyncs.", sync_count as f64)?;
     add_counter(
         registry,

@@ -342,6 +342,10 @@ impl ThrottledTransfer {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::ImageId;
+    use image_cloud_base::protocol::blobs::FileHash;
+    use image_cloud_base::protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys};
+
     use super::*;
 
     /// Test vector from RFC 6455, section 1.3.
@@ -377,5 +381,54 @@ mod tests {
             relays.register_owner(UserId([number; 32]), connection).unwrap();
             assert_eq!(relays.lock_table().waiting_owners.len(), 1);
         }
+    }
+
+    #[test]
+    fn finished_relay_frees_exactly_one_slot() {
+        let relays = Arc::new(RelayState::default());
+        let [bob, carol] = [UserId([1; 32]), UserId([2; 32])];
+        let mut slots = Vec::from([carol, bob, bob, bob].map(|user| relays.reserve_slot(user).unwrap()));
+        slots.pop();
+        assert_eq!(relays.lock_table().relays_per_recipient, HashMap::from([(bob, 2), (carol, 1)]));
+    }
+
+    #[tokio::test]
+    async fn recipient_gets_the_latest_connection_of_the_requested_owner() {
+        let relays = RelayState::default();
+        for (owner, text) in [(1, "first"), (2, "replaced"), (2, "latest"), (3, "last")] {
+            let (to_owner, from_owner) = mpsc::channel(1);
+            to_owner.try_send(Bytes::from(text)).unwrap();
+            let connection = WaitingRelayConnection { connected_at: now(), from_owner, to_owner };
+            relays.register_owner(UserId([owner; 32]), connection).unwrap();
+        }
+        let mut connection = relays.take_owner(UserId([2; 32])).await.unwrap();
+        assert_eq!(connection.from_owner.try_recv().unwrap(), "latest");
+        assert_eq!(relays.lock_table().waiting_owners.len(), 2);
+    }
+
+    #[test]
+    fn only_open_and_fetched_offers_from_others_are_relayed() {
+        let [alice, bob] = [UserId([1; 32]), UserId([2; 32])];
+        let keys = UserPublicKeys { signing: PublicKey([3; 32]), agreement: PublicKey([4; 32]) };
+        let item = |matter, state| InboxItem {
+            number: 1,
+            from: User { id: alice, name: "alice".to_owned(), keys, is_expelled: false, reset: None },
+            to: None,
+            image: ImageId([5; 32]),
+            at: UnixMillis(0),
+            until: UnixMillis(1),
+            matter,
+            state,
+            name: String::new(),
+            left: None,
+            presence: None,
+            kept: None,
+        };
+        let offer = InboxItemKind::Offer { bytes: 1, hash: FileHash([6; 32]) };
+        let states =
+            [InboxItemState::Open, InboxItemState::Fetched, InboxItemState::Refused, InboxItemState::Withdrawn];
+        assert_eq!(states.map(|state| is_active_offer_to(&item(offer, state), bob)), [true, true, false, false]);
+        assert!(!is_active_offer_to(&item(offer, InboxItemState::Open), alice));
+        assert!(!is_active_offer_to(&item(InboxItemKind::Request { views: 1 }, InboxItemState::Open), bob));
     }
 }

@@ -132,4 +132,34 @@ mod tests {
         assert_eq!(classify(Method::HEAD), Some(RequestMetricLabel::Read));
         assert_eq!(classify(Method::PUT), Some(RequestMetricLabel::Write));
     }
+
+    #[test]
+    fn jobs_and_permissions_have_their_own_labels() {
+        for (path, label) in [
+            (job::route::SEAL, Some(RequestMetricLabel::Image)),
+            (job::route::LABEL, Some(RequestMetricLabel::Image)),
+            (sharing_api::route::RIGHTS, Some(RequestMetricLabel::Rights)),
+            (job::route::STATUS, None),
+        ] {
+            assert_eq!(RequestMetricLabel::classify(&TestRequest::with_uri(path).to_srv_request()), label, "{path}");
+        }
+    }
+
+    #[test]
+    fn requests_are_counted_by_kind_and_result() {
+        let metrics = RequestMetrics::new().unwrap();
+        for (label, kind) in [
+            (RequestMetricLabel::Read, "read"),
+            (RequestMetricLabel::Write, "write"),
+            (RequestMetricLabel::Rights, "rights"),
+            (RequestMetricLabel::Image, "image"),
+        ] {
+            for status in [200, 200, 202, 404, 409, 503] {
+                metrics.record(label, Duration::from_millis(250), StatusCode::from_u16(status).unwrap());
+            }
+            let count = |result: &str| metrics.results.with_label_values(&[kind, result]).get();
+            assert_eq!(["done", "refused", "failed"].map(count), [3, 2, 1], "{kind}");
+            assert_eq!(metrics.latency.with_label_values(&[kind]).get_sample_sum(), 1.5, "{kind}");
+        }
+    }
 }

@@ -102,4 +102,21 @@ mod tests {
         }
         assert_eq!(client.alpn_protocol(), Some(&b"http/1.1"[..]));
     }
+
+    #[test]
+    fn renewal_replaces_the_certificate_and_keeps_the_ca_in_the_chain() {
+        let validity = CertificateValidity::for_node(image_cloud_base::time::unix_millis() / 1000);
+        let ca = CertificateAuthority::generate(validity).unwrap();
+        let now_s = validity.from_s + 1;
+        let issue = || {
+            let issued = ca.issue(NodeId(1), &[], validity).unwrap();
+            NodeTlsCredentials::new(NodeId(1), ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem, now_s)
+                .unwrap()
+        };
+        let certificate = ServerCertificate::new(&issue()).unwrap();
+        let renewed = issue();
+        certificate.renew(&renewed).unwrap();
+        let served = certificate.0.read();
+        assert_eq!(served.cert.iter().collect::<Vec<_>>(), [&renewed.certificate, &renewed.authority]);
+    }
 }

@@ -136,3 +136,9 @@ fn blob_metrics_report_each_count_and_size() {
     ];
     assert_eq!(samples(|registry| add_blob_metrics(registry, report, counters, 8)), expected);
 }
+
+#[test]
+fn log_sync_metrics_report_the_count_and_the_seconds() {
+    let reported = samples(|registry| add_log_sync_metrics(registry, 7, Duration::from_millis(1250)));
+    assert_eq!(reported, ["log_sync_seconds_total 1.25", "log_syncs_total 7"]);
+}

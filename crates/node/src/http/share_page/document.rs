@@ -53,3 +53,19 @@ fn concatenate(files: &[&str]) -> String {
 fn sha256_base64(text: &str) -> String {
     BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn policy_has_the_hash_of_each_inline_element() {
+        for tag in ["script", "style"] {
+            let (_, element) = DOCUMENT.html.split_once(&format!("<{tag}")).unwrap();
+            let (_attributes, rest) = element.split_once('>').unwrap();
+            let (text, _) = rest.split_once(&format!("</{tag}>")).unwrap();
+            let directive = format!("{tag}-src 'sha256-{}';", sha256_base64(text));
+            assert!(DOCUMENT.content_security_policy.contains(&directive), "{directive}");
+        }
+    }
+}
