@@ -62,3 +62,50 @@ fn save(options: &NodeOptions, member: MemberId, membership: &Membership) -> Res
 fn node_at(id: NodeId, addresses: &MemberAddresses) -> ConfiguredNode {
     ConfiguredNode { id, http: addresses.http.clone(), peer: Some(addresses.peer.clone()) }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::config::ClusterConfig;
+
+    use super::*;
+    use crate::daemon::settings_tests::node_options;
+
+    fn node(id: u16, host: &str) -> ConfiguredNode {
+        let address = |port: u16| format!("{host}.example:{port}").parse().unwrap();
+        ConfiguredNode { id: NodeId(id), http: address(8000 + id), peer: Some(address(7000 + id)) }
+    }
+
+    #[test]
+    fn record_follows_the_join_and_this_nodes_current_address() {
+        let root = tempfile::tempdir().unwrap();
+        let config =
+            ClusterConfig { data: root.path().to_owned(), nodes: vec![node(1, "new")], ..ClusterConfig::default() };
+        let options = node_options(config);
+        let nodes = vec![node(1, "new"), node(3, "third")];
+        let mut expected =
+            JoinedNode { stage: JoinStage::Add, has_one_address: None, preferred: node(1, "old"), nodes };
+        expected.save(&SecretDirectory::create(&options.config.secrets_directory()).unwrap()).unwrap();
+        let member = MemberId::from(1);
+        let saved = |membership: &Membership| {
+            save(&options, member, membership).unwrap();
+            JoinedNode::load(&options.config).unwrap().unwrap()
+        };
+
+        let mut membership = Membership::default();
+        membership.places.insert(MemberId::from(2), node(2, "second").addresses());
+        assert_eq!(saved(&membership), expected, "a membership from before the join is ignored");
+
+        membership.places.insert(member, node(1, "old").addresses());
+        membership.next_voters.insert(member);
+        expected.nodes = vec![node(1, "new"), node(2, "second")];
+        assert_eq!(saved(&membership), expected);
+
+        membership.voters.insert(member);
+        expected.stage = JoinStage::Done;
+        assert_eq!(saved(&membership), expected);
+
+        prefer_current_address(&options).unwrap();
+        expected.preferred = node(1, "new");
+        assert_eq!(saved(&membership), expected);
+    }
+}

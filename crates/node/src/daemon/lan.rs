@@ -26,8 +26,15 @@ pub fn lan_addresses(config: &ClusterConfig, requested: &[IpAddr]) -> Result<Vec
     if let Some(bundle) = &config.secrets {
         return Err(NodeError::HomeWithBundle { path: bundle.clone() });
     }
-    let detected = lan_addresses::addresses();
-    if let Some(address) = requested.iter().find(|address| !net::is_local(**address)) {
+    select_addresses(requested, lan_addresses::addresses(), net::is_local)
+}
+
+fn select_addresses(
+    requested: &[IpAddr],
+    detected: Vec<IpAddr>,
+    is_local: fn(IpAddr) -> bool,
+) -> Result<Vec<IpAddr>, NodeError> {
+    if let Some(address) = requested.iter().find(|address| !is_local(**address)) {
         return Err(NodeError::NotOfThisMachine { address: *address, found: detected });
     }
     if !requested.is_empty() {
@@ -79,4 +86,32 @@ pub(super) fn bind_listeners(
         listeners.push(HttpListener { listener, settings });
     }
     Ok(listeners)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(number: u8) -> IpAddr {
+        IpAddr::from([192, 0, 2, number])
+    }
+
+    #[test]
+    fn bare_home_uses_all_detected_addresses_and_needs_one() {
+        let detected = vec![host(2), host(1)];
+        assert_eq!(select_addresses(&[], detected.clone(), |_| true).unwrap(), detected);
+        assert!(matches!(select_addresses(&[], Vec::new(), |_| true), Err(NodeError::NoHomeNetwork)));
+    }
+
+    #[test]
+    fn requested_addresses_replace_the_detected_ones_and_must_all_be_local() {
+        let requested = [host(4), host(3)];
+        for detected in [vec![host(1)], Vec::new()] {
+            assert_eq!(select_addresses(&requested, detected, |_| true).unwrap(), requested);
+        }
+        let error = select_addresses(&requested, vec![host(1), host(2)], |address| address != host(3)).unwrap_err();
+        let text = error.to_string();
+        assert!(text.starts_with("192.0.2.3 is not an address"), "{text}");
+        assert!(text.contains("192.0.2.1") && text.contains("192.0.2.2"), "{text}");
+    }
 }

@@ -94,14 +94,27 @@ impl AddressChooser {
     ///
     /// `member_hosts` lists the members' current hosts. It is empty if they are unknown.
     pub fn choose(&self, current: Option<IpAddr>, member_hosts: &[IpAddr]) -> Option<IpAddr> {
+        self.choose_with(current, member_hosts, net::is_local, net::route_source, address_toward)
+    }
+
+    /// Like [`Self::choose`], with the given queries about the computer's network.
+    fn choose_with(
+        &self,
+        current: Option<IpAddr>,
+        member_hosts: &[IpAddr],
+        is_local: impl Fn(IpAddr) -> bool,
+        route_source: impl Fn(IpAddr) -> Option<IpAddr>,
+        address_toward: impl Fn(&[IpAddr]) -> Option<IpAddr>,
+    ) -> Option<IpAddr> {
+        let is_remote_ipv4 = |host: &IpAddr| host.is_ipv4() && !is_local(*host);
         let peer_hosts = if member_hosts.is_empty() { &self.startup_hosts } else { member_hosts };
         if let Some(current) = current
             && current != self.preferred
-            && routes_to_any(current, peer_hosts)
+            && peer_hosts.iter().any(|host| is_remote_ipv4(host) && route_source(*host) == Some(current))
         {
             return Some(current);
         }
-        if net::is_local(self.preferred) {
+        if is_local(self.preferred) {
             return Some(self.preferred);
         }
         if self.policy == AddressPolicy::Restricted {
@@ -161,15 +174,6 @@ impl AddressChooser {
     }
 }
 
-/// Whether this computer sends from `source` to reach any of the remote `hosts`.
-fn routes_to_any(source: IpAddr, hosts: &[IpAddr]) -> bool {
-    hosts.iter().any(|host| is_remote_ipv4(host) && net::route_source(*host) == Some(source))
-}
-
-fn is_remote_ipv4(host: &IpAddr) -> bool {
-    host.is_ipv4() && !net::is_local(*host)
-}
-
 /// Returns the IP address of `address`, unless it is a host name, a loopback address or a wildcard.
 pub(super) fn network_host(address: &HostAndPort) -> Option<IpAddr> {
     let ip = address.to_socket_addr()?.ip();
@@ -225,5 +229,39 @@ mod tests {
             assert_eq!(chooser.is_discoverable(), policy == Discoverable);
         }
         assert!(AddressChooser::new(&options(), &RoamingOptions::default(), None).is_none());
+    }
+
+    fn host(number: u8) -> IpAddr {
+        IpAddr::from([192, 0, 2, number])
+    }
+
+    /// Returns a chooser that prefers host 1, and knew a peer at host 2 at startup.
+    fn chooser_with(policy: AddressPolicy) -> AddressChooser {
+        AddressChooser { node: NodeId(1), preferred: host(1), policy, startup_hosts: vec![host(2)] }
+    }
+
+    #[test]
+    fn moved_node_returns_to_its_preferred_address_once_the_current_one_leads_to_no_peer() {
+        let chooser = chooser_with(AddressPolicy::Following);
+        let is_local = |address: IpAddr| address == host(1) || address == host(9);
+        let route_source = |to: IpAddr| Some(if to == host(3) { host(1) } else { host(9) });
+        let choose = |members: &[IpAddr]| chooser.choose_with(Some(host(9)), members, is_local, route_source, |_| None);
+        assert_eq!(choose(&[]), Some(host(9)));
+        assert_eq!(choose(&[host(3), host(4)]), Some(host(9)));
+        assert_eq!(choose(&[host(3), host(9)]), Some(host(1)));
+    }
+
+    #[test]
+    fn node_without_its_preferred_address_moves_toward_its_remote_peers_unless_restricted() {
+        let members = [host(9), "2001:db8::1".parse().unwrap(), host(3)];
+        let toward = |peers: &[IpAddr]| {
+            assert_eq!(peers, [host(3), host(2)]);
+            Some(host(9))
+        };
+        for (policy, expected) in [(AddressPolicy::Following, Some(host(9))), (AddressPolicy::Restricted, None)] {
+            let chosen =
+                chooser_with(policy).choose_with(None, &members, |address| address == host(9), |_| None, toward);
+            assert_eq!(chosen, expected);
+        }
     }
 }
