@@ -297,3 +297,27 @@ fn write_blob(reader: &mut BackupBlobReader, blob: BlobRef, directory: &Path) ->
     });
     result.map_err(|error| copy_error.unwrap_or(BlobCopyError::Write(error)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_and_warnings_keep_their_counts_apart() {
+        let report =
+            BackupImageReport { in_backup: 5, in_directory: 3, missing: 2, directory: "kept".into(), damage: None };
+        assert_eq!(report.to_string(), "Image files: 5 in the backup, 3 only in kept, 2 missing");
+        let warnings = report.warnings();
+        assert!(warnings[0].contains("kept both lack 2 image files"), "{warnings:?}");
+        assert!(warnings[1].contains("omits 3 image files stored in kept"), "{warnings:?}");
+    }
+
+    #[test]
+    fn damage_lists_each_fault_and_the_intact_files() {
+        let counts = BlobCounts { referenced: 9, intact: 4, corrupt: 2 };
+        let options = ImageRestoreOptions { skip_damaged: true, ..ImageRestoreOptions::default() };
+        let damage = check_damage(PathBuf::new(), &counts, Some(ErrorKind::UnexpectedEof.into()), &options).unwrap();
+        let expected = "2 image files are corrupt and the file is truncated, leaving 4 of 9 image files intact";
+        assert_eq!(damage.unwrap(), expected);
+    }
+}

@@ -235,4 +235,15 @@ mod tests {
             assert!(cluster.is_empty() && names.iter().all(|name| target.join(name).exists()), "after {moved} moves");
         }
     }
+
+    #[test]
+    fn failed_move_is_undone() {
+        let root = tempfile::tempdir().unwrap();
+        let config = create_cluster(root.path());
+        let paths = ["kept", "run", "missing", "cluster"].map(|name| config.data.join(name));
+        let target = config.data.join("old-1");
+        move_all(&paths, &config.data, &target).unwrap_err();
+        move_back(&paths, &target);
+        assert_eq!(paths.map(|path| path.exists()), [true, true, false, true]);
+    }
 }

@@ -425,3 +425,56 @@ impl Drop for JobPermit {
 fn stopping_error() -> ProblemDetails {
     ProblemDetails::new(ProblemCode::Dropped, "the node is stopping")
 }
+
+#[cfg(test)]
+mod tests {
+    use actix::{Actor, AsyncContext, Context, Handler};
+    use image_cloud_base::protocol::job::SealedImageEncoding;
+    use image_cloud_image::ImageAccessTerms;
+
+    use super::*;
+
+    struct StoppedWorker;
+
+    impl Actor for StoppedWorker {
+        type Context = Context<Self>;
+    }
+
+    impl Handler<QueuedImageJob> for StoppedWorker {
+        type Result = Result<CompletedJob, ProblemDetails>;
+
+        fn handle(&mut self, _: QueuedImageJob, _context: &mut Self::Context) -> Self::Result {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test]
+    async fn job_for_stopped_workers_is_dropped_and_frees_its_slot_and_memory() {
+        let settings = JobAdmissionSettings {
+            workers: 1,
+            waiting_per_worker: 1,
+            transfer_bytes: 1 << 30,
+            repeat_bytes: 1 << 20,
+            simulated_load: 0.0,
+            smoothing: Duration::from_secs(1),
+        };
+        // Dropping the context closes the mailbox.
+        let workers = Context::<StoppedWorker>::new().address();
+        let queue = JobQueue::new(settings, 2048, ImageSizeLimits::default(), workers.recipient());
+        let work = ImageTask::Seal {
+            form: SealedImageEncoding::Compact,
+            name: "a.png".to_owned(),
+            terms: ImageAccessTerms::default(),
+        };
+        let request = JobAdmissionRequest { id: RequestId([1; 16]), work, bytes: 3 };
+        let Ok(Admission::Admitted(job)) = queue.admit(request, JobTerms::default()).await else {
+            panic!("not admitted")
+        };
+
+        let error = job.run(async { Ok::<_, ProblemDetails>(Bytes::from_static(b"png")) }).await.unwrap_err();
+        assert_eq!(error, ProblemDetails::new(ProblemCode::Dropped, "the node is stopping"));
+        let (_, _, counters) = queue.load();
+        assert_eq!(counters, JobCounters { accepted: 1, ..JobCounters::default() });
+        assert_eq!(queue.free_decode_bytes(), 2048);
+    }
+}

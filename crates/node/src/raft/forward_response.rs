@@ -59,3 +59,18 @@ impl From<ForwardError> for ProposeError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn follower_reports_the_leaders_error() {
+        let forward = |error: ProposeError| ProposeError::from(ForwardError::from(error));
+        for error in [ProposeError::NoQuorum, ProposeError::Overloaded, ProposeError::Unknown("late".to_owned())] {
+            assert_eq!(forward(error.clone()), error);
+        }
+        assert!(forward(ProposeError::Full { limit: 512 << 20 }).to_string().contains("limit of 512 MiB"));
+        assert!(matches!(forward(ProposeError::LeaderLost), ProposeError::Unknown(_)));
+    }
+}

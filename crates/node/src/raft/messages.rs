@@ -261,3 +261,6 @@ impl<R: AsyncRuntime> From<LeaderTransferRejection> for TransferLeaderError<Type
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

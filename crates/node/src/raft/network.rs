@@ -579,3 +579,60 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         Some(Backoff::new(delays))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::tests::NoPeers;
+    use crate::raft::types::Tokio;
+
+    fn factory() -> RaftClientFactory {
+        RaftClientFactory {
+            local_id: MemberId::from(1),
+            transport: Arc::new(NoPeers),
+            vote_tracker: Arc::default(),
+            is_muted: Arc::default(),
+            round_trip_micros: Arc::default(),
+            replication_health: Arc::default(),
+        }
+    }
+
+    #[test]
+    fn failed_append_is_a_loss_only_if_a_later_heartbeat_arrived_and_until_an_append_succeeds() {
+        let client = factory().client(MemberId::from(2), RaftConnectionKind::Append);
+        client.replication_health.lock().entry(client.target).or_default().last_heartbeat_ack = MonotonicTime(5);
+        let responded = Delivery::Responded { round_trip: Duration::ZERO };
+        for (sent_at, delivery, is_loss) in
+            [(6, Delivery::Failed, false), (4, Delivery::Failed, true), (3, responded, false)]
+        {
+            client.record_append_result(MonotonicTime(sent_at), true, delivery);
+            let health = client.replication_health.lock()[&client.target];
+            assert_eq!(health.last_append_loss.is_some(), is_loss, "sent at {sent_at}");
+        }
+    }
+
+    #[test]
+    fn only_snapshot_retries_back_off() {
+        let delays_ms = |lane| -> Vec<u128> {
+            let client = factory().client(MemberId::from(2), lane);
+            let backoff = RaftNetworkV2::<TypeConfig<Tokio>>::backoff(&client).unwrap();
+            backoff.take(8).map(|delay| delay.as_millis()).collect()
+        };
+        assert_eq!(delays_ms(RaftConnectionKind::Append), [50; 8]);
+        assert_eq!(delays_ms(RaftConnectionKind::Snapshot), [50, 100, 200, 400, 800, 1600, 2000, 2000]);
+    }
+
+    #[test]
+    fn waits_grow_with_the_snapshot_size_and_the_round_trip() {
+        assert_eq!(max_install_time(10 << 20), Duration::from_millis(2_500));
+        assert_eq!(commit_notify_delay(&AtomicU64::new(1_000)), Duration::from_millis(5));
+        assert_eq!(commit_notify_delay(&AtomicU64::new(120_000)), Duration::from_millis(30));
+    }
+
+    #[test]
+    fn unexpected_response_names_the_peer() {
+        let peer = MemberId::from(2);
+        let error = factory().client(peer, RaftConnectionKind::Append).unexpected_response();
+        assert_eq!(error.to_string(), format!("unexpected response from node {peer}"));
+    }
+}

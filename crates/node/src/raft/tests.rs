@@ -25,7 +25,7 @@ use crate::raft::{
 };
 
 /// A transport on which every peer is unreachable.
-struct NoPeers;
+pub(super) struct NoPeers;
 
 impl RaftTransport for NoPeers {
     fn call(

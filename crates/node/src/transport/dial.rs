@@ -263,3 +263,18 @@ pub async fn probe(address: &HostAndPort, timeout: Duration) -> PortProbeOutcome
         Err(_) => PortProbeOutcome::NoAnswer,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_identity_is_reported_as_expected_and_found() {
+        let here = MemberId::from(2);
+        let wrong_node = HandshakeRejection::WrongNode { asked: NodeId(3), here: NodeId(2) };
+        assert_eq!(check_identity(here, NodeId(3), None), Err(wrong_node));
+        let asked = MemberId { incarnation: Incarnation(7), ..here };
+        let replaced = HandshakeRejection::AnotherIncarnation { asked, here };
+        assert_eq!(check_identity(here, asked.node, Some(asked.incarnation)), Err(replaced));
+    }
+}

@@ -121,4 +121,14 @@ mod tests {
         peer.record_failure(started_at, backoff);
         assert!(!peer.is_backing_off());
     }
+
+    #[test]
+    fn backoff_follows_the_number_of_peers() {
+        let limits = DialLimits::new(6);
+        assert_eq!(limits.backoff(), Duration::from_millis(600));
+        for (peers, backoff_ms) in [(2, 200), (0, 100)] {
+            limits.set_peer_count(peers);
+            assert_eq!(limits.backoff(), Duration::from_millis(backoff_ms));
+        }
+    }
 }

@@ -118,3 +118,39 @@ impl PeerRegistry {
         self.membership_status.subscribe()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{LogPosition, Term};
+
+    use super::*;
+
+    const HAS: LogPosition = LogPosition { term: Term(1), length: 4 };
+    const HAD: LogPosition = LogPosition { term: Term(2), length: 9 };
+
+    #[test]
+    fn most_severe_status_is_kept() {
+        let caller = MemberId::from(1);
+        let registry = PeerRegistry::new(caller);
+        let stale = OwnMembershipStatus::OldCopy(StaleData { has: HAS, had: HAD });
+        for (rejection, expected) in [
+            (HandshakeRejection::NotAMember { caller }, OwnMembershipStatus::Unknown),
+            (HandshakeRejection::OldCopy { caller, has: HAS, had: HAD }, stale),
+            (HandshakeRejection::NotAMember { caller }, stale),
+            (HandshakeRejection::Removed { caller }, OwnMembershipStatus::Removed),
+        ] {
+            registry.record_rejection(&rejection);
+            assert_eq!(*registry.membership_status().borrow(), expected);
+        }
+    }
+
+    #[test]
+    fn stale_and_replaced_peers_are_lost() {
+        let [local, stale, replaced, replacement] = [1, 2, 3, 4].map(MemberId::from);
+        let registry = PeerRegistry::new(local);
+        registry.record_rejection(&HandshakeRejection::OldCopy { caller: stale, has: HAS, had: HAD });
+        registry.record_rejection(&HandshakeRejection::AnotherIncarnation { asked: replaced, here: replacement });
+        assert_eq!(*registry.lost_members().borrow(), BTreeSet::from([stale, replaced]));
+        assert_eq!(*registry.membership_status().borrow(), OwnMembershipStatus::Undisputed);
+    }
+}

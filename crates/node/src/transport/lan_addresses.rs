@@ -324,4 +324,22 @@ mod tests {
         let only_port = DefaultRoute::Interfaces(vec![port.0.to_owned()]);
         assert_eq!(select(&[port, HOME_HOST[0], HOME_HOST[3]], &only_port), "192.168.1.10 10.0.0.7");
     }
+
+    #[test]
+    fn likeliest_address_is_never_internal_and_public_only_with_the_default_route() {
+        let interfaces =
+            [("docker0", true, "172.17.0.1"), ("eth0", true, "203.0.113.9"), ("eth1", true, "169.254.7.7")];
+        let public = "203.0.113.9".parse().ok();
+        assert_eq!(select_likeliest(&rank(parse(&interfaces), public)), public);
+        assert_eq!(select_likeliest(&rank(parse(&interfaces), None)), None);
+    }
+
+    #[test]
+    fn default_route_decides_between_private_networks() {
+        let interfaces = [("eth0", true, "10.0.0.7"), ("wlan0", true, "192.168.1.10"), ("br0", true, "10.1.0.1")];
+        for (.., address) in interfaces {
+            let default = address.parse().ok();
+            assert_eq!(select_likeliest(&rank(parse(&interfaces), default)), default);
+        }
+    }
 }

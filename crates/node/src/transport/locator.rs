@@ -130,3 +130,25 @@ fn is_removed_or_stale(member: MemberId, error: &DialError) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::LogPosition;
+
+    use super::*;
+
+    #[test]
+    fn only_this_nodes_removal_or_stale_data_confirms_an_address() {
+        let caller = MemberId::from(1);
+        let position = LogPosition::default();
+        for (refusal, expected) in [
+            (HandshakeRejection::Removed { caller }, true),
+            (HandshakeRejection::OldCopy { caller, has: position, had: position }, true),
+            (HandshakeRejection::NotAMember { caller }, false),
+        ] {
+            let error = DialError::Unwelcome { address: "peer.example:9002".parse().unwrap(), refusal };
+            assert_eq!(is_removed_or_stale(caller, &error), expected, "{error}");
+            assert!(!is_removed_or_stale(MemberId::from(2), &error), "{error}");
+        }
+    }
+}

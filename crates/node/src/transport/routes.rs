@@ -54,3 +54,24 @@ impl PeerRoutes {
         if self.contains(key) { key } else { (member.node, None) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::membership::MemberAddresses;
+
+    use super::*;
+
+    #[test]
+    fn both_incarnations_are_dialed_during_a_replacement_but_the_voter_gets_the_nodes_messages() {
+        let [me, voter, stranger] = [1, 2, 3].map(MemberId::from);
+        let learner = MemberId { incarnation: Incarnation(9), ..voter };
+        let places = [me, voter, learner].map(|member| (member, MemberAddresses::default())).into();
+        let voters = BTreeSet::from([me, voter]);
+        let membership = Membership { places, next_voters: voters.clone(), voters, ..Membership::default() };
+        let routes = PeerRoutes::from_membership(me, &membership).unwrap();
+        assert_eq!(routes.to_node(NodeId(2)), (NodeId(2), Some(voter.incarnation)));
+        assert_eq!(routes.to_member(learner), (NodeId(2), Some(learner.incarnation)));
+        let dialed = [me, voter, learner, stranger].map(|member| routes.contains(routes.to_member(member)));
+        assert_eq!(dialed, [false, true, true, false]);
+    }
+}

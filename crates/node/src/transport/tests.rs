@@ -90,6 +90,14 @@ async fn length_prefix_does_not_preallocate() {
 }
 
 #[tokio::test]
+async fn frame_may_reach_the_limit_but_not_exceed_it() {
+    let frame = encode_frame(&[7_u8; 5]).unwrap();
+    assert_eq!(FrameReader::new(&frame[..]).message::<[u8; 5]>(5).await.unwrap(), Some([7; 5]));
+    let error = FrameReader::new(&frame[..]).message::<[u8; 5]>(4).await.unwrap_err();
+    assert_eq!(error.to_string(), "frame of 5 bytes exceeds the limit of 4 bytes");
+}
+
+#[tokio::test]
 async fn incomplete_frame_times_out() {
     let (mut writer, reader) = tokio::io::duplex(64);
     writer.write_all(&[0, 0]).await.unwrap();

@@ -3,6 +3,8 @@
 mod campaign;
 mod incoming;
 mod requests;
+#[cfg(test)]
+mod tests;
 mod transfer;
 
 use std::error::Error as _;

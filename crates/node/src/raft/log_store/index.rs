@@ -286,4 +286,16 @@ mod tests {
         log.truncate_after(Some(log_id(2 * CAPACITY)));
         assert_cache_fills(&mut log);
     }
+
+    #[test]
+    fn read_stops_at_the_byte_limit_but_returns_at_least_one_entry() {
+        let mut log = InMemoryLogIndex::default();
+        for (index, range) in (0..).zip([0..10, 10..40, 40..60, 60..65]) {
+            log.append(Entry { log_id: log_id(index), payload: Payload::Blank }, 1, range);
+        }
+        for (limit, expected) in [(0, vec![1]), (49, vec![1]), (50, vec![1, 2]), (55, vec![1, 2, 3])] {
+            let indexes: Vec<u64> = log.entries(1, 9, limit).iter().map(|(id, _)| id.index()).collect();
+            assert_eq!(indexes, expected, "{limit} bytes");
+        }
+    }
 }

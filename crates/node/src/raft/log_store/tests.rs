@@ -424,3 +424,50 @@ async fn failure_to_create_or_delete_a_segment_is_permanent() {
         assert!(log.save_vote(&vote(3)).await.is_err(), "the failure to {operation} a segment was forgotten");
     }
 }
+
+#[tokio::test]
+async fn purge_keeps_the_newest_segments_that_fit_and_shows_in_the_dump() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap();
+    let whole_segment = |index| put_entry(1, index, vec![7; SMALL_SEGMENT_BYTES]);
+    for index in 0..4 {
+        log.blocking_append([whole_segment(index)]).await.unwrap();
+    }
+    log.save_vote(&vote(1)).await.unwrap();
+    let weak = log.downgrade();
+    let size = weak.size().unwrap().on_disk;
+    assert_eq!(weak.size().unwrap().total_written, size);
+    assert_eq!(weak.last_purgeable_index(size, 3), None);
+    assert_eq!(weak.last_purgeable_index(size - 1, 3), Some(0));
+    assert_eq!(weak.last_purgeable_index(size * 5 / 8, 3), Some(1));
+    assert_eq!(weak.last_purgeable_index(0, 2), Some(2));
+
+    log.save_committed(Some(log_id(1, 2))).await.unwrap();
+    log.purge(log_id(1, 1)).await.unwrap();
+    // The first vote may share a sync with the purge. The second one follows the deletion.
+    log.save_vote(&vote(2)).await.unwrap();
+    log.save_vote(&vote(3)).await.unwrap();
+    let usage = weak.size().unwrap();
+    assert!(usage.on_disk < size * 5 / 8 && usage.total_written > size, "{usage:?}");
+    drop(log);
+
+    let dump = super::read_files(directory.path()).unwrap();
+    assert_eq!((dump.purged, dump.committed), (Some(log_id(1, 1)), Some(log_id(1, 2))));
+    assert_eq!(dump.entries, [whole_segment(2), whole_segment(3)]);
+}
+
+#[tokio::test]
+async fn corruption_is_reported_with_the_offsets_of_its_frame_and_the_next() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap();
+    let mut offsets = Vec::new();
+    for index in 0..4 {
+        offsets.push(written_bytes(&log, directory.path()).len());
+        log.blocking_append([entry(1, index)]).await.unwrap();
+    }
+    let mut bytes = written_bytes(&log, directory.path());
+    bytes[offsets[1] + FRAME_HEADER_BYTES] ^= 1;
+    let error = open(directory_with(&bytes).path()).err().unwrap();
+    let expected = format!("at byte {} is followed by another frame at byte {}", offsets[1], offsets[2]);
+    assert!(error.to_string().ends_with(&expected), "{error}");
+}

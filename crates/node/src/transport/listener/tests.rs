@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity};
+use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, NodeTlsCredentials};
 use image_cloud_base::id::{Incarnation, LogPosition, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -444,6 +444,19 @@ async fn expired_and_not_yet_valid_certificates_are_rejected() {
     let not_yet_valid =
         node_tls_with_validity(&server.ca, 2, CertificateValidity { from_s: now + 1000, until_s: now + 2000 });
     assert!(matches!(dial_fault(&server, &not_yet_valid, 1).await, PeerTlsFailure::RefusesUs(_)));
+}
+
+#[tokio::test]
+async fn renewal_replaces_an_expired_certificate_in_every_clone() {
+    let server = start_server(8).await;
+    let now = now_secs();
+    let tls = node_tls_with_validity(&server.ca, 2, CertificateValidity { from_s: now - 200, until_s: now - 100 });
+    let clone = tls.clone();
+    let issued = server.ca.issue(NodeId(2), &[], CertificateValidity::for_node(now)).unwrap();
+    let credentials =
+        NodeTlsCredentials::new(NodeId(2), server.ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem, now);
+    tls.renew(&credentials.unwrap()).unwrap();
+    server.dial(&clone, 2, 1).await.unwrap();
 }
 
 /// Uses a client that skips verification, because a real dialer would abort before triggering some of these errors.
