@@ -47,6 +47,10 @@ async fn long_queue_is_fair_rejects_late_jobs_and_drains_to_an_idle_node() {
     let (_, times) = single.run_timed(job()).await.unwrap();
     assert!(times.unwrap().work.as_millis() >= 1000, "{times:?}");
     assert!(cluster.wait_for_status(1).await.queued >= 5, "the single job waited for the whole queue");
+    let status =
+        wait_for("the CPU time is measured", async || cluster.status(1).await.filter(|status| status.cpu_ms >= 10))
+            .await;
+    assert!(status.cpu_ms < 2 * status.uptime_ms, "the only worker mostly sleeps: {status:?}");
 
     let http = testkit::http::client();
     for (timeout, status) in [("100", 503), ("soon", 400)] {

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use image_cloud_base::config::secrets::SecretDirectory;
+use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::membership::{MemberList, route};
 use image_cloud_base::protocol::status::NodeState;
@@ -28,6 +31,10 @@ async fn wait_until_peers_are_the_running_nodes(cluster: &TestCluster) {
         })
         .await;
     }
+}
+
+async fn wait_for_log(cluster: &TestCluster, id: u16, text: &str) {
+    wait_for(&format!("node {id} logs {text:?}"), async || cluster.log(id).contains(text).then_some(())).await;
 }
 
 /// Grows from one voter to three and back. Each step reports the cluster's fault tolerance. The last voter cannot be
@@ -283,6 +290,7 @@ async fn hints_admit_a_node_that_missed_the_bootstrap() {
     let first_command = |text: &str| Some(text.split_once("hint: run `client ")?.1.split_once('`')?.0.to_owned());
     let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
     cluster.spawn_with_args(1, &["--bootstrap"]);
+    wait_for_log(&cluster, 1, "node 1: waiting for node 2 and node 3 to join").await;
     cluster.spawn(2);
     cluster.wait_until_stable().await;
     cluster.spawn(3);
@@ -296,4 +304,31 @@ async fn hints_admit_a_node_that_missed_the_bootstrap() {
     // Unlike the default ports, a test's peer port does not follow from its HTTP port.
     change_membership(&cluster, &format!("{command} --peer {}", cluster.peer_address(3))).await;
     cluster.wait_until_stable().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_node_logs_its_move_its_pre_vote_and_the_loss_of_its_data() {
+    let mut cluster = TestCluster::single("").await;
+    let next_term = cluster.wait_for_status(1).await.term.0 + 1;
+    let old_address = cluster.http_address(1);
+    cluster.stop(1).await;
+    cluster.reassign_ports();
+    cluster.spawn(1);
+    wait_for_log(&cluster, 1, &format!("moving from {old_address} to {}", cluster.http_address(1))).await;
+    wait_for_log(&cluster, 1, &format!("requesting pre-votes for term {next_term}")).await;
+
+    cluster.kill(1);
+    cluster.wipe(1);
+    // A finished `cloud-node join` leaves this record.
+    let node = ConfiguredNode {
+        id: NodeId(1),
+        http: cluster.http_address(1).into(),
+        peer: Some(cluster.peer_address(1).into()),
+    };
+    let joined =
+        JoinedNode { stage: JoinStage::Done, has_one_address: Some(true), nodes: vec![node.clone()], preferred: node };
+    joined.save(&SecretDirectory::open(&cluster.directory().join("data/cluster")).unwrap()).unwrap();
+    cluster.spawn(1);
+    wait_for_log(&cluster, 1, "its data is missing").await;
+    wait_for_log(&cluster, 1, "`cloud-node join --replace 1`").await;
 }

@@ -10,6 +10,8 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time;
+use image_cloud_base::units::format::format_size;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use testkit::program::{Program, quote};
 use testkit::signals::Signal;
@@ -334,4 +336,29 @@ async fn debug_log_shows_each_message_on_one_short_line() {
             assert!(!(line.contains("WARN") && line.contains("link faults")), "a false warning: {line}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux's `script`")]
+async fn node_in_a_terminal_shows_each_placed_and_finished_job() {
+    let cluster = TestCluster::configure(1, "[jobs]\nsimulated_delay_ms = 5\n");
+    let words: Vec<String> = cluster.node_command(1).command_line().iter().map(quote).collect();
+    let script = Program::at("script", cluster.home()).args(["/dev/null", "-qc"]);
+    let terminal = script.arg(format!("exec {}", words.join(" "))).stdin(Stdio::piped()).spawn();
+    terminal.stdout_line("node 1 elected coordinator").await;
+    terminal.stdout_line("node 1 is active").await;
+
+    let job = format!(r#"{{"request_id":"{}","operation":"seal","size_bytes":3072}}"#, "07".repeat(16));
+    cluster.post_json(1, route::ANNOUNCEMENTS, &format!(r#"{{"requests":[{job}]}}"#)).await;
+    let line = terminal.stdout_line("placed a job of 3 KiB on node 1: no other node is available").await;
+    assert!(!line.contains("the client"), "{line}");
+
+    let image = test_png(1);
+    let prefix = format!("encrypted an image of {} in ", format_size(image.len() as u64));
+    let started_at = time::now();
+    assert_eq!(cluster.post(1, route::SEAL, image).await.unwrap().status(), 200);
+    let request_ms = time::now().since(started_at).as_secs_f64() * 1000.0;
+    let line = terminal.stdout_line(&prefix).await;
+    let took_ms: f64 = line.split_whitespace().nth_back(1).unwrap().parse().unwrap();
+    assert!((5.0..request_ms + 1.0).contains(&took_ms), "{line}");
 }

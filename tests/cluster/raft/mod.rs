@@ -173,7 +173,7 @@ fn campaign_for_mismatched_vacancy_is_rejected() {
     let node = cluster.node(2);
     for vacancy in [leadership(Term(term.0 - 1), 1), leadership(term, 3), leadership(Term(term.0 + 1), 1)] {
         let result = node.campaign(CampaignKind::AgreedDeath, vacancy);
-        assert!(matches!(result, Err(ElectionCampaignError::Moved { .. })), "{vacancy:?}: {result:?}");
+        assert_eq!(result, Err(ElectionCampaignError::Moved { vacancy: vacancy.unwrap(), latest: term }));
     }
     assert_eq!(node.campaign(CampaignKind::AgreedDeath, None), Err(ElectionCampaignError::NoVacancy));
     assert_eq!(cluster.wait_for_leader(1), term);
@@ -249,7 +249,7 @@ fn leadership_transfer_requires_ready_target() {
 
     cluster.kill(3);
     let result = cluster.node(1).transfer_leadership(member_3);
-    assert!(matches!(result, Err(LeadershipTransferError::NotReady { .. })), "{result:?}");
+    assert!(matches!(result, Err(LeadershipTransferError::NotReady { to, .. }) if to == member_3), "{result:?}");
     cluster.commit(1, 2);
     eventually("node 2 is caught up", || (cluster.node(2).applied_markers() == [1, 2]).then_some(()));
 
