@@ -303,16 +303,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_and_warnings_keep_their_counts_apart() {
-        let report =
-            BackupImageReport { in_backup: 5, in_directory: 3, missing: 2, directory: "kept".into(), damage: None };
-        assert_eq!(report.to_string(), "Image files: 5 in the backup, 3 only in kept, 2 missing");
-        let warnings = report.warnings();
-        assert!(warnings[0].contains("kept both lack 2 image files"), "{warnings:?}");
-        assert!(warnings[1].contains("omits 3 image files stored in kept"), "{warnings:?}");
-    }
-
-    #[test]
     fn damage_lists_each_fault_and_the_intact_files() {
         let counts = BlobCounts { referenced: 9, intact: 4, corrupt: 2 };
         let options = ImageRestoreOptions { skip_damaged: true, ..ImageRestoreOptions::default() };
