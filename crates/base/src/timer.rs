@@ -133,4 +133,21 @@ mod tests {
         ticker.tick().await;
         assert!(ticker.due > woken_at && ticker.due.0.is_multiple_of(1000));
     }
+
+    #[test]
+    fn pacer_wakes_every_due_sleeper_even_after_a_cancelled_one() {
+        let (sender, requests) = mpsc::channel();
+        let mut receivers = Vec::new();
+        for _ in 0..3 {
+            let (wake_sender, wake_receiver) = oneshot::channel();
+            sender.send(Sleeper { deadline: now(), wake_sender }).unwrap();
+            receivers.push(wake_receiver);
+        }
+        drop(receivers.remove(0));
+        drop(sender);
+        run_pacer(&requests);
+        for mut receiver in receivers {
+            assert_eq!(receiver.try_recv(), Ok(()));
+        }
+    }
 }

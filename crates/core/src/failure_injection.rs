@@ -183,4 +183,18 @@ mod tests {
         );
         assert_eq!(injector.step(MonotonicTime::from_millis(90_000), FailureInjectorInput::Tick), []);
     }
+
+    #[test]
+    fn next_trial_is_one_interval_after_a_trial_or_a_recovery() {
+        let at = MonotonicTime::from_millis;
+        let mut injector = FailureInjector::new(FailureInjectorSettings { probability: 0.0, ..settings() }, 1, at(0));
+        for (now_ms, input, deadline_ms) in [
+            (31_000, FailureInjectorInput::Tick, 61_000),
+            (40_000, FailureInjectorInput::Command(Duration::from_secs(5)), 45_000),
+            (46_000, FailureInjectorInput::Tick, 76_000),
+        ] {
+            injector.step(at(now_ms), input);
+            assert_eq!(injector.deadline(), Some(at(deadline_ms)));
+        }
+    }
 }

@@ -151,3 +151,55 @@ impl HeartbeatFilter {
         starts_period
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{LogPosition, NodeLoad, Term};
+    use image_cloud_base::protocol::status::ElectedCoordinator;
+    use image_cloud_base::time::MonotonicTime;
+
+    use super::*;
+
+    /// Returns which of ten heartbeats, 50 ms apart, `peer` gets from `sender`. Node 1 is the coordinator.
+    /// The sender reports `fsync_ms` from heartbeat 3 on.
+    fn delivered(sender: u64, peer: u16, timeout_ms: u64, fsync_ms: u32) -> Vec<u64> {
+        let mut filter = HeartbeatFilter::new(Duration::from_millis(50), Duration::from_millis(timeout_ms));
+        let acks = HeartbeatAcks::new(MonotonicTime(0), Vec::new());
+        let mut sequences = Vec::new();
+        for sequence in 0..10 {
+            let heartbeat = Heartbeat {
+                member: MemberId::from(sender),
+                sequence,
+                state: NodeState::Active,
+                load: NodeLoad::default(),
+                pressure: NodeLoad::default(),
+                workers: 1,
+                jobs_accepted: 0,
+                unix_ms: 50 * sequence,
+                disk_waits_ms: if sequence < 3 { 0 } else { fsync_ms },
+                last_log: LogPosition::default(),
+                coordinator: Some(ElectedCoordinator { term: Term(4), node: NodeId(1) }),
+            };
+            let plan = filter.plan(&heartbeat, &acks, [NodeId(1), NodeId(3)].into());
+            assert_eq!(plan.sparse_interval, Duration::from_millis(250));
+            if plan.rate(NodeId(peer)).is_some() {
+                sequences.push(sequence);
+            }
+        }
+        sequences
+    }
+
+    #[test]
+    fn only_a_follower_with_a_long_timeout_omits_repeats() {
+        assert_eq!(delivered(1, 3, 350, 0).len(), 10);
+        assert_eq!(delivered(2, 1, 349, 0).len(), 10);
+        assert_eq!(delivered(2, 1, 350, 0), [0, 2, 4, 6, 8]);
+        assert_eq!(delivered(2, 1, 350, 1), [0, 2, 3, 5, 7, 9]);
+    }
+
+    #[test]
+    fn long_fsync_ends_the_sparse_period_between_followers() {
+        assert_eq!(delivered(2, 3, 350, 49), [0, 5]);
+        assert_eq!(delivered(2, 3, 350, 50), [0, 3, 8]);
+    }
+}

@@ -398,4 +398,47 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn retry_delay_is_half_the_time_to_drain_the_queue() {
+        let now = MonotonicTime(0);
+        // A job of 810 ms raises the mean from 10 to 60 ms, so two workers need 90 ms for the other three.
+        for (took_ms, delay_ms) in [(0, 10), (810, 45), (60_000, 1000)] {
+            let mut jobs = controller();
+            for number in 1..=4 {
+                jobs.try_admit(now, id(number), 1);
+            }
+            jobs.start(now);
+            jobs.finish(now, id(1), 1, JobPhase::Running { took: Duration::from_millis(took_ms) }, None);
+            assert_eq!(jobs.record_rejection(), Duration::from_millis(delay_ms));
+        }
+    }
+
+    #[test]
+    fn missing_memory_is_the_excess_but_at_most_what_is_reserved() {
+        let mut jobs = controller();
+        jobs.try_admit(MonotonicTime(0), id(1), 400);
+        jobs.begin_sending(300);
+        assert_eq!([300, 450, 5000].map(|bytes| jobs.missing_bytes(bytes)), [0, 150, 700]);
+    }
+
+    #[test]
+    fn oversized_response_is_counted_but_evicts_nothing() {
+        let mut jobs = controller();
+        let now = MonotonicTime(0);
+        for (number, response) in [(1, Some(("small", 60))), (2, Some(("large", 101))), (3, None)] {
+            jobs.try_admit(now, id(number), 1);
+            jobs.start(now);
+            jobs.finish(now, id(number), 1, RUNNING, response);
+        }
+        for _ in 0..4 {
+            assert_eq!(jobs.try_admit(now, id(1), 1), JobAdmissionDecision::Repeated("small"));
+        }
+        for number in 2..=5 {
+            jobs.try_admit(now, id(number), 1);
+        }
+        jobs.start(now);
+        let expected = JobCounters { queued: 3, running: 1, accepted: 7, done: 2, refused: 0, repeated: 4 };
+        assert_eq!(jobs.counters(), expected);
+    }
 }

@@ -531,4 +531,33 @@ mod tests {
         new_table.step(MonotonicTime(5), JobPlacementInput::Adopt(old_table.entries()));
         assert_eq!(place(&mut new_table, 2), BTreeMap::from([(3, 2)]));
     }
+
+    #[test]
+    fn oldest_pending_job_leaves_the_backlog_first() {
+        let settings = JobPlacementSettings { uncovered_limit: 3, ..JobPlacementSettings::default() };
+        let mut placement = NodeLoadTable::new(settings);
+        let now = MonotonicTime(5);
+        placement.step(now, report(1, 0.0, 0));
+        let hint = NodeHint { node: NodeId(1), ..NodeHint::default() };
+        let mut hints = PlacementHints { nodes: vec![hint], ..PlacementHints::default() };
+        for work in [300, 600, 1200, 2400] {
+            placement.place_with_reason(now, JobSize { work: JobWork(work), bytes: 7 }, &mut hints).unwrap();
+        }
+        assert_eq!((hints.nodes[0].open_jobs, hints.nodes[0].open_work), (4, JobWork(4500)));
+        let backlog = placement.nodes[&NodeId(1)].estimated_backlog();
+        assert_eq!((backlog.jobs, backlog.work), (3, JobWork(4200)));
+
+        placement.step(now, report(1, 0.0, 1));
+        let backlog = placement.nodes[&NodeId(1)].estimated_backlog();
+        assert_eq!((backlog.jobs, backlog.work), (2, JobWork(3600)));
+    }
+
+    #[test]
+    fn export_has_the_load_of_each_remaining_member() {
+        let members = JobPlacementInput::Nodes([NodeId(1), NodeId(3)].into());
+        let exported = table([report(1, 4.0, 0), report(2, 5.0, 0), report(3, 6.0, 0), members]).entries();
+        let adopted = table([JobPlacementInput::Adopt(exported)]).entries();
+        let loads: Vec<_> = adopted.iter().map(|entry| (entry.node.0, entry.load.hundredths())).collect();
+        assert_eq!(loads, [(1, 400), (3, 600)]);
+    }
 }

@@ -362,4 +362,37 @@ mod tests {
             WorkReport { jobs: 1, work: WORK, service_time: None }
         );
     }
+
+    #[test]
+    fn processes_of_one_client_share_its_turns() {
+        let mut scheduler = JobScheduler::new(1);
+        for (client, process) in [(7, 1), (7, 1), (7, 2), (8, 3)] {
+            submit(&mut scheduler, JobTerms { client, process, deadline: None });
+        }
+        assert_eq!([1, 2, 3].map(|process| scheduler.jobs_ahead_of(process)), [0, 3, 2]);
+        assert_eq!(scheduler.evictable_jobs(9), [3, 2]);
+        assert_eq!(scheduler.backlog(NOW, Some(2)), WorkReport { jobs: 3, work: JobWork(300), service_time: None });
+    }
+
+    #[test]
+    fn expected_wait_is_divided_among_the_workers() {
+        let mut scheduler = JobScheduler::new(2);
+        for _ in 0..6 {
+            submit(&mut scheduler, terms(7, None));
+        }
+        // The four waiting jobs take 2 s, and the new job needs 1.25 s.
+        let is_too_late = |deadline_ms| scheduler.is_too_late(NOW, terms(7, Some(deadline_ms)), WORK, one_second);
+        assert_eq!([3249, 3250].map(is_too_late), [true, false]);
+    }
+
+    #[test]
+    fn deadline_leaves_as_much_time_for_the_response_as_the_upload_took() {
+        let mut scheduler = JobScheduler::new(1);
+        let uploaded_at = MonotonicTime::from_millis(500);
+        for deadline_ms in [Some(2149), Some(2150), None] {
+            let ticket = scheduler.add(MonotonicTime::from_millis(100), terms(7, deadline_ms), WORK);
+            scheduler.enqueue(uploaded_at, ticket);
+        }
+        assert_eq!(scheduler.dispatch(uploaded_at, one_second), [Reject(1), Start(2)]);
+    }
 }

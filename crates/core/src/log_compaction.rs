@@ -198,4 +198,12 @@ mod tests {
         assert!(!compaction.step(minute, stats(10, 0, 1, 1)));
         assert!(!compaction.step(MonotonicTime::from_millis(120_000), stats(10, 0, 1, 1)), "nothing was written");
     }
+
+    #[test]
+    fn bytes_in_the_log_at_startup_count_toward_the_limit() {
+        let now = MonotonicTime(0);
+        let mut compaction =
+            SnapshotScheduler::new(LIMITS, now, LogCompactionStats { held: 300, ..stats(5000, 0, 9, 4) });
+        assert_eq!([5699, 5700].map(|written| compaction.step(now, stats(written, 0, 10, 4))), [false, true]);
+    }
 }

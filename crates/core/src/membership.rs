@@ -727,4 +727,29 @@ mod tests {
         assert_eq!(cluster.addresses_of(NodeId(2)), Some(&addresses_at(8012)));
         assert_eq!((cluster.resolve_member(NodeId(9)), cluster.role(member(9, 1))), (None, None));
     }
+
+    #[test]
+    fn overlap_error_names_the_conflicting_address() {
+        for (port, conflict) in [(8003, 8003), (9003, 9003), (7003, 8003)] {
+            let text = check_addresses(&membership(3), NodeId(4), &addresses_at(port)).unwrap_err().to_string();
+            assert!(text.starts_with(&format!("127.0.0.1:{conflict} conflicts with node 3,")), "{text}");
+            assert!(text.contains("uses 127.0.0.1:8003 and 127.0.0.1:9003"), "{text}");
+        }
+    }
+
+    #[test]
+    fn quorum_error_counts_voters_and_lists_the_unreachable_ones() {
+        let text = remove(&membership(5), &[1, 2, 3], 3).unwrap_err().to_string();
+        assert!(text.contains("2 of the 4 resulting voters are reachable, but 3 are required"), "{text}");
+        assert!(text.contains("start node 4, 5 first"), "{text}");
+    }
+
+    #[test]
+    fn cluster_admits_at_most_31_members() {
+        let all: Vec<u16> = (1..=31).collect();
+        let add_to =
+            |size| admit(&membership(size), &all, MembershipChangeKind::Add, 40, 8040, empty_node(40, 9, 8040));
+        assert!(add_to(30).is_ok());
+        assert_eq!(add_to(31), Err(MembershipChangeRejectedError::TooMany));
+    }
 }

@@ -209,4 +209,12 @@ mod tests {
         assert!(faults.replace(&[NetworkLinkFault { loss: 2.0, ..cut }]).is_err());
         assert_eq!(faults.active_faults(), [cut]);
     }
+
+    #[test]
+    fn membership_change_keeps_the_faults_of_remaining_peers() {
+        let slow = NetworkLinkFault { delay_ms: 5, ..NetworkLinkFault::none(NODE_3) };
+        let mut faults = table_with(&[NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(NODE_2) }, slow]);
+        faults.set_peers([NODE_3, NodeId(4)]);
+        assert_eq!(faults.active_faults(), [slow]);
+    }
 }

@@ -138,3 +138,23 @@ fn coverage(index: usize, source_len: usize, target_len: usize) -> Coverage {
     }
     Coverage { pixels, weights }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shrinking_averages_the_centered_crop_by_area() {
+        let samples = vec![255, 30, 60, 120, 255];
+        let row = Raster { width: 5, height: 1, channels: 1, samples: samples.clone() };
+        assert_eq!(row.crop_and_shrink((3, 1), (2, 1)).samples, [40, 100]);
+        let column = Raster { width: 1, height: 5, channels: 1, samples };
+        assert_eq!(column.crop_and_shrink((1, 3), (1, 2)).samples, [40, 100]);
+    }
+
+    #[test]
+    fn each_pixel_is_blended_with_white_by_its_own_alpha() {
+        let raster = Raster::flatten(2, 1, 4, vec![10, 20, 30, 255, 50, 100, 150, 51]);
+        assert_eq!(raster.samples, [10, 20, 30, 214, 224, 234]);
+    }
+}

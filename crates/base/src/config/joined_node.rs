@@ -101,3 +101,33 @@ impl JoinedNode {
         Ok(Some(joined))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_replaces_the_configured_nodes_with_the_last_known_address() {
+        let data = tempfile::tempdir().unwrap();
+        let mut config = ClusterConfig { data: data.path().to_owned(), ..ClusterConfig::default() };
+        let moved = ConfiguredNode { id: NodeId(2), ..ConfiguredNode::localhost(7) };
+        let record = JoinedNode {
+            stage: JoinStage::Done,
+            has_one_address: None,
+            preferred: ConfiguredNode::localhost(2),
+            nodes: vec![ConfiguredNode::localhost(1), moved.clone(), ConfiguredNode::localhost(3)],
+        };
+        record.save(&SecretDirectory::create(&config.secrets_directory()).unwrap()).unwrap();
+        assert_eq!(JoinedNode::apply(&mut config).unwrap(), Some(record));
+        assert_eq!(config.nodes, [moved]);
+    }
+
+    #[test]
+    fn hint_for_a_damaged_record_names_the_data_directory() {
+        let data = tempfile::tempdir().unwrap();
+        let config = ClusterConfig { data: data.path().to_owned(), ..ClusterConfig::default() };
+        SecretDirectory::create(&config.secrets_directory()).unwrap().write(FILE, "damaged").unwrap();
+        let error = JoinedNode::load(&config).unwrap_err().to_string();
+        assert!(error.contains(FILE) && error.contains(&format!("move {} away", data.path().display())), "{error}");
+    }
+}

@@ -199,4 +199,17 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn new_nodes_get_the_unused_ports_from_the_lowest_one() {
+        let node = |id, port| ConfiguredNode {
+            id: NodeId(id),
+            http: ConfiguredNode::localhost(id).http.with_port(port),
+            peer: None,
+        };
+        let nodes = local_nodes(&[node(1, 8303), node(3, 8301)], 4).unwrap();
+        assert_eq!(nodes, [node(1, 8303), node(2, 8302), node(3, 8301), node(4, 8304)]);
+        let error = local_nodes(&[node(1, 64_535)], 3).unwrap_err().to_string();
+        assert!(error.contains("no port above 127.0.0.1:64535 is left for node 2"), "{error}");
+    }
 }

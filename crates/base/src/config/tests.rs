@@ -304,3 +304,46 @@ fn mistyped_paths_are_rejected_with_their_cause() {
         parse(&format!(r"{key} = 'D:\temp\nodes'")).unwrap();
     }
 }
+
+#[test]
+fn errors_pair_each_setting_with_its_own_value() {
+    for (text, expected) in [
+        ("election.suspicion_ms = 59", "suspicion_ms 59 must be at least three times heartbeat_ms 20"),
+        (
+            "election = { raft_heartbeat_ms = 1700, raft_election_min_ms = 1600 }",
+            "heartbeat_ms 1700 must be less than election.raft_election_min_ms 1600",
+        ),
+        (
+            "election = { raft_election_min_ms = 1600, raft_election_max_ms = 900 }",
+            "min_ms 1600 must be less than election.raft_election_max_ms 900",
+        ),
+        ("http.connections = 3", "is 3, which is out of range; hint: use a number from 16 to 100000"),
+        ("jobs.simulated_load = -1", "jobs.simulated_load must be"),
+        ("links.address = 'photos.example.org'", "links.address \"photos.example.org\" is not"),
+        ("failures.random = maybe", "write failures.random = true or failures.random = false"),
+        ("nodes = []", "no nodes are defined"),
+    ] {
+        let error = parse(text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn every_limit_is_checked_under_its_own_name() {
+    let defaults = toml::Value::try_from(ClusterConfig::default()).unwrap();
+    for section in ["limits", "log"] {
+        for key in defaults[section].as_table().unwrap().keys() {
+            let value: u64 = if key == "kept_free_mib" { 1 << 41 } else { 1 << 30 };
+            let error = parse(&format!("{section}.{key} = {value}")).unwrap_err().to_string();
+            assert!(error.contains(&format!("{section}.{key} is {value},")), "{error}");
+        }
+    }
+}
+
+#[test]
+fn log_level_selects_the_filter_of_the_same_name() {
+    for name in ["error", "warn", "info", "debug"] {
+        let level = parse(&format!("log_level = '{name}'")).unwrap().log_level.unwrap();
+        assert_eq!(log::LevelFilter::from(level).as_str().to_lowercase(), name);
+    }
+}

@@ -315,3 +315,24 @@ pub struct ImageRightsRecord {
     /// The latest hash in the audit chain.
     pub link: Link,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_deduplication_table_allows_only_views_and_reductions() {
+        let user = UserId([1; 32]);
+        for (action, is_allowed) in [
+            (ImageRightsAction::View, true),
+            (ImageRightsAction::Burn, true),
+            (ImageRightsAction::Revoke { user }, true),
+            (ImageRightsAction::Grant { user, views: 2 }, false),
+            (ImageRightsAction::SetQuota { user, left: 2 }, false),
+            (ImageRightsAction::Expire { at: None }, false),
+            (ImageRightsAction::Lease { views: 2, for_ms: 3 }, false),
+        ] {
+            assert_eq!(action.is_allowed_when_dedup_full(), is_allowed, "{action:?}");
+        }
+    }
+}

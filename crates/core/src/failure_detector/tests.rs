@@ -353,3 +353,16 @@ fn rounds_share_a_probe_until_the_connection_closes() {
     let refused = detector.step(ms(6), probe_result(PortProbeOutcome::Refused));
     assert_eq!(refused, [suspected(ElectionCause::ConnectionRefused), verdict_effect(3, ProbeVerdict::Gone)]);
 }
+
+#[test]
+fn deadline_is_the_earliest_timeout_and_allows_for_sparse_heartbeats() {
+    let mut detector = detector_with_live_peer();
+    detector.step(ms(30), FailureDetectorInput::Heard { node: NodeId(3) });
+    assert_eq!(detector.deadline(ms(30)), Some(ms(150)));
+    detector.expect_sparse_heartbeat(NODE_1, Duration::from_millis(200));
+    assert_eq!(detector.deadline(ms(30)), Some(ms(180)));
+    detector.step(ms(30), FailureDetectorInput::Peers([NODE_1].into()));
+    assert_eq!(detector.deadline(ms(30)), Some(ms(550)), "two sparse intervals and the timeout");
+    detector.expect_full_rate(ms(70));
+    assert_eq!(detector.deadline(ms(70)), Some(ms(220)));
+}

@@ -761,3 +761,19 @@ fn user_id_differs_from_key_id() {
     let id: UserKeyId = keys(1).id();
     assert_ne!(id.0[..], keys(1).user().0[..8]);
 }
+
+#[test]
+fn users_and_audit_entries_are_listed_in_pages() {
+    let mut harness = RightsTestHarness::new(None);
+    let mut ids = [ALICE, BOB, CAROL, MALLORY].map(user);
+    ids.sort();
+    let page: Vec<_> = harness.ledger.users(Some(ids[0]), 2).iter().map(|user| user.id).collect();
+    assert_eq!(page, ids[1..3]);
+
+    for viewer in [BOB, CAROL, BOB, BOB] {
+        harness.submit(viewer, ImageRightsAction::View).unwrap();
+    }
+    let entries = harness.ledger.audit(IMAGE, 1, 2);
+    let page: Vec<_> = entries.iter().map(|entry| (entry.number, entry.commit, entry.by)).collect();
+    assert_eq!(page, [(2, 6, user(CAROL)), (3, 7, user(BOB))]);
+}

@@ -409,3 +409,32 @@ fn full_ledger_accepts_deletes_and_retries() {
     assert!(!fits(&write(9, vec![delete("key"), put("a", "b")]), full));
     assert!(fits(&applied, full), "a retry gets its cached result");
 }
+
+#[test]
+fn counter_keeps_its_expiry_and_reports_its_value_and_floor() {
+    let mut harness = LedgerTestHarness::default();
+    harness.write(vec![KvOperation::Put { key: bytes("n"), value: bytes("5"), expires_in_ms: Some(900) }]);
+    harness.write(vec![add("n", 2, None)]);
+    assert_eq!(harness.ledger.get(b"n").unwrap().expires, Some(LedgerTime(900)));
+    let (_, error) = harness.expect_rejection(vec![add("n", -6, Some(3))]);
+    assert_eq!(error, LedgerError::BelowFloor { value: 7, floor: 3 });
+}
+
+#[test]
+fn failed_precondition_reports_the_revision_of_the_last_change() {
+    let mut harness = LedgerTestHarness::default();
+    for key in ["k", "other", "k", "other"] {
+        harness.write(vec![put(key, "x")]);
+    }
+    let (_, error) = harness.expect_rejection(vec![require("k", KvPrecondition::ModRevision(2))]);
+    assert_eq!(error, LedgerError::NotAsExpected { mod_revision: Some(3) });
+}
+
+#[test]
+fn lost_revisions_are_skipped_even_if_the_clock_is_behind() {
+    let mut ledger = Ledger::default();
+    ledger.skip_lost_revisions(7);
+    assert_eq!(ledger.revision(), 7000);
+    ledger.skip_lost_revisions(3);
+    assert_eq!(ledger.revision(), 7000 + FALLBACK_REVISION_SKIP);
+}

@@ -376,4 +376,33 @@ mod tests {
             assert_eq!(admit(from, from, kind, status), expected, "{kind:?} {status:?}");
         }
     }
+
+    #[test]
+    fn rejection_tells_the_expected_node_from_the_actual_one() {
+        let me = member(1, 7);
+        let context = AdmissionContext {
+            me,
+            nodes: &[NodeId(1), NodeId(2)],
+            membership: &Membership::default(),
+            confirmed: &AckedLogPositions::default(),
+            old_copy: None,
+        };
+        for (caller, certified, to, expected) in [
+            (2, 3, me, HandshakeRejection::NotCertified { claimed: NodeId(2), certified: NodeId(3) }),
+            (1, 1, me, HandshakeRejection::SameNode { node: NodeId(1) }),
+            (4, 4, me, HandshakeRejection::UnknownNode { here: NodeId(1), caller: NodeId(4) }),
+            (2, 2, member(3, 7), HandshakeRejection::WrongNode { asked: NodeId(3), here: NodeId(1) }),
+            (2, 2, member(1, 8), HandshakeRejection::AnotherIncarnation { asked: member(1, 8), here: me }),
+        ] {
+            let hello = PeerHandshakeRequest {
+                member: member(caller, 9),
+                to: to.node,
+                incarnation: Some(to.incarnation),
+                purpose: PeerTrafficClass::Control,
+                term: Term(5),
+                last_log: log(5, 9),
+            };
+            assert_eq!(context.check_handshake(&hello, NodeId(certified)), Some(expected));
+        }
+    }
 }

@@ -229,3 +229,23 @@ fn stopping_state_is_final() {
     assert_eq!(failed.step(at(20), stop()), []);
     assert_eq!(failed.state(), NodeState::Failed);
 }
+
+#[test]
+fn received_entries_include_overwritten_but_not_retained_ones() {
+    let mut recovery = recovering_node();
+    recovery.record_log(10, 2);
+    recovery.step(at(10), NodeRecoveryInput::Synced(sync_response(LEADER, 15)));
+    recovery.record_log(15, 5);
+    let effects = recovery.step(at(70), NodeRecoveryInput::Applied { applied: 15, own_term: false });
+    let took = Duration::from_millis(70);
+    assert_eq!(effects[1], NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 8, took });
+}
+
+#[test]
+fn deadline_is_the_next_timer_of_the_recovery() {
+    let mut recovery = recovering_node();
+    assert_eq!(recovery.deadline(at(5)), Some(at(200)), "the response timeout");
+    recovery.step(at(10), NodeRecoveryInput::Synced(sync_response(LEADER, 7)));
+    assert_eq!(recovery.deadline(at(10)), Some(at(50)), "the end of the warm-up");
+    assert_eq!(recovery.deadline(at(50)), Some(at(2000)), "the time to accept jobs anyway");
+}

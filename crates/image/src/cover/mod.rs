@@ -201,3 +201,23 @@ fn embed_locator(first_row: &mut [u8], banner_rows: u32) {
         *sample = (*sample & 0xf0) | (locator_sample & 0x0f);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tall_cover_is_centered_and_keeps_its_proportions() {
+        let banner = fit_to_banner(&RgbImage::from_pixel(8, 32, image::Rgb([0, 255, 0])), 32);
+        assert_eq!(banner.dimensions(), (32, 16));
+        let columns: Vec<u32> = (0..32).filter(|x| banner.get_pixel(*x, 0).0 != BACKGROUND).collect();
+        assert_eq!(columns, [14, 15, 16, 17]);
+    }
+
+    #[test]
+    fn only_transparent_pixels_show_the_background() {
+        assert_eq!(blend_with_background(&[10, 20, 30, 255]), [10, 20, 30]);
+        assert_eq!(blend_with_background(&[10, 20, 30, 0]), BACKGROUND);
+        assert_eq!(blend_with_background(&[40, 255]), [40; 3]);
+    }
+}

@@ -38,3 +38,31 @@ fn memory_estimate_covers_decoded_pixels() {
     let estimate = estimate_label_memory(&file, &ImageSizeLimits::default()).unwrap();
     assert!((1_500_000 * 2..1_500_000 * 4).contains(&estimate), "{estimate}");
 }
+
+#[test]
+fn errors_tell_the_actual_value_from_the_limit() {
+    let limits = ImageSizeLimits::from_config(2, 5, 3, 4000);
+    let too_large = limits.check_original(7 << 20).unwrap_err();
+    let problem = too_large.problem();
+    assert_eq!((problem.code, problem.need, problem.have), (ProblemCode::TooLarge, Some(7 << 20), Some(2 << 20)));
+    let too_many_pixels = limits.check_pixels(10, 4001).unwrap_err();
+    for (error, expected) in [
+        (too_large, "image is 7"),
+        (too_many_pixels, "10 x 4001 pixels, which exceeds the limit of 3000000 pixels or 4000 per side"),
+        (ImageError::CarrierTooSmall { need_bytes: 30, have_bytes: 20 }, "need 30 bytes, have 20"),
+        (ImageError::LabelTooLong { have: 9, limit: 4 }, "9 bytes, which exceeds the limit of 4"),
+        (ImageError::NameTooLong { have: 9, limit: 4 }, "9 bytes, which exceeds the limit of 4"),
+        (ImageError::TooManyRights { have: 9, limit: 4 }, "9 recipients, which exceeds the limit of 4"),
+        (ImageError::WrongVersion { found: 9, known: 4 }, "version 9, but this binary supports version 4"),
+    ] {
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn box_with_a_64_bit_length_is_checked_for_truncation() {
+    let file = [&b"\0\0\0\x0cftypheic\0\0\0\x01mdat"[..], &20_u64.to_be_bytes(), b"data"].concat();
+    assert_eq!(detect_corruption(&file), None);
+    let error = detect_corruption(&file[..file.len() - 1]);
+    assert_eq!(error, Some(ImageError::Truncated { format: ImageFileFormat::Heic }));
+}

@@ -497,3 +497,18 @@ fn truncation_and_bit_flips_do_not_panic() {
         }
     }
 }
+
+#[test]
+fn capacity_describes_the_upright_image_in_every_color_type() {
+    for (image, color, label_bytes) in [
+        (DynamicImage::new_luma8(16, 8), "grey", 12),
+        (DynamicImage::new_luma16(16, 8), "grey", 12),
+        (DynamicImage::new_rgb8(16, 8), "rgb", 44),
+        (DynamicImage::new_luma_a8(16, 8), "grey+alpha", 0),
+        (DynamicImage::new_rgba8(16, 8), "rgb+alpha", 0),
+    ] {
+        let file = insert_chunk(&encode(&image, ImageFormat::Png), b"eXIf", &super::metadata::exif(6));
+        let found = capacity(&file, &ImageSizeLimits::default()).unwrap();
+        assert_eq!((found.width, found.height, found.colour, found.label_bytes), (8, 16, color, label_bytes));
+    }
+}

@@ -205,3 +205,49 @@ fn corrupt_files_do_not_panic() {
         let _ = HeifFile::parse(&file).map(|heif| (heif.max_dimensions(), heif.isolate_primary_image()));
     }
 }
+
+#[test]
+fn bitmap_is_clean_unless_it_wraps_a_jpeg_or_png() {
+    for (compression, is_clean) in [(0, true), (3, true), (4, false), (5, false)] {
+        let file = [&b"BM"[..], &[0; 12], &[40, 0, 0, 0], &[1; 12], &[compression, 0, 0, 0], PIXELS].concat();
+        assert_eq!(strip_metadata(&file), is_clean.then_some(file), "{compression}");
+    }
+}
+
+#[test]
+fn progressive_jpeg_keeps_every_scan() {
+    let frame: &[u8] = b"\xff\xd8\xff\xc2\0\x0b\x08\0\x01\0\x01\x01\x01\x11\0";
+    let table_and_scan = [b"\xff\xc4\0\x02\xff\xda\0\x03\x01", PIXELS].concat();
+    let comment = [b"\xff\xfe\0\x12", LOCATION].concat();
+    let file = [frame, &table_and_scan, &comment, &table_and_scan, b"\xff\xd9\0\x02", &table_and_scan].concat();
+    assert_eq!(strip_metadata(&file), Some([frame, &table_and_scan, &table_and_scan, b"\xff\xd9"].concat()));
+}
+
+#[test]
+fn big_endian_tiff_keeps_its_byte_order() {
+    let header: &[u8] = b"MM\0*\0\0\0\x24";
+    let strip = b"\x01\x11\0\x04\0\0\0\x01\0\0\0\x18\x01\x17\0\x04\0\0\0\x01\0\0\0\x0c";
+    let xmp = b"\x02\xbc\0\x01\0\0\0\x10\0\0\0\x08";
+    let file = [header, LOCATION, PIXELS, &[0, 3], strip, xmp, &[0; 4]].concat();
+    assert_eq!(strip_metadata(&file), Some([header, &[0; 16], PIXELS, &[0, 2], strip, &[0; 4]].concat()));
+}
+
+#[test]
+fn converter_sees_the_largest_size_the_tiles_and_alpha_but_no_depth_map() {
+    let size = |width, height| iso_box(b"ispe", &[&[0, 0, 0, 0, 0, 0, 0, width, 0, 0, 0, height]]);
+    for (urn, is_alpha) in [
+        ("urn:mpeg:hevc:2015:auxid:1\0", true),
+        ("urn:mpeg:mpegB:cicp:systems:auxiliary:alpha\0", true),
+        ("urn:mpeg:hevc:2015:auxid:2\0", false),
+    ] {
+        let auxiliary = iso_box(b"auxC", &[&[0; 4], urn.as_bytes()]);
+        let properties = iso_box(b"ipco", &[&size(90, 2), &size(40, 30), &size(3, 80), &auxiliary]);
+        let references = iso_box(b"iref", &[&[0; 4], &iso_box(b"dimg", &[]), &iso_box(b"auxl", &[])]);
+        let primary = iso_box(b"pitm", &[&[0, 0, 0, 0, 0, 1]]);
+        let file = iso_box(b"meta", &[&[0; 4], &primary, &references, &iso_box(b"iprp", &[&properties])]);
+        let heif = HeifFile::parse(&file).unwrap();
+        assert_eq!((heif.max_dimensions(), heif.has_alpha()), ((40, 30), is_alpha));
+        let isolated = heif.isolate_primary_image();
+        assert_eq!((contains(&isolated, b"dimg"), contains(&isolated, b"auxl")), (true, is_alpha));
+    }
+}

@@ -115,3 +115,38 @@ fn color_profile_is_preserved() {
         assert_eq!(decoder.icc_profile().unwrap().as_ref(), Some(&profile));
     }
 }
+
+#[test]
+fn preview_has_the_size_of_its_kind() {
+    let limits = ImageSizeLimits::default();
+    let file = rgb_png(30, 600, 1);
+    for (kind, size) in [(PreviewKind::Blurred, (1, 16)), (PreviewKind::Sharp, (24, 480))] {
+        assert_eq!(decode(&preview(&file, kind, &limits).unwrap().unwrap()).dimensions(), size);
+    }
+}
+
+#[test]
+fn animations_and_undecodable_formats_have_no_preview() {
+    let limits = ImageSizeLimits::default();
+    let animation = insert_chunk(&rgb_png(3, 2, 1), b"acTL", &[0, 0, 0, 2, 0, 0, 0, 0]);
+    assert_eq!(preview(&animation, PreviewKind::Sharp, &limits), Ok(None));
+    assert_eq!(preview(b"GIF89a", PreviewKind::Sharp, &limits), Ok(None));
+    assert_eq!(preview(b"text", PreviewKind::Sharp, &limits), Err(ImageError::NotAnImage));
+}
+
+#[test]
+fn size_of_a_lossy_webp_is_read_from_its_header() {
+    let file = b"RIFF\x16\0\0\0WEBPVP8 \x0a\0\0\0\0\0\0\x9d\x01\x2a\x80\x42\xe0\x81";
+    let info = probe(file, &ImageSizeLimits::default()).unwrap();
+    assert_eq!((info.width, info.height, info.channels, info.animated), (640, 480, 3, false));
+}
+
+#[test]
+fn color_profile_replaces_the_primaries_but_not_an_hdr_transfer_function() {
+    // The code points are those of sRGB, Display P3 and PQ.
+    for (primaries, transfer, expected) in [(1, 13, [false, false]), (12, 13, [true, false]), (1, 16, [true, true])] {
+        let file = insert_chunk(&rgb_png(1, 1, 1), b"cICP", &[primaries, transfer, 0, 1]);
+        let with_profile = insert_chunk(&file, b"iCCP", b"");
+        assert_eq!([has_color_code_points(&file), has_color_code_points(&with_profile)], expected);
+    }
+}

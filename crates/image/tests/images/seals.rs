@@ -498,3 +498,20 @@ fn max_size_input_round_trips() {
     let result = seal(&oversized, "a", &seal_keys(1), &SealOptions::default(), &limits, &mut scratch);
     assert_eq!(result.unwrap_err().code(), ProblemCode::TooLarge);
 }
+
+#[test]
+fn encrypted_image_decrypts_only_with_its_key() {
+    let limits = ImageSizeLimits::default();
+    let original = rgb_png(3, 2, 1);
+    let file = encrypt_image(&original, "cat.png", &seal_keys(1), &limits).unwrap();
+    assert_eq!(decrypt_image(&file, &test_key(), &limits).unwrap().original, original);
+    let other_key = ClusterKey::new([8; 32]);
+    let error = decrypt_image(&file, &other_key, &limits).unwrap_err().to_string();
+    assert!(error.contains(&format!("key {}, not {};", test_key().id(), other_key.id())), "{error}");
+}
+
+#[test]
+fn only_a_lossless_webp_may_be_a_reencoded_copy() {
+    assert!(may_be_reencoded(b"RIFF\0\0\0\0WEBPVP8L"));
+    assert!(!may_be_reencoded(b"RIFF\0\0\0\0WEBPVP8 "));
+}

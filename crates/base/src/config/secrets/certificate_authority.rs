@@ -196,3 +196,23 @@ fn to_datetime(unix_s: u64) -> Result<OffsetDateTime, SecretsError> {
 fn issuing_error(error: rcgen::Error) -> SecretsError {
     SecretsError::Issuing(error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::secrets::NodeTlsCredentials;
+
+    #[test]
+    fn certificate_is_valid_for_its_node_from_a_year_ago_until_five_years_from_now() {
+        let now_s = 50 * SECS_PER_YEAR;
+        let ca = CertificateAuthority::generate(CertificateValidity::for_ca(now_s)).unwrap();
+        let issued = ca.issue(NodeId(2), &[], CertificateValidity::for_node(now_s)).unwrap();
+        let load = |node, at_s| {
+            NodeTlsCredentials::new(NodeId(node), ca.certificate_pem(), &issued.certificate_pem, &issued.key_pem, at_s)
+        };
+        assert_eq!(load(2, 49 * SECS_PER_YEAR).unwrap().expires_at_s(), 55 * SECS_PER_YEAR);
+        assert_eq!(load(2, 49 * SECS_PER_YEAR - 1).unwrap_err(), NodeCertificateError::NotYetValid);
+        let error = load(3, now_s).unwrap_err().to_string();
+        assert!(error.contains("issued for node-2.") && error.contains("expected node-3."), "{error}");
+    }
+}

@@ -111,3 +111,12 @@ fn files_without_an_index_are_identified_by_path() {
         assert_eq!(key(index, "unresolved.png"), key(index, "Unresolved.PNG"));
     }
 }
+
+#[test]
+#[cfg(unix)]
+fn ownership_hint_names_the_owner_of_an_existing_path() {
+    let root = tempfile::tempdir().unwrap();
+    let hint = ownership_hint(root.path()).unwrap();
+    assert!(hint.contains(&format!("is owned by user {},", rustix::process::geteuid().as_raw())), "{hint}");
+    assert_eq!(ownership_hint(&root.path().join("missing")), None);
+}

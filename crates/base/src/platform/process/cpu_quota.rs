@@ -102,4 +102,17 @@ mod tests {
             assert_eq!(read_quota(&read).map(|quota| (quota.cores, quota.throttled.as_secs())), expected, "{groups}");
         }
     }
+
+    #[test]
+    fn smallest_quota_of_nested_groups_applies() {
+        let files = [
+            ("cgroup", "0::/a/b/c"),
+            ("a/cpu.max", "300000 100000"),
+            ("b/cpu.max", "50000 100000"),
+            ("c/cpu.max", "200000 100000"),
+            ("cpu.stat", "nr_throttled 70"),
+        ];
+        let read = |path: &Path| Some(files.iter().find(|(name, _)| path.ends_with(name))?.1.to_owned());
+        assert_eq!(read_quota(&read), Some(CpuQuota { cores: 0.5, throttled: Duration::from_secs(7) }));
+    }
 }

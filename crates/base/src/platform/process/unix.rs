@@ -137,4 +137,10 @@ mod tests {
         let mut daemon = Daemon::spawn(Path::new("sh"), &arguments, log).unwrap();
         assert_eq!(daemon.0.wait().unwrap().code(), Some(1));
     }
+
+    #[test]
+    fn only_the_limit_of_this_process_counts_as_out_of_files() {
+        assert!(is_out_of_files(&Errno::MFILE.into()));
+        assert!(!is_out_of_files(&Errno::NFILE.into()));
+    }
 }

@@ -247,3 +247,33 @@ fn scrub_is_paced_resumes_after_a_restart_and_is_shared() {
     assert_eq!(scrub(&mut nodes, 0), blobs[13..], "a clock that went back does not stop it");
     assert_eq!(scrub(&mut nodes, 2 * DAY_MS), blobs[..12]);
 }
+
+#[test]
+fn lost_blob_is_requested_again_after_the_configured_delay() {
+    let mut core = node_without(&[blob(1, 10)]);
+    core.set_lost_retry_delay(Duration::from_secs(60));
+    assert_eq!([0, 59, 60].map(|second| run_repairs(&mut core, second, absent_on(&[1, 2, 3]))), [1, 0, 1]);
+}
+
+#[test]
+fn removing_a_member_retries_missing_blobs_but_not_lost_ones() {
+    let blobs = [blob(1, 10), blob(2, 20), blob(3, 40)];
+    let mut core = node_without(&blobs[..1]);
+    run_repairs(&mut core, 0, absent_on(&[1, 2, 3]));
+    core.step(seconds(0), BlobInput::References { added: blobs[1..].to_vec(), removed: Vec::new() });
+    run_repairs(&mut core, 0, absent_on(&[1, 2]));
+    let status = core.status();
+    assert_eq!((status.referenced, status.stored, status.missing, status.lost), (3, 0, 2, 1));
+    assert_eq!((status.referenced_bytes, status.missing_bytes), (70, 60));
+
+    core.step(seconds(0), BlobInput::Members(members(&[1, 2])));
+    assert_eq!(core.step(seconds(0), BlobInput::Tick).concat(), blobs[1..]);
+}
+
+#[test]
+fn sample_wraps_around_and_omits_damaged_blobs() {
+    let blobs = [0, 1, 2, 3, 4].map(|number| blob(number, 10));
+    let mut core = node_with(&blobs);
+    core.step(seconds(0), BlobInput::Damaged(blobs[0]));
+    assert_eq!(core.sample_stored(blobs[3].hash, 4).collect::<Vec<_>>(), [blobs[3], blobs[4], blobs[1]]);
+}

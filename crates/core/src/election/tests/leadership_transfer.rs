@@ -153,3 +153,15 @@ fn e1_winner_stays_leader_after_rejected_transfer() {
     assert_eq!(election.step(ms(1000), ElectionInput::Tick), [], "no round is started");
     assert_eq!(election.coordinator(), Some(leadership(2, 2)));
 }
+
+#[test]
+fn e7_successor_reports_the_cause_and_the_time_since_the_notice() {
+    let mut election = follower(3, 40);
+    election.step(ms(5), heartbeat(2, leadership(1, 1)));
+    let notice = ElectionMessage::HandingOver { leadership: leadership(1, 1), cause: ElectionCause::Preferred };
+    election.step(ms(13), received(1, notice));
+    let effects = election.step(ms(20), ElectionInput::Raft(view(2, Some(3))));
+    let Some(ElectionEffect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
+    assert_eq!((result.cause, result.took_micros), (ElectionCause::Preferred, 7000));
+    assert_eq!(result.standings, [standing(2, 7, ProbeVerdict::Unknown), standing(3, 40, ProbeVerdict::Unknown)]);
+}

@@ -8,6 +8,7 @@ mod confirm_coordinator;
 mod leadership_transfer;
 mod load_oscillation;
 mod node_states;
+mod peers;
 mod reasons;
 mod round;
 mod slow_disks;

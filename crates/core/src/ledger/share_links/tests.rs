@@ -184,3 +184,21 @@ fn formerly_unlimited_link_can_be_granted_views() {
     assert_eq!(grant(&mut harness, 2), Ok(()));
     assert_eq!(harness.ledger.image(image(0)).unwrap().rights[&LINK].left, 3);
 }
+
+#[test]
+fn images_are_counted_and_listed_in_pages_per_owner() {
+    let ledger = LinkHarness::with_images(0..5).ledger;
+    let page: Vec<_> = ledger.images_of(KEYS.user(), Some(image(1)), 2).iter().map(|(id, _)| *id).collect();
+    assert_eq!(page, [image(2), image(3)]);
+    assert!(ledger.images_of(UserId([0; 32]), None, 2).is_empty());
+    let counts = ledger.record_counts();
+    assert_eq!((counts.users, counts.images, counts.keys), (1, 5, 0));
+}
+
+#[test]
+fn upload_may_exceed_the_quota_by_a_sixteenth() {
+    // Two images and their list use 30 bytes.
+    let ledger = LinkHarness::with_images(0..2).ledger;
+    let check = |bytes| ledger.check_upload_quota(KEYS.user(), BlobRef { bytes, ..blob(7) }, 320);
+    assert_eq!([310, 311].map(check), [Ok(()), Err(LedgerError::TooMuchKept { most_bytes: 320 })]);
+}
