@@ -76,4 +76,13 @@ mod tests {
         series.record(Duration::from_secs(31), 1);
         assert_eq!((series.interval().as_secs(), series.buckets()), (8, &[5, 0, 0, 1][..]));
     }
+
+    #[test]
+    fn neighbors_merge_in_order_and_a_late_sample_finds_its_bucket() {
+        let mut series = BoundedSeries::new(Duration::from_millis(500), 4);
+        for (ms, value) in [(0, 1_u64), (500, 2), (1000, 4), (3999, 8), (1999, 16)] {
+            series.record(Duration::from_millis(ms), value);
+        }
+        assert_eq!(series.buckets(), [3, 20, 0, 8]);
+    }
 }

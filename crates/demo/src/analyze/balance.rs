@@ -189,4 +189,21 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn shares_allow_for_downtime_worker_limits_and_failed_requests() {
+        let mut report = crate::test_fixtures::sample_report();
+        report.totals.duration_s = 10.0;
+        report.failures[0].from_s = -1.0;
+        report.failures[0].active_again_s = Some(5.0);
+        for (node, workers) in [(1, 2), (2, 9), (3, 6)] {
+            report.conditions.nodes.push(NodeConditions { node: NodeId(node), workers, delay_ms: Some(0) });
+        }
+        let usage = &mut report.concurrency.as_mut().unwrap().utilization.nodes;
+        usage[0].failed_requests = 40;
+        usage[1].worker_limit = Some(3);
+        // The nodes have 10, 30 and 60 worker-seconds, and each served 20 requests.
+        let text = describe_balance(&report).unwrap();
+        assert!(text.contains("1 received 60% of the requests with 10% of the capacity; 40 of them failed"), "{text}");
+    }
 }

@@ -391,4 +391,27 @@ mod tests {
             "the response should count in normal operation, when it arrived"
         );
     }
+
+    #[test]
+    fn nested_failures_keep_their_own_requests_and_writes() {
+        let mut failures = [(2, 1.0, 8.0), (1, 2.0, 4.0)].map(|(node, from_s, active_s)| NodeFailureReport {
+            node: NodeId(node),
+            from_s,
+            active_again_s: Some(active_s),
+            ..NodeFailureReport::default()
+        });
+        // Both requests first fail on node 1.
+        let records = [(500, 3000), (3250, 3500)].map(|(sent_ms, finished_ms)| LoadRequestRecord {
+            attempts: test_fixtures::failed_record(0, "timeout", 0, 0).attempts,
+            ..test_fixtures::success_record(0, 3, sent_ms, finished_ms)
+        });
+        let writes = [(5000, 5500, 10, 2), (6000, 6250, 20, 3)].map(|(sent_ms, finished_ms, done, failed)| {
+            let [sent, finished] = [sent_ms, finished_ms].map(Duration::from_millis);
+            WriteProbeGroup { done, failed, slowest: WriteProbeSample { sent, finished, is_done: true } }
+        });
+        let periods = measure_impact(&mut failures, records.into_iter(), 10.0, &writes);
+        assert_eq!(Vec::from_iter(periods.iter().map(|period| period.seconds)), [3.0, 7.0, 2.0]);
+        assert_eq!(periods[1].writes, Some(ProbeWriteStats { done: 30, failed: 5, max_ms: 500.0 }));
+        assert_eq!(failures.map(|failure| (failure.touched, failure.longest_wait_ms)), [(0, None), (2, Some(1000.0))]);
+    }
 }

@@ -98,3 +98,22 @@ impl<'a> TermHistory<'a> {
         (earlier.last(), later)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::election::ElectionCause;
+
+    use super::*;
+    use crate::test_fixtures::{START_UNIX_MS, election_event, event};
+
+    #[test]
+    fn elections_start_with_the_last_before_the_load_and_stay_in_order() {
+        let reports = [(-900, 1), (-500, 2), (1500, 3), (1000, 3), (7000, 4), (3000, 5)];
+        let mut events =
+            Vec::from(reports.map(|(at_ms, term)| election_event(1, term, at_ms, term, ElectionCause::Silence)));
+        let coordinator = ElectedCoordinator { term: Term(3), node: NodeId(1) };
+        events.push(event(2, 1, 800, NodeEventKind::CoordinatorKnown { coordinator }));
+        let times: Vec<f64> = extract_elections(&events, START_UNIX_MS).iter().map(|election| election.at_s).collect();
+        assert_eq!(times, [-0.5, 1.0, 3.0, 3.0]);
+    }
+}

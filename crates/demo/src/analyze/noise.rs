@@ -104,4 +104,12 @@ mod tests {
             assert!((student_t(probability, freedom) / t - 1.0).abs() < 0.01, "{probability}, {freedom}");
         }
     }
+
+    #[test]
+    fn noise_combines_both_errors_and_grows_with_the_comparisons() {
+        // The standard errors are 3 and 4, which combine to 5 with 4 degrees of freedom.
+        let estimate = |value, relative, freedom| Estimate { value, error: Some(StandardError { relative, freedom }) };
+        let noise = |count| estimate(30.0, 0.1, 1.44).difference_noise(estimate(20.0, 0.2, 2.56), count).unwrap();
+        assert_eq!([1, 5].map(noise).map(f64::round), [14.0, 23.0]);
+    }
 }

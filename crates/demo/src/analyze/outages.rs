@@ -460,6 +460,9 @@ fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
 }
 
 #[cfg(test)]
+mod overlap_tests;
+
+#[cfg(test)]
 mod tests {
     use image_cloud_base::protocol::election::ElectionCause;
     use image_cloud_base::protocol::network_faults::NetworkLinkFault;

@@ -232,3 +232,6 @@ impl SplitSilence {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -146,3 +146,33 @@ fn has_stalled(report: &LoadTestReport, backlog: &Backlog, rate: f64) -> bool {
     let job_ms = fastest_ms.max(1000.0 * backlog.longest_work_s);
     stall_ms > 1000.0 * MAX_STALL_S + job_ms
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::manifest::MergedRunSummary;
+    use crate::test_fixtures::{START_UNIX_MS, sample_report};
+
+    #[test]
+    fn advice_names_what_kept_the_load_below_its_rate() {
+        let mut report = sample_report();
+        report.run.rate = Some(10.0);
+        report.conditions.ramp_s = Some(8.0);
+        assert_eq!(advice_for_schedule(&report), Some("set a --duration"));
+        report.conditions.duration_s = Some(8.0);
+        assert_eq!(advice_for_schedule(&report), Some("use a --duration that outlasts the ramp"));
+        report.conditions.duration_s = Some(20.0);
+        for (late_ms, expected) in [(900, None), (1100, Some("start the merged runs together"))] {
+            report.merged_from.push(MergedRunSummary {
+                id: String::new(),
+                path: String::new(),
+                started_unix_ms: START_UNIX_MS + late_ms,
+                duration_s: 20.0,
+                clients: 1,
+                requests: 1,
+                metrics: Default::default(),
+            });
+            assert_eq!(advice_for_schedule(&report), expected);
+        }
+    }
+}
