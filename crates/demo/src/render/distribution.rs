@@ -120,6 +120,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::test_fixtures::assert_phrases;
 
     #[test]
     fn histogram_counts_every_sample_once() {
@@ -129,5 +130,19 @@ mod tests {
         let counts = count_by_bar(&latencies, Scale::log(10.0, 1000.0));
         assert_eq!((counts[0], counts[BARS / 2], counts[BARS - 1], counts.iter().sum()), (2, 1, 1, 4));
         assert!(!distribution_section(&latencies).contains("NaN"));
+    }
+
+    #[test]
+    fn percentiles_are_drawn_at_their_places_on_both_axes() {
+        let mut latencies = LatencyDistribution::default();
+        for micros in 1..=100 {
+            latencies.record(Duration::from_micros(10 * micros));
+        }
+        // The histogram spans 0.01 ms to 1 ms. The curve spans two decades, and rises by 156 pixels per millisecond.
+        let summary = LatencyPercentilesMs { min: 0.011, ..latencies.summary().unwrap() };
+        let lines = [r#"x2="84.95%" y2="190.0" class="p50""#, r#"x2="98.89%" y2="190.0" class="p95""#];
+        assert_phrases(&histogram(&latencies, &summary), &lines);
+        let points = [r#"cx="15.05%" cy="112.0""#, r#"cx="65.05%" cy="41.8""#, " 500.0,49.6 "];
+        assert_phrases(&percentile_curve(&latencies, &summary), &points);
     }
 }

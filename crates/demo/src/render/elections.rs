@@ -102,8 +102,10 @@ fn count_messages(messages: Option<&MessageCounts>, message_types: &[&str]) -> O
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::NodeId;
+
     use super::*;
-    use crate::test_fixtures::sample_report;
+    use crate::test_fixtures::{assert_phrases, sample_report};
 
     #[test]
     fn ranking_explains_every_order_that_the_loads_do_not() {
@@ -123,5 +125,15 @@ mod tests {
         ] {
             assert!(html.contains(expected), "{expected:?} is missing in\n{html}");
         }
+    }
+
+    #[test]
+    fn messages_are_summed_by_step_in_the_row_of_their_term() {
+        let mut report = RunReport::from(&sample_report());
+        let counts = [("load_query", 1), ("load_response", 2), ("ok", 4), ("vote_request", 8), ("coordinator", 16)];
+        report.additions.election_messages.insert(2, counts.map(|(name, count)| (name.to_owned(), count)).into());
+        report.base.elections[1].result.handed_over_to = Some(NodeId(3));
+        let expected = ["nodes 2, 3 (2 of 3) 23.4 ms 31 3", "2.18 s 4 8 16", "node 2, then node 3"];
+        assert_phrases(&elections(&report).to_text(), &expected);
     }
 }

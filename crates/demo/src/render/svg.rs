@@ -480,6 +480,9 @@ fn draw_curve_with_gaps(canvas: &mut Canvas, points: &[Option<Point>], stroke: S
 }
 
 #[cfg(test)]
+mod position_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::analyze::columns::narrow_columns;

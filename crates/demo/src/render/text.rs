@@ -147,7 +147,8 @@ fn sustainable_rate(requests_per_sec: f64) -> f64 {
 mod tests {
     use super::*;
     use crate::format::format_percent;
-    use crate::test_fixtures::sample_report;
+    use crate::record::command::RunCommand;
+    use crate::test_fixtures::{assert_phrases, sample_report};
 
     #[test]
     fn text_report_matches_snapshot() {
@@ -183,5 +184,48 @@ mod tests {
             (format_percent(0.99999), format_percent(1.0), format_percent(0.5)),
             ("99.99%".into(), "100.00%".into(), "50.00%".into())
         );
+    }
+
+    #[test]
+    fn next_steps_change_only_their_own_options() {
+        let mut report = RunReport::from(&sample_report());
+        report.base.files.push(format!("out{}report.html", std::path::MAIN_SEPARATOR));
+        report.additions.command = Some("demo --seed 5".to_owned());
+        report.additions.options = Some(RunCommand::default().with("fail-for", "long").with("threshold", "low"));
+        report.additions.not_reproduced = vec!["nodes".to_owned()];
+        report.additions.effective_conditions.set("CPU quota", "1.50 cores");
+        let expected = [
+            "Replay: client dashboard out Reproduce: demo --seed 5",
+            "Speed only: demo --failures none --threshold low --verify none",
+            "Open loop: demo --fail-for long --rate 6 The command",
+            "reproduce: nodes (3), CPU quota (1.50 cores).",
+        ];
+        assert_phrases(&footer(&report), &expected);
+    }
+
+    #[test]
+    fn header_shows_each_condition_under_its_own_name() {
+        let mut manifest = crate::test_fixtures::manifest();
+        let conditions = serde_json::json!({
+            "duration_s": 9, "warm_up_s": 3, "ramp_s": 4, "timeout_s": 5, "fail_for_s": 6, "down": 2,
+            "latency_ms": [7, 8], "bandwidth_mbit": [10, 10],
+            "nodes": [{"node": 1, "workers": 11, "delay_ms": 13}, {"node": 2, "workers": 12, "delay_ms": 14}],
+        });
+        manifest.conditions = serde_json::from_value(conditions).unwrap();
+        let details =
+            serde_json::json!({"waiting_per_worker": [15], "node_builds": ["release"], "nodes_kept_down": [1, 3]});
+        manifest.details = serde_json::from_value(details).unwrap();
+        manifest.cluster.worker_limits.insert(manifest.conditions.nodes[1].node, 1);
+        manifest.processors.quota_cores = Some(1.5);
+        manifest.run.requests_each = 0;
+        manifest.run.rate = Some(40.0);
+        let expected = [
+            "workers: 11, 12 worker limit: none, 1 delay: 13, 14 ms queue limit: 15 per worker",
+            "latency: 7, 8 ms bandwidth: 10 Mbit/s",
+            "50 clients for 9 s open loop at 40 req/s warm-up: 3 s ramp: 4 s timeout: 5 s images: 2 files (195",
+            "failures: scenario, 2 nodes down fail-for: 6 s nodes kept down: node 1, node 3",
+            "build: debug node build: release cores: 2 CPU quota: 1.50 cores",
+        ];
+        assert_phrases(&render_manifest_header(&manifest), &expected);
     }
 }

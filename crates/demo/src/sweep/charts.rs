@@ -363,6 +363,7 @@ mod tests {
     use super::*;
     use crate::sweep::plan::tests::plan;
     use crate::sweep::results::tests::sample_results;
+    use crate::test_fixtures::assert_phrases;
 
     #[test]
     fn each_chart_shows_the_medians_and_ranges_of_its_figure() {
@@ -396,5 +397,33 @@ mod tests {
             let x_axis = XAxis::choose(&[(Axis::DOWN, values.clone())]);
             assert!(x_axis.ticks.iter().all(|tick| (0.0..=1.0).contains(&tick.x)), "{values:?}");
         }
+    }
+
+    #[test]
+    fn bars_reach_the_median_and_whiskers_span_the_repeats() {
+        let results = sample_results();
+        // The axis runs from 0 at y = 224 to 100 req/s at y = 34.
+        let expected = [
+            r#"x="19.00%" y="91.0" width="12.00%" height="133.0""#,
+            r#"x="69.00%" y="195.5" width="12.00%" height="28.5""#,
+            r#"x1="25.00%" y1="110.0" x2="25.00%" y2="53.0""#,
+            ">70.0</text>",
+        ];
+        assert_phrases(&render_cards(&results, &results.figure_groups())[0], &expected);
+    }
+
+    #[test]
+    fn each_line_connects_the_results_that_its_legend_names() {
+        let mut results = sample_results();
+        results.plan = plan(&[(Axis::CLIENTS, "1,2,5"), (Axis::PLACEMENT, "load,single")], 1).unwrap();
+        for (outcome, planned) in results.outcomes.iter_mut().zip(&results.plan.runs) {
+            outcome.planned = planned.clone();
+        }
+        let expected = [
+            r##"L 60.0,110.0 280.0,53.0 940.0,91.0" stroke="#648FFF""##,
+            r##"L 60.0,205.0 280.0,186.0" stroke="#228833""##,
+            r##"stroke="#228833" class="series"/></svg> □ single placement"##,
+        ];
+        assert_phrases(&render_cards(&results, &results.figure_groups())[0], &expected);
     }
 }

@@ -222,7 +222,7 @@ fn status_cell(outcome: &RunOutcome) -> Cell {
 mod tests {
     use super::*;
     use crate::sweep::results::tests::sample_results;
-    use crate::test_fixtures::sample_report;
+    use crate::test_fixtures::{assert_phrases, sample_report};
 
     #[test]
     fn results_sum_the_counts_and_take_medians_of_finished_repeats() {
@@ -242,5 +242,15 @@ mod tests {
         for text in [page, render_html(&results, &sample_report().host), charts::render_files(&results).remove(0).1] {
             assert!(!text.contains("<b>") && !text.contains("NaN") && !text.contains("<script"), "{text}");
         }
+    }
+
+    #[test]
+    fn ranges_and_runs_are_in_the_order_of_their_headers() {
+        let page = render_html(&sample_results(), &HostMachineSpecs::default());
+        let texts: Vec<&str> = page.split('<').filter_map(|element| Some(element.split_once('>')?.1)).collect();
+        assert_phrases(
+            &texts.join(" "),
+            &["load placement 60.0–90.0 100–300", "Run 4 single 2 failed requests 20.0 700 50"],
+        );
     }
 }

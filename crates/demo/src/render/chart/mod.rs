@@ -285,6 +285,7 @@ impl Panel {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_fixtures::assert_phrases;
 
     #[test]
     fn scales_cover_the_data_with_round_ticks() {
@@ -322,5 +323,25 @@ mod tests {
         for tag in file.split('<') {
             assert!(tag.matches(" fill=").count() <= 1 && tag.matches(" stroke=").count() <= 1, "{tag}");
         }
+    }
+
+    #[test]
+    fn file_scales_only_horizontal_positions_to_its_876_pixels() {
+        let mut canvas = Canvas::new(100.0, "");
+        canvas.rect([0.25, 10.0, 0.75, 40.0], Fill::Class("band"), "");
+        canvas.line((0.25, 11.0), (0.5, 12.0), Stroke::Class("grid"));
+        canvas.curve(&[(0.25, 13.0), (0.5, 14.0)], Stroke::Class("p50"));
+        canvas.dot((0.5, 15.0), "red", "");
+        canvas.marker((0.5, 16.0), '●', None, "");
+        canvas.shifted_text((0.5, 17.0), -8.0, "tick", "");
+        let expected = [
+            r#"x="219.00" y="10.0" width="438.00" height="30.0""#,
+            r#"x1="219.0" y1="11.0" x2="438.0" y2="12.0""#,
+            "M219.0,13.0L 219.0,13.0 438.0,14.0",
+            r#"cx="438.0" cy="15.0""#,
+            r#"x="438.0" y="20.0""#,
+            r#"x="430.0" y="17.0""#,
+        ];
+        assert_phrases(&canvas.into_file(), &expected);
     }
 }

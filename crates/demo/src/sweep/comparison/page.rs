@@ -93,4 +93,19 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn each_side_keeps_its_own_results_even_if_it_was_interrupted() {
+        let sides = [("old", 30.0), ("new", 70.0)].map(|(name, rate)| {
+            let mut report = sample_report();
+            report.metrics.requests_per_sec = rate;
+            report.run.partial = true;
+            Side::single(name.to_owned(), (&report).into())
+        });
+        let (_, page) = render_files(&Comparison::of(sides.each_ref()), sides, String::new(), 0).remove(0);
+        assert!(page.contains("new compared with old"), "{page}");
+        for (x, rate) in [("19.00%", "30.0 req/s"), ("69.00%", "70.0 req/s")] {
+            assert!(page.lines().any(|bar| bar.contains(x) && bar.contains(rate)), "{page}");
+        }
+    }
 }
