@@ -1,4 +1,4 @@
-//! `demo compare` and `client dashboard RUN` read what a real sweep has written.
+//! `demo compare` and `client dashboard RUN` read what a real run or sweep has written.
 
 use std::fs;
 
@@ -66,4 +66,17 @@ async fn assert_replays(sandbox: &DemoSandbox, run: &str, report: &Value) {
     let frames = state["frames"].as_array().unwrap();
     assert!(frames.iter().any(|frame| frame["nodes"][0]["word"] == "coordinator"), "{body}");
     assert!(frames.iter().any(|frame| frame["figures"]["per_s"].as_f64() > Some(0.0)), "{body}");
+}
+
+#[test]
+fn run_without_an_output_directory_becomes_the_latest() {
+    let sandbox = DemoSandbox::new();
+    let demo = |line: &str| Program::new("demo", &sandbox.directory).words(line).run();
+    demo("--nodes 1 --workers 1 --clients 1 --requests 1 --failures none --images pictures").expect_success();
+    let runs = sandbox.directory.path().join("runs");
+    let report: Value = serde_json::from_slice(&fs::read(runs.join("latest/report.json")).unwrap()).unwrap();
+    let id = report["run"]["id"].as_str().unwrap();
+    assert!(runs.join(id).join("report.html").is_file());
+    demo("merge runs/latest runs/latest").expect_failure(2, id);
+    demo("merge runs/latest missing").expect_failure(3, "no recorded run found in missing");
 }

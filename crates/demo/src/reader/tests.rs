@@ -1,11 +1,14 @@
 use std::fs;
 
+use image_cloud_base::id::NodeId;
 use serde_json::json;
 
 use super::*;
 use crate::analyze::report::LoadTestReport;
+use crate::analyze::silences::ConnectionLoss;
+use crate::load::request_record::LoadRequestKind::{Label, Seal};
 use crate::record::run_record::EVENTS_FILE;
-use crate::test_fixtures::{events, manifest, sample_records, write_run};
+use crate::test_fixtures::{events, manifest, sample_records, success_record, varied_records, write_run};
 
 fn new_run() -> (tempfile::TempDir, LoadTestReport) {
     let directory = tempfile::tempdir().unwrap();
@@ -105,4 +108,69 @@ fn run_without_requests_is_estimated_from_its_histograms() {
         edit(directory.path(), "tagged.hlog", |_| damaged.to_owned());
         assert!(read_run(directory.path()).err().unwrap().to_string().contains("tagged.hlog is corrupt"));
     }
+}
+
+#[test]
+fn estimated_requests_keep_their_nodes_operations_sizes_and_errors() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut records = vec![success_record(4, 2, 0, 100), success_record(5, 3, 0, 200), success_record(6, 1, 0, 300)];
+    records[1].kind = Label;
+    records.extend(varied_records());
+    let original = write_run(directory.path(), manifest(), events(), &records);
+    fs::remove_file(directory.path().join(request_csv::FILE_NAME)).unwrap();
+
+    let run = read_run(directory.path()).unwrap();
+    let rows = run.requests.rows().skip(1).take(2);
+    let rows: Vec<_> = rows.map(|row| (row.successful_node(), row.kind, row.finished.as_millis())).collect();
+    assert_eq!(rows, [(Some(NodeId(3)), Label, 666), (Some(NodeId(1)), Seal, 999)]);
+    let report = report_of(&run);
+    assert_eq!((report.totals.bytes_in, report.totals.bytes_out), (400_000, 440_000));
+    assert_eq!(report.errors, original.errors);
+}
+
+#[test]
+fn report_supplies_the_plan_and_the_history_that_the_events_lack() {
+    let (directory, mut stored) = new_run();
+    edit(directory.path(), EVENTS_FILE, |_| String::new());
+    stored.totals.planned = 100;
+    stored.connection_losses =
+        vec![ConnectionLoss { node: NodeId(3), from_s: 7.0, until_s: Some(9.5), was_running: true }];
+    let run = report_file::to_record(directory.path(), RunReport::from(&stored)).unwrap();
+    assert_eq!((run.manifest.planned, run.manifest.target_in_flight), (Some(100), Some(50)));
+    let failure = run.manifest.cluster.silences[0].map_times(|ms| ms - stored.run.started_unix_ms);
+    assert_eq!((failure.node, failure.from_ms, failure.until_ms), (NodeId(1), 2000, Some(4000)));
+    let report = report_of(&run);
+    assert_eq!(report.elections, stored.elections);
+    assert_eq!(report.connection_losses, stored.connection_losses);
+}
+
+#[test]
+fn renamed_report_is_read_instead_of_the_manifest_beside_it() {
+    let (directory, mut report) = new_run();
+    report.run.seed = 9;
+    fs::write(directory.path().join("other.json"), json!(report).to_string()).unwrap();
+    let seed_of = |name| read_run(&directory.path().join(name)).unwrap().manifest.run.seed;
+    assert_eq!([REPORT_FILE, "other.json"].map(seed_of), [42, 9]);
+}
+
+#[test]
+fn report_needs_its_main_fields_and_plausible_times() {
+    let error = |totals: serde_json::Value| {
+        let metrics = json!({"success_rate": 1, "requests_per_sec": 2});
+        let report = json!({"run": {"id": "a", "seed": null}, "metrics": metrics, "totals": totals, "timeline": []});
+        parse_report(report).unwrap_err().to_string()
+    };
+    assert_eq!(error(json!({})), "missing field `totals.requests`");
+    assert_eq!(error(json!({"requests": 3, "duration_s": -1})), "a time is out of range");
+}
+
+#[test]
+fn invalid_lines_are_counted_and_located() {
+    let (directory, _) = new_run();
+    edit(directory.path(), EVENTS_FILE, |text| text.replacen('\n', "\n\nx\ny\n", 1));
+    let run = read_run(directory.path()).unwrap();
+    assert_eq!(run.events.len(), 6);
+    assert!(run.warnings[0].contains("2 invalid lines, starting at line 3;"), "{:?}", run.warnings);
+    edit(directory.path(), request_csv::FILE_NAME, |text| text + "x\n");
+    assert!(read_run(directory.path()).err().unwrap().to_string().contains("line 63 is not valid"));
 }

@@ -49,3 +49,16 @@ impl fmt::Display for RunCommand {
         formatter.write_str(&quoted.join(" "))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_has_its_flags_and_every_value() {
+        let mut command = RunCommand::default().with("images", "-a");
+        command.0.insert("attach".to_owned(), vec!["one".to_owned(), "two".to_owned()]);
+        command.0.insert("exit".to_owned(), Vec::new());
+        assert_eq!(command.to_string(), "demo --attach one --attach two --exit --images=-a");
+    }
+}

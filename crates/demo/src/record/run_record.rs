@@ -293,3 +293,20 @@ pub(crate) fn write_file(
         )
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::manifest;
+
+    #[test]
+    fn lost_requests_fail_the_write_and_become_a_warning() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut csv = RequestCsv::create(directory.path(), &[]).unwrap();
+        csv.flush();
+        std::fs::write(directory.path().join(request_csv::FILE_NAME), "").unwrap();
+        let (record, result) = RunRecord::write(directory.path(), manifest(), Vec::new(), csv);
+        assert!(record.warnings[0].contains("requests.csv is unreadable"), "{:?}", record.warnings);
+        assert!(result.unwrap_err().to_string().starts_with(&record.warnings[0]));
+    }
+}

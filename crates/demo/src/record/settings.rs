@@ -222,3 +222,22 @@ pub(crate) fn describe_request_kind(name: &str) -> &str {
         None => name,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn schedule_follows_from_the_rate_only_if_the_ramp_ends_within_the_warm_up() {
+        let run = LoadTestSettings { rate: Some(20.0), ..LoadTestSettings::default() };
+        for (ramp_s, expected) in [(2.0, (0.0, Some(5.0))), (7.0, (4.0, Some(9.0)))] {
+            let conditions = RunConditions {
+                duration_s: Some(9.0),
+                warm_up_s: Some(3.0),
+                ramp_s: Some(ramp_s),
+                ..Default::default()
+            };
+            assert_eq!((conditions.ramp_end_s(), conditions.schedule_s(&run, 100)), expected);
+        }
+    }
+}
