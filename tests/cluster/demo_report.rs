@@ -67,9 +67,21 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     ] {
         assert!(report.pointer(pointer).unwrap().as_f64() > Some(0.0), "{pointer} should be measured");
     }
+    assert_processors_measured(&sandbox);
     assert!(count_warm_up_requests(&sandbox) > 0);
     assert_files_agree(&sandbox, &output);
     sandbox.assert_cleaned_up();
+}
+
+/// The samples of the load generator's CPU time cover a part of the period that its total covers.
+fn assert_processors_measured(sandbox: &DemoSandbox) {
+    let record: Value = serde_json::from_slice(&fs::read(sandbox.output_dir().join("run.json")).unwrap()).unwrap();
+    let processors = &record["manifest"]["processors"];
+    assert_eq!(processors["local_nodes"], serde_json::json!([1, 2, 3]));
+    let sampled_ms = processors["generator"].as_array().unwrap().last().unwrap()[1].as_u64().unwrap();
+    let total_ms = record["manifest"]["demo_process"]["cpu_ms"].as_u64().unwrap();
+    // The two meters do not start and stop at the same instant.
+    assert!((1..=total_ms + 200).contains(&sampled_ms), "{sampled_ms} of {total_ms} ms");
 }
 
 fn count_warm_up_requests(sandbox: &DemoSandbox) -> usize {
@@ -263,6 +275,7 @@ async fn hint_to_attach_works_after_options_that_need_own_nodes() {
         combined_output(&output)
     };
     let output = run("--nodes 1 --delay 1");
+    assert!(output.contains("1 node is already running here"), "{output}");
     let (_, hint) = output.split_once("running cluster, run `demo ").expect(&output);
     run(hint.split_once('`').unwrap().0);
     assert_eq!(sandbox.report()["run"]["attached"][0], cluster.url(1));

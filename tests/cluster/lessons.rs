@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output};
+use testkit::program::{Program, quote};
 use testkit::wait_for;
 
 /// Presses each button that the lesson's page shows, up to the last one. Returns their number.
@@ -86,4 +87,17 @@ fn lessons_are_listed_without_terminal() {
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(stderr.starts_with("error: ") && stderr.contains("\nhint: "), "{stderr}");
     assert!(!sandbox.output_dir().exists());
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of util-linux")]
+fn menu_prompts_until_the_user_quits() {
+    let sandbox = DemoSandbox::new();
+    let words: Vec<String> = sandbox.base_command(&["lesson"]).command_line().iter().map(quote).collect();
+    let terminal = Program::at("script", &sandbox.directory).args(["/dev/null", "-qec"]).arg(words.join(" "));
+    let screen = terminal.input("\n6\ninside\n Q \n").run().expect_success();
+    for (text, count) in [("3  demo lesson crash", 1), ("q to quit", 4), ("unknown lesson", 1), ("lessons passed", 0)] {
+        assert_eq!(screen.matches(text).count(), count, "{text:?} in\n{screen}");
+    }
+    assert!(sandbox.output_dir().join("inside.html").exists());
 }

@@ -280,3 +280,17 @@ impl Target {
         self.round_trip = (self.round_trip * 3 + sample) / 4;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_is_overdue_after_four_smoothed_round_trips_within_limits() {
+        let mut target = Target::default();
+        for (round_trip_ms, overdue_ms) in [(80, 300), (740, 800), (400, 1000), (9000, 5000)] {
+            target.record_round_trip(Duration::from_millis(round_trip_ms));
+            assert_eq!(target.overdue_delay(), Duration::from_millis(overdue_ms));
+        }
+    }
+}

@@ -310,6 +310,9 @@ pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
 }
 
 #[cfg(test)]
+mod test_fixtures;
+
+#[cfg(test)]
 mod tests {
     use image_cloud_base::id::Term;
 
@@ -364,5 +367,18 @@ mod tests {
         }
         history.record_injection(NodeId(3), START_UNIX_MS + 500);
         assert_eq!([1, 2, 3, 4].map(|node| history.has_failed_during_load(NodeId(node))), [false, true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn kill_is_a_failure_from_the_nodes_last_state() {
+        let observer = crate::run::test_fixtures::prepared_run(&[]).observer;
+        observer.respond(1, NodeState::Active, None);
+        observer.respond(2, NodeState::Recovering, None);
+        observer.record_kill(NodeId(2), "killed");
+        let events = observer.poll().await;
+        let [event] = &events[..] else { panic!("expected one event: {events:?}") };
+        assert!(matches!(event.what, NodeEventKind::StateChanged { from: NodeState::Recovering, .. }));
+        assert_eq!(format_event(event, event.at_unix_ms - 1500).unwrap(), "   1.5 s  node 2 failed (killed)");
+        assert_eq!(observer.events().len(), 1);
     }
 }

@@ -122,6 +122,9 @@ impl ShutdownSignalWatcher {
 }
 
 #[cfg(test)]
+mod test_fixtures;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

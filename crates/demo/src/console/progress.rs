@@ -152,6 +152,9 @@ impl RequestRateMeter {
 }
 
 #[cfg(test)]
+mod test_fixtures;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -170,5 +173,25 @@ mod tests {
         let left =
             [(1, 1), (10, 0), (10, 500), (10, 10)].map(|(elapsed, done)| progress.time_left(seconds(elapsed), done));
         assert_eq!(left, [None, None, None, Some(seconds(990))]);
+    }
+
+    #[test]
+    fn bar_counts_requests_or_in_a_timed_run_the_time() {
+        let counted = ProgressDisplay::new(90, ProgressBarVisibility::Hidden);
+        counted.show(7, "status".to_owned());
+        assert_eq!((counted.bar.position(), counted.bar.length()), (7, Some(90)));
+        assert_eq!(counted.bar.message(), "status");
+
+        let mut timed = ProgressDisplay::timed(Duration::from_secs(900), ProgressBarVisibility::Hidden);
+        timed.bar = timed.bar.with_elapsed(Duration::from_secs(3));
+        timed.show(7, String::new());
+        assert_eq!(timed.bar.length(), Some(900_000));
+        assert_eq!(timed.bar.prefix(), format!("{}/900 s  7 done", timed.bar.position() / 1000));
+        assert_eq!(timed.time_left(Duration::from_secs(20), 7), None);
+
+        timed.duration = Some(Duration::from_secs(2));
+        timed.show(8, String::new());
+        assert_eq!(timed.bar.position(), 2000);
+        assert_eq!(timed.bar.prefix(), "finishing  8 done");
     }
 }

@@ -64,3 +64,24 @@ impl TermLike for QueuedTerminal {
         QueuedStderr.write_all(text.as_bytes())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frame_collects_text_and_ansi_sequences() -> io::Result<()> {
+        let terminal = QueuedTerminal::default();
+        terminal.move_cursor_up(1)?;
+        terminal.move_cursor_down(2)?;
+        terminal.move_cursor_right(3)?;
+        terminal.move_cursor_left(4)?;
+        // A terminal would read a count of 0 as 1.
+        terminal.move_cursor_up(0)?;
+        terminal.clear_line()?;
+        terminal.write_line("a")?;
+        terminal.write_str("b")?;
+        assert_eq!(terminal.frame.lock().replace('\u{1b}', "^"), "^[1A^[2B^[3C^[4D\r^[2Ka\nb");
+        Ok(())
+    }
+}

@@ -232,3 +232,15 @@ async fn verify_no_data_loss(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manual_commands_write_the_steps_keys_and_kill_its_victim() {
+        let commands = manual_commands(NodeId(3), 101);
+        let (keys, victim) = if HAS_POSIX_SHELL { ("seq 101 200", "node-3") } else { ("101..200", "8003") };
+        assert!(commands[0].contains(keys) && commands[1].contains(victim), "{commands:?}");
+    }
+}

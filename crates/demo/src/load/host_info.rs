@@ -35,8 +35,12 @@ impl ProcessUsageMeter {
     pub fn usage(&self) -> ResourceUsage {
         let process_stats::ResourceUsage { cpu, memory_bytes } = process_stats::usage();
         let memory_max_bytes = peak_memory_bytes().unwrap_or(memory_bytes);
+        self.usage_at(now(), cpu, memory_max_bytes)
+    }
+
+    fn usage_at(&self, at: MonotonicTime, cpu: Duration, memory_max_bytes: u64) -> ResourceUsage {
         let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;
-        let elapsed_seconds = now().since(self.started_at).as_secs_f64();
+        let elapsed_seconds = at.since(self.started_at).as_secs_f64();
         let cpu_seconds = cpu_ms as f64 / 1000.0;
         let cpu_cores = if elapsed_seconds > 0.0 { cpu_seconds / elapsed_seconds } else { 0.0 };
         ResourceUsage { cpu_ms, cpu_cores, memory_max_bytes }
@@ -54,4 +58,17 @@ pub struct HostMachineSpecs {
     // The full path to `str` keeps Serde from borrowing the field from its input.
     #[serde(deserialize_with = "static_text::deserialize")]
     pub os: &'static core::primitive::str,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usage_covers_only_the_time_since_the_start() {
+        let meter =
+            ProcessUsageMeter { started_at: MonotonicTime::from_millis(1000), cpu_before: Duration::from_secs(3) };
+        let usage = meter.usage_at(MonotonicTime::from_millis(5000), Duration::from_secs(9), 77);
+        assert_eq!(usage, ResourceUsage { cpu_ms: 6000, cpu_cores: 1.5, memory_max_bytes: 77 });
+    }
 }

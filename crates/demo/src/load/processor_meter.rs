@@ -125,3 +125,20 @@ fn idle_cores(system: &mut System) -> Option<f32> {
     let idle_fraction = 1.0 - system.global_cpu_usage() / 100.0;
     Some(cores as f32 * idle_fraction)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_time_covers_only_the_time_since_the_last_sample() {
+        let last = Sample { at_ms: 9000, total_cpu_ms: 7, total_idle_time: Some(Duration::from_secs(2)) };
+        let mut system = System::new();
+        assert_eq!(idle_ms_since(&last, 9250, Some(Duration::from_millis(2400)), &mut system), Some(400));
+
+        // Without a total, the idle time is the part of the cores' time that was not used.
+        let Some(idle_ms) = idle_ms_since(&last, 9100, None, &mut system) else { return };
+        let expected_ms = system.cpus().len() as f32 * (100.0 - system.global_cpu_usage());
+        assert!(idle_ms.abs_diff(expected_ms as u64) <= 1, "{idle_ms} instead of {expected_ms}");
+    }
+}

@@ -39,3 +39,6 @@ impl ResponseChecker for ImageChecker {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

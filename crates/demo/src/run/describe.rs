@@ -107,3 +107,16 @@ fn initial_image_stats(image: &InputImage) -> InputImageStats {
         mean_answer_bytes: None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_is_described_by_its_width_height_and_length() {
+        let image =
+            InputImage { name: String::new(), format: "png", size: (4, 3), takes_label: false, bytes: "12345".into() };
+        let stats = initial_image_stats(&image);
+        assert_eq!((stats.width, stats.height, stats.bytes), (4, 3, 5));
+    }
+}

@@ -207,4 +207,24 @@ mod tests {
             assert!(screen.footer.split_whitespace().eq(status.split_whitespace()), "{}", screen.footer);
         }
     }
+
+    #[tokio::test]
+    async fn error_of_a_command_is_printed_among_the_events() {
+        let prepared = crate::run::test_fixtures::prepared_run(&[]);
+        let observer = &prepared.observer;
+        let start_ms = observer.now_ms() - 9000;
+        execute_and_record(&prepared, None, FailureCommand::Recover { node: image_cloud_base::id::NodeId(2) }).await;
+        observer.record_action(start_ms + 1500, "earlier".to_owned());
+        let lines = observer.flush_lines(start_ms);
+        assert_eq!(lines[0], "   1.5 s  earlier");
+        assert!(lines[1].contains("cannot end the simulated failure of node 2"), "{lines:?}");
+    }
+
+    #[test]
+    fn footer_shows_the_throughput_and_the_p95() {
+        let mut totals = crate::render::headline::run_totals(&crate::test_fixtures::sample_report().metrics);
+        totals.requests_per_sec = 244.0;
+        totals.latency_ms.as_mut().unwrap().p95 = 58.9;
+        assert_eq!(format_totals(totals), "run: 244 req/s  P95 58.9 ms  ");
+    }
 }

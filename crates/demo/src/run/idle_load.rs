@@ -118,4 +118,9 @@ mod tests {
             assert!(loads.len() == nodes && loads.iter().all(|load| (1..100).contains(load)), "{loads:?}");
         }
     }
+
+    #[test]
+    fn node_2_gets_the_lowest_load_and_node_1_the_highest() {
+        assert_eq!([1, 2, 3].map(|node| planned_load(NodeId(node), 3).hundredths()), [80, 20, 50]);
+    }
 }

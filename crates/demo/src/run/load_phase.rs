@@ -531,3 +531,6 @@ fn scenario_warnings(driver: &FailureScenarioDriver, prepared: &PreparedLoadTest
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests;

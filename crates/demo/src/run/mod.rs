@@ -236,6 +236,9 @@ pub(crate) fn exit_code(arguments: &DemoArguments, report: &RunReport, all_recov
 }
 
 #[cfg(test)]
+pub(crate) mod test_fixtures;
+
+#[cfg(test)]
 mod tests {
     use image_cloud_base::id::NodeId;
     use image_cloud_base::protocol::kv::StateHashResponse;
@@ -278,5 +281,10 @@ mod tests {
             let arguments = parse_arguments(&["--rate", "5", "--arrivals", arrivals]);
             assert_eq!(arguments.conditions.shape.shape(7, None).poisson_seed, seed);
         }
+    }
+
+    #[test]
+    fn run_fails_if_a_node_did_not_recover() {
+        assert_eq!(exit_code(&parse_arguments(&[]), &RunReport::default(), false), 1);
     }
 }

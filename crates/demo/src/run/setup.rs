@@ -448,3 +448,6 @@ async fn register_users(prepared: &PreparedLoadTest) -> Result<ShareWorkload> {
     ));
     Ok(share)
 }
+
+#[cfg(test)]
+mod tests;

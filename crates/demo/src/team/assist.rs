@@ -349,6 +349,9 @@ fn describe_undelivered(cause: &str, directory: &str, lead_directory: &str) -> S
 }
 
 #[cfg(test)]
+mod board_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

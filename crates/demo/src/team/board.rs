@@ -297,6 +297,9 @@ pub fn check_release(post: &Post) -> Result<(), SetupError> {
 }
 
 #[cfg(test)]
+mod test_fixtures;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -328,5 +331,22 @@ mod tests {
         let mut state = BoardState::default();
         state.receive(now(), 1, &message(1, u64::MAX, u64::MAX, "9.0.0", json!({"Future": 1})));
         assert!(check_release(&state.others[&7].post).unwrap_err().to_string().contains("runs release 9.0.0, but"));
+    }
+
+    #[tokio::test]
+    async fn each_rejection_gets_its_own_hint() {
+        use image_cloud_base::protocol::problem_details::ProblemDetails;
+        let url = crate::run::test_fixtures::silent_url();
+        let board = Board::unconnected(&url);
+        let refused = |code| NodeRequestError::Refused(Box::new(ProblemDetails::new(code, "no")));
+        for (error, hint) in [
+            (refused(ProblemCode::Unauthorized), "--admin-token-file"),
+            (refused(ProblemCode::NotFound), RELEASE),
+            (NodeRequestError::Timeout(REQUEST_TIMEOUT), url.as_str()),
+        ] {
+            let error = board.setup_error(&error);
+            assert_eq!(error.exit_code(), 4);
+            assert!(error.to_string().contains(hint), "{error}");
+        }
     }
 }

@@ -382,6 +382,9 @@ fn part_path(label: &str) -> PathBuf {
 }
 
 #[cfg(test)]
+mod assistant_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

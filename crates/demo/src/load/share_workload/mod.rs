@@ -478,3 +478,17 @@ async fn register(cluster: &Cluster, signer: &UserRequestSigner, name: &str, nee
     cluster.register(signer, new_request_id(), &registration).await?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_attempt_of_a_view_succeeds_and_takes_time() {
+        let elapsed = Duration::from_millis(7);
+        let attempts = to_attempts(&[Some(NodeId(3)), Some(NodeId(1))], elapsed);
+        let rows: Vec<_> =
+            attempts.iter().map(|attempt| (attempt.node, attempt.took, attempt.failure.as_deref())).collect();
+        assert_eq!(rows, [(Some(NodeId(3)), Duration::ZERO, Some("asked_again")), (Some(NodeId(1)), elapsed, None)]);
+    }
+}

@@ -56,3 +56,20 @@ pub(crate) fn apply(spec: &mut RunSpec, variation: &Variation, cores: usize) -> 
     }
     Ok(notes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::parse_arguments;
+
+    #[test]
+    fn nodes_get_their_share_of_the_cores_in_the_largest_cluster() {
+        let variation =
+            Variation { compares_elections: false, toggles_random_failures: false, largest_cluster: Some(5) };
+        for (cores, workers, note) in [(17, 3, "Every node has 3 workers."), (2, 1, "Every node has 1 worker.")] {
+            let mut spec = RunSpec::from(parse_arguments(&["--failures", "none"]));
+            assert_eq!(apply(&mut spec, &variation, cores).unwrap(), [note]);
+            assert_eq!(spec.arguments.conditions.workers, [workers]);
+        }
+    }
+}
