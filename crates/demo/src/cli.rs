@@ -434,6 +434,8 @@ mod tests {
         assert_eq!(clients("-c 10,100"), [10, 100]);
         assert_eq!(clients("-c 1 -c 100"), [1, 100]);
         assert_eq!(Axis::CLIENTS.values(&matches("-c 1,100").unwrap()), ["1100"]);
+        let warning = flags::ambiguity_warning(&matches("-c 1,100").unwrap()).unwrap();
+        crate::test_fixtures::assert_phrases(&warning, &["means 1100 clients", "--clients 1 --clients 100"]);
         let warns = |line| flags::ambiguity_warning(&matches(line).unwrap()).is_some();
         assert_eq!(["-c 1,100", "-c 1,000", "-c 10,100", "-c 5"].map(warns), [true, false, false, false]);
     }
