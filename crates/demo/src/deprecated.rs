@@ -66,8 +66,8 @@ impl DemoClusterObserver {
     pub async fn wait_until_settled(
         &self,
         expected: usize,
-        on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
-    ) -> Result<PolledClusterState, LocalClusterError> {
+        on_poll: impl FnMut(&[NodeEvent]) -> std::result::Result<(), LocalClusterError>,
+    ) -> std::result::Result<PolledClusterState, LocalClusterError> {
         self.wait_until(|state| state.is_settled(expected), on_poll).await
     }
 }
@@ -168,7 +168,7 @@ pub fn write_report(
 ///
 /// # Errors
 /// Fails if serialization fails, which should not happen for latency histograms.
-pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
+pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> std::result::Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     write_hlog(&mut bytes, in_completion_order(records), start_unix_ms).map_err(|error| error.to_string())?;
     Ok(bytes)
