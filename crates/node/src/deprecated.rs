@@ -131,7 +131,7 @@ pub enum JobAdmissionResult {
 }
 
 /// Runs an admitted job on its image.
-pub type SubmitJobCallback = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<CompletedJob, ProblemDetails>> + Send>;
+type SubmitJobCallback = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<CompletedJob, ProblemDetails>> + Send>;
 
 fn to_admission_result(admission: Admission) -> JobAdmissionResult {
     match admission {
