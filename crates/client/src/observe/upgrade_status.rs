@@ -94,6 +94,10 @@ impl ClusterUpgradeStatus {
         groups.join(", ")
     }
 
+    fn has_mixed_releases(&self) -> bool {
+        self.node_versions.windows(2).any(|pair| pair[0].release != pair[1].release)
+    }
+
     /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
     fn nodes_not_supporting(&self, version: ClusterVersion) -> Vec<NodeId> {
         let mut outdated: Vec<_> =
@@ -145,16 +149,16 @@ impl ClusterUpgradeStatus {
                  {target} on node {node}"
             ));
         }
-        if version == newest {
-            // No upgrade is in progress, but different releases can share a cluster version.
-            let has_mixed_releases =
-                self.node_versions.iter().any(|software| software.release != self.node_versions[0].release);
-            return has_mixed_releases.then_some(releases);
+        // Different releases can share a cluster version. An upgrade between them ends with the last restart.
+        if version == newest && !self.has_mixed_releases() {
+            return None;
         }
         let next_step = if let Some(node) = self.unreachable.first() {
             format!("start node {node}, and do not stop another node until it is ready")
         } else if let Some(node) = outdated.first() {
             format!("restart node {node} with release {target}")
+        } else if version == newest {
+            "install the same release on every node".to_owned()
         } else {
             "verify the cluster, then run `client upgrade finish`".to_owned()
         };
@@ -214,7 +218,12 @@ mod tests {
                 "node 3 is incompatible: nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0, and the cluster \
                  version is 0.2.0; hint: install 0.2.0 on node 3",
             ),
-            (8, [new, new, ("0.2.1", 8)], "node 3 runs release 0.2.1, nodes 1 and 2 run release 0.2.0"),
+            (
+                8,
+                [new, new, ("0.2.1", 8)],
+                "node 3 runs release 0.2.1, nodes 1 and 2 run release 0.2.0; the cluster version is 0.2.0, so every \
+                 node can still be rolled back. Next: install the same release on every node",
+            ),
         ] {
             assert_eq!(upgrade(version, &nodes(releases)).describe().unwrap_or_default(), expected);
         }
@@ -244,14 +253,17 @@ mod tests {
     /// With one node down, stopping a second would lose quorum.
     #[test]
     fn unavailable_node_must_be_started_first() {
-        let upgrade =
-            ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]) };
-        let description = upgrade.describe().unwrap();
-        assert!(
-            description.ends_with("Next: start node 3, and do not stop another node until it is ready"),
-            "{description}"
-        );
-        assert!(!upgrade.is_finished());
+        let with_new_version = upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]);
+        let with_same_version = upgrade(13, &[(1, "0.8.0", 13), (2, "0.7.0-dev", 13)]);
+        for reachable in [with_new_version, with_same_version] {
+            let upgrade = ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..reachable };
+            let description = upgrade.describe().unwrap();
+            assert!(
+                description.ends_with("Next: start node 3, and do not stop another node until it is ready"),
+                "{description}"
+            );
+            assert!(!upgrade.is_finished());
+        }
     }
 
     #[test]
