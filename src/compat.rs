@@ -291,8 +291,8 @@ pub mod demo {
     pub mod compare {
         pub use image_cloud_demo::compare_runs::{
             CompareArguments as Arguments, ComparedRunReport as Run, format_comparison as table, read_report as read,
-            run,
         };
+        pub use image_cloud_demo::deprecated::compare_single_runs as run;
     }
 
     pub mod driver {

@@ -10,10 +10,8 @@ mod rows;
 pub(crate) mod side;
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
-use image_cloud_base::cli::{print_error, print_warning};
-use image_cloud_base::output::print_result;
+use image_cloud_base::cli::print_warning;
 use serde::{Deserialize, Deserializer, de};
 
 use self::rows::Row;
@@ -60,31 +58,11 @@ impl<'de> Deserialize<'de> for ComparedRunReport {
     }
 }
 
-/// Prints the comparison table of two single runs.
-pub fn run(arguments: &CompareArguments) -> ExitCode {
-    match read_and_compare(arguments) {
-        Ok(table) => {
-            print_result(&table);
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            print_error(&error);
-            ExitCode::from(error.exit_code())
-        }
-    }
-}
-
-fn read_and_compare(arguments: &CompareArguments) -> Result<String, RecordedRunError> {
-    let [before_name, after_name] = names::of([&arguments.before, &arguments.after]);
-    let before = Side::single(before_name, read_and_warn(&arguments.before)?);
-    let after = Side::single(after_name, read_and_warn(&arguments.after)?);
-    Ok(Comparison::of([&before, &after]).to_text())
-}
-
 /// Reads a report, given its run directory or the file itself. Prints a warning for each damaged file.
 ///
 /// # Errors
 /// Fails if the report is missing, corrupt or has a different schema version.
+// Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
 pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
     read_and_warn(run).map(ComparedRunReport)
 }
@@ -168,14 +146,19 @@ mod tests {
     use super::*;
     use crate::test_fixtures::{assert_phrases, sample_report};
 
+    fn compare_single(before: RunReport, after: RunReport) -> String {
+        let before = Side::single("old".to_owned(), before);
+        let after = Side::single("new".to_owned(), after);
+        Comparison::of([&before, &after]).to_text()
+    }
+
     #[test]
     fn comparison_leads_with_p95_and_notes_conditions_missing_from_old_reports() {
         let mut old = serde_json::to_value(sample_report()).unwrap();
         let mut new = old.clone();
         old.as_object_mut().unwrap().remove("conditions");
-        let compare = |new: &Value| {
-            format_comparison(&Deserialize::deserialize(&old).unwrap(), &Deserialize::deserialize(new).unwrap())
-        };
+        let parse = |json: &Value| reader::parse_report(json.clone()).unwrap();
+        let compare = |new: &Value| compare_single(parse(&old), parse(new));
         let nodes = |delays: [u64; 2]| delays.map(|delay| json!({"node": 1, "workers": 1, "delay_ms": delay}));
         new["conditions"] = json!({"duration_s": null, "placement": "load", "nodes": nodes([0, 0])});
         let text = compare(&new);
@@ -197,7 +180,7 @@ mod tests {
             (report.metrics.success_rate, report.totals.requests) = (rate, 1000);
             report.metrics.latency_ms.as_mut().unwrap().p50 = p50;
         }
-        let text = format_comparison(&ComparedRunReport((&before).into()), &ComparedRunReport((&after).into()));
+        let text = compare_single(RunReport::from(&before), RunReport::from(&after));
         assert!(text.contains("+1.00 pt   inconclusive (±2.75 pt)"), "{text}");
         assert!(text.contains("+3.9%"), "{text}");
     }

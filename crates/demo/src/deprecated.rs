@@ -8,6 +8,8 @@ use crate::analyze::statistics::RequestStatistics;
 use crate::analyze::threshold::MetricThreshold;
 use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, run_node_process};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
+use crate::compare_runs::side::Side;
+use crate::compare_runs::{CompareArguments, Comparison, names, read_and_warn};
 use crate::console::interrupt::ShutdownSignalWatcher;
 use crate::console::progress::{ProgressDisplay, RequestRateMeter};
 use crate::load::input_images::InputImage;
@@ -16,7 +18,7 @@ use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
 use crate::load::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
 use crate::record::metrics::LoadTestMetrics;
-use crate::record::run_record::write_events;
+use crate::record::run_record::{RecordedRunError, write_events};
 use crate::record::settings::ToolVersion;
 use crate::render::files::write_report_files;
 use crate::render::hdr_histogram::write_hlog;
@@ -27,8 +29,10 @@ use crate::run::nodes_down::NodesDown;
 use crate::run::options::DemoRunOptions;
 use crate::run::setup::PreparedLoadTest;
 use anyhow::Result;
+use image_cloud_base::cli::print_error;
 use image_cloud_base::forward;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_client::api::Cluster;
 use std::ffi::OsString;
@@ -215,4 +219,25 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
 pub fn run_as_node(arguments: &[String]) -> ExitCode {
     let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
     run_node_process(&arguments)
+}
+
+/// Prints the comparison table of two single runs.
+pub fn compare_single_runs(arguments: &CompareArguments) -> ExitCode {
+    match read_and_compare(arguments) {
+        Ok(table) => {
+            print_result(&table);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            print_error(&error);
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+fn read_and_compare(arguments: &CompareArguments) -> std::result::Result<String, RecordedRunError> {
+    let [before_name, after_name] = names::of([&arguments.before, &arguments.after]);
+    let before = Side::single(before_name, read_and_warn(&arguments.before)?);
+    let after = Side::single(after_name, read_and_warn(&arguments.after)?);
+    Ok(Comparison::of([&before, &after]).to_text())
 }

@@ -15,8 +15,8 @@ use super::contest::CONTESTS;
 use super::plan::tests::plan;
 use super::results::tests::sample_results;
 use super::results::{RunOutcome, SweepResults};
+use crate::compare_runs::Comparison;
 use crate::compare_runs::side::Side;
-use crate::compare_runs::{Comparison, format_comparison};
 use crate::reader::parse_report;
 
 const SAMPLES: u32 = 6;
@@ -78,8 +78,9 @@ fn classify(text: &str) -> Conclusion {
 
 /// Returns the conclusions on the throughput and on P95.
 fn compare(pair: [&Measurement; 2]) -> [Conclusion; 2] {
-    let [before, after] = pair.map(|side| serde_json::from_value(side.report(&side.samples)).unwrap());
-    classify_rows(&format_comparison(&before, &after))
+    let runs = pair.map(|side| parse_report(side.report(&side.samples)).unwrap());
+    let sides = runs.map(|run| Side::single(String::new(), run));
+    classify_rows(&Comparison::of(sides.each_ref()).to_text())
 }
 
 fn compare_repeats(pair: [&Measurement; 2]) -> [Conclusion; 2] {
