@@ -1,7 +1,7 @@
 //! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first.
 //!
 //! A client *announces* its jobs to the coordinator, which picks a node for each one with
-//! [`NodeLoadTable::place_with_reason`]. [`image_cloud_base::completion_time`] predicts the completion times from two
+//! `NodeLoadTable::place_with_reason`. [`image_cloud_base::completion_time`] predicts the completion times from two
 //! sources:
 //!
 //! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that report only
@@ -146,6 +146,7 @@ impl NodeLoadTable {
 
     /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when
     /// the announcement's next job is placed. Returns `None` if no node is Active.
+    #[doc(hidden)]
     pub fn place_with_reason(
         &mut self,
         now: MonotonicTime,
