@@ -20,6 +20,9 @@ async fn repeats_are_compared_and_charted_and_other_sweeps_are_explained() {
     assert_eq!(second["run"]["seed"], 8);
     assert_eq!(second["totals"]["successful"], 2);
     assert!(second["nodes"][0]["load_max"].as_f64() >= Some(70.0), "{}", second["nodes"]);
+    // A node's seed is 1,000,003 times the run's seed, plus the node's ID.
+    let log = fs::read_to_string(path("out/run-2/node-1.log")).unwrap();
+    assert!(log.contains("seed 8000025"), "{log}");
     assert_replays(&sandbox, "out/run-2", &second).await;
 
     let text = compare("out out/sweep.json --out page").expect_success();

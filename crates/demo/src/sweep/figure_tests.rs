@@ -12,7 +12,7 @@ use super::plan::tests::plan;
 use super::results::tests::sample_results;
 use super::results::{RunOutcome, SweepResults};
 use super::text::{details_table, problems, render_conditions};
-use crate::analyze::failure::{NodeCatchUpStats, NodeFailureReport};
+use crate::analyze::failure::{NodeCatchUpStats, NodeFailureReport, NodeUnavailabilityKind};
 use crate::analyze::report::{Bottleneck, RunReport};
 use crate::analyze::utilization::{NodeUtilization, ProcessorShares};
 use crate::load::host_info::HostMachineSpecs;
@@ -267,4 +267,31 @@ fn advice_without_an_overload_depends_on_the_highest_rate() {
             [Some(true), Some(true), last].map(|sustained| RunMeasurements { sustained, ..with_throughput(9.0) });
         assert_finding(&sweep(&[(Axis::RATE, "10,20,30")], 1, &runs), expected);
     }
+}
+
+#[test]
+fn run_keeps_its_rate_notes_and_unplanned_failures() {
+    let mut report = failover_report();
+    report.base.run.rate = Some(40.0);
+    report.base.notes = vec!["the disk is slow".to_owned()];
+    report.base.failures.clear();
+    for node in [2, 3, 3] {
+        let loss = NodeUnavailabilityKind::Silent;
+        report.base.failures.push(NodeFailureReport { node: NodeId(node), loss, ..Default::default() });
+    }
+    let run = RunMeasurements::from(report);
+    assert_eq!(run.notes.last().unwrap(), "the disk is slow");
+
+    let expected = json!({"rate": 40.0, "status": "unplanned failure", "unplanned_failed_nodes": 2});
+    assert_first_run(&sweep(&[], 1, &[run]), &expected);
+}
+
+#[test]
+fn summary_distinguishes_repeats_planned_runs_and_finished_runs() {
+    let results = sample_results();
+    let document: Value = serde_json::from_str(&render_json(&results, &HostMachineSpecs::default())).unwrap();
+    for (key, expected) in [("seed", 7), ("repeats", 3), ("planned_runs", 6), ("finished_runs", 5)] {
+        assert_eq!(document[key], expected, "{key}");
+    }
+    assert_eq!(column(&results, "combinations", "runs"), json!([3, 2]));
 }
