@@ -170,16 +170,11 @@ impl Drop for NodeProcesses {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::platform::console::HAS_POSIX_SHELL;
-
     use super::*;
 
     #[test]
+    #[cfg_attr(windows, ignore = "needs cat")]
     fn commands_reach_only_the_named_node_and_stop_closes_its_input() {
-        if !HAS_POSIX_SHELL {
-            // There is no `cat` to stand in for a node.
-            return;
-        }
         let mut processes = NodeProcesses::default();
         let nodes = [NodeId(1), NodeId(2)];
         let outputs = nodes.map(|node| {

@@ -227,8 +227,13 @@ mod tests {
         let path = directory.path().join("cluster.toml");
         std::fs::write(&path, "").unwrap();
         let request_and_query_seconds = |line: &str, default_timeout: Option<Duration>| {
-            let mut target = crate::args::parse(line.split(' ').map(std::ffi::OsString::from)).unwrap().target;
-            target.config = Some(path.clone());
+            let parsed = crate::args::parse(line.split(' ').map(std::ffi::OsString::from)).unwrap();
+            // The other options may come from the environment variables of the developer.
+            let target = ClusterConnectionArguments {
+                timeout: parsed.target.timeout,
+                config: Some(path.clone()),
+                ..ClusterConnectionArguments::default()
+            };
             let settings = target.settings_with_default_timeout(default_timeout).unwrap();
             (settings.request_deadline.as_secs(), settings.query_timeout.as_secs())
         };

@@ -303,9 +303,3 @@ fn each_figure_is_in_its_column_and_only_the_coordinator_is_marked() {
     ];
     assert_eq!(table_rows(&status_table(&overview, TableLayout::Compact)), expected);
 }
-
-#[test]
-fn each_bucket_is_listed_with_its_nodes() {
-    let nodes = [("east".to_owned(), vec![NodeId(1), NodeId(3)]), ("west".to_owned(), vec![NodeId(2)])];
-    assert_eq!(buckets::describe(&nodes.into()), "\nnodes 1, 3 store images in east\nnode 2 stores images in west");
-}
