@@ -7,12 +7,12 @@ use image_cloud_base::config::HttpTlsMode;
 use image_cloud_base::config::secrets::{CA_CERT_FILE, read_certificates};
 use image_cloud_base::id::{Incarnation, MemberId};
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
-use image_cloud_base::protocol::membership::MemberRole;
+use image_cloud_base::protocol::membership::{MemberRole, PEER_PORT_OFFSET};
 use image_cloud_base::protocol::user::UnixMillis;
 use tempfile::TempDir;
 
 use super::*;
-use crate::node_runner::find_free_addresses;
+use crate::node_runner::find_free_addresses_with_offset;
 
 const GUESSED: NodeLocation =
     NodeLocation { host: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9)), is_explicit: false, port: None };
@@ -99,7 +99,7 @@ fn create_resumes_a_single_node_or_changes_the_address_of_node_1() {
 fn resumed_join_keeps_its_address_and_adds_the_new_ones_in_the_code() {
     let (_root, config) = data_directory();
     SecretDirectory::create(&config.secrets_directory()).unwrap();
-    let own = configured_node(NodeId(2), find_free_addresses().unwrap());
+    let own = configured_node(NodeId(2), find_free_addresses_with_offset(PEER_PORT_OFFSET).unwrap());
     let existing = JoinedNode { preferred: own.clone(), has_one_address: Some(true), ..record(2, JoinStage::Add) };
     let resumed = resume(&config, existing, GUESSED, None, &[node(3).http, node(4).http]).unwrap();
     let unknown = ConfiguredNode { id: UNKNOWN_NODE_ID, http: node(4).http, peer: None };
