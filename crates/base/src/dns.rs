@@ -148,4 +148,21 @@ mod tests {
         assert_eq!(resolve().await.unwrap(), first);
         assert!(pending_lookup_error(&name).is_none());
     }
+
+    #[tokio::test]
+    async fn each_completed_lookup_replaces_the_previous_result() {
+        let name = HostAndPort::Name("moving.local".to_owned(), 1);
+        let fail: fn(&HostAndPort) -> DnsLookupResult = |name| Err(lookup_error(name, &io::ErrorKind::NotFound.into()));
+        let first: fn(&HostAndPort) -> DnsLookupResult = |_| Ok(vec![SocketAddr::from(([10, 0, 0, 1], 1))]);
+        let second: fn(&HostAndPort) -> DnsLookupResult = |_| Ok(vec![SocketAddr::from(([10, 0, 0, 2], 1))]);
+        for look_up in [fail, first, second, fail] {
+            let expected = look_up(&name).ok();
+            // `resolve_with` would fall back to the previous result on a slow computer.
+            let mut receiver = start_or_join_lookup(&name, look_up).unwrap();
+            let result: Option<DnsLookupResult> = receiver.wait_for(Option::is_some).await.unwrap().clone();
+            assert_eq!(result.unwrap().ok(), expected);
+            assert_eq!(previous_addresses(&name), expected);
+            assert!(pending_lookup_error(&name).is_none());
+        }
+    }
 }

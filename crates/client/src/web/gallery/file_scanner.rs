@@ -126,6 +126,23 @@ mod tests {
     }
 
     #[test]
+    fn file_is_scanned_again_if_only_its_size_or_only_its_time_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("notes.txt");
+        let scanner = SealedFileScanner::new(directory.path().to_owned(), ImageSizeLimits::default());
+        for (size, seconds) in [(5, 0), (5, 10), (6, 10)] {
+            let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + seconds);
+            let file = fs::File::create(&path).unwrap();
+            file.set_len(size).unwrap();
+            file.set_modified(modified).unwrap();
+            drop(file);
+            scanner.sealed_images().unwrap();
+            let cache = scanner.cache.lock();
+            assert_eq!((cache[&path].size, cache[&path].modified), (size, modified));
+        }
+    }
+
+    #[test]
     fn files_are_listed_newest_first() {
         let directory = tempfile::tempdir().unwrap();
         for (name, seconds) in [("a", 20), ("b", 30), ("c", 10)] {
