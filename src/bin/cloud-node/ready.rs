@@ -408,4 +408,39 @@ mod tests {
         assert_eq!(cache_ready_nodes(states(0)).into_keys().collect::<Vec<_>>(), [NodeId(2)]);
         assert!(cache_ready_nodes(states(1)).is_empty(), "lost images need fresh counts from all nodes");
     }
+
+    #[test]
+    fn runners_description_is_used_only_if_it_agrees_with_the_check() {
+        let ready = NodeReadiness::Ready(None);
+        let unavailable = NodeReadiness::Unavailable(ClientError::Exchange {
+            address: "127.0.0.1:1".to_owned(),
+            source: NodeRequestError::Timeout(Duration::from_millis(5)),
+        });
+        let describe_both = |description: &str| {
+            let (node, process) = parse_process_line(&format!("node 12  {description}")).unwrap();
+            assert_eq!(node, NodeId(12));
+            [ready.describe(Some(&process)), unavailable.describe(Some(&process))]
+        };
+        assert_eq!(describe_both("ready (pid 7)"), ["ready (pid 7)", "not ready: no response within 5 ms"]);
+        for description in
+            ["not ready (pid 7)", "crashed, restarting", "stopping (pid 7)", "removed from the cluster", "down"]
+        {
+            assert_eq!(describe_both(description), ["ready", description]);
+        }
+    }
+
+    #[test]
+    fn copying_and_removed_nodes_are_not_described_by_their_process() {
+        let process = ProcessState::Ready("ready (pid 7)".to_owned());
+        let copying = NodeReadiness::Copying(BlobStatus::default());
+        assert_eq!(copying.describe(Some(&process)), "not ready, checking the stored images");
+        assert!(NodeReadiness::Removed.describe(Some(&process)).starts_with("not a member"));
+    }
+
+    #[test]
+    fn other_lines_of_the_runner_are_ignored() {
+        for line in ["", "node 2", "node two  ready", "node 2 is already running (pid 7)"] {
+            assert!(parse_process_line(line).is_none(), "{line}");
+        }
+    }
 }
