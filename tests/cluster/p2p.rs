@@ -101,7 +101,7 @@ async fn node_relays_between_unreachable_peers() {
     let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
     fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     let _alice = serve(&fixture, "alice").await;
-    let _carol = serve(&fixture, "carol").await;
+    let carol = serve(&fixture, "carol").await;
     let presence = sender_presence(&fixture, "bob").await;
     fixture.run_ok("share --no-keep @photo.png --to bob=1 --user carol").await;
     let carol_presence = sender_presence(&fixture, "bob").await;
@@ -127,6 +127,13 @@ async fn node_relays_between_unreachable_peers() {
     let output = fixture.run_expecting(4, "fetch 1 --user bob -o @other/").await;
     assert!(output.contains("cannot reach alice") && output.contains("the offer is valid until"), "{output}");
     assert_eq!(fs::read_dir(fixture.path("other")).unwrap().count(), 0);
+
+    // SIGTERM also leaves a server time to deregister.
+    if cfg!(unix) {
+        assert_eq!(signal_and_wait(carol, Signal::TERM).await, 143);
+        let inbox = fixture.run_ok("inbox --user bob").await;
+        assert!(inbox.contains("carol is offline"), "{inbox}");
+    }
 }
 
 /// Kills either side with `kill -9` at a random offset. Downloaded data is preserved and the final file is intact.

@@ -1,6 +1,7 @@
 //! Tests the `client` binary's output and exit codes.
 
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets;
@@ -376,22 +377,57 @@ fn status_shows_all_nodes_as_a_table_and_as_json() {
 }
 
 #[test]
-#[cfg_attr(windows, ignore = "needs SIGINT")]
-fn interrupt_keeps_completed_results_and_exits_with_130() {
+#[cfg_attr(windows, ignore = "needs SIGINT and SIGTERM")]
+fn signal_keeps_completed_results_and_sets_the_exit_code() {
+    for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
+        let directory = tempfile::tempdir().unwrap();
+        let node = FakeNode::start(1);
+        // The client retries slow requests, so many uploads must hang.
+        let uploads =
+            [FakeUploadBehavior::Ok, FakeUploadBehavior::Ok].into_iter().chain(vec![FakeUploadBehavior::Hang; 99]);
+        node.configure(|script| script.uploads = uploads.collect());
+        let child = client_command(directory.path(), &[&node], &["1", "5"]).spawn();
+        eventually("a request hangs", || (node.received().uploads.len() >= 3).then_some(()));
+        child.signal(signal);
+        let output = child.wait();
+        assert_eq!(output.status.code(), Some(code));
+        let completed = String::from_utf8(output.stdout).unwrap().lines().count();
+        assert!((1..3).contains(&completed), "{completed}");
+        assert_eq!(std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count(), completed);
+    }
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "needs SIGINT and SIGTERM")]
+fn signal_ends_a_command_that_blocks_its_thread() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
-    // The client retries slow requests, so many uploads must hang.
-    let uploads =
-        [FakeUploadBehavior::Ok, FakeUploadBehavior::Ok].into_iter().chain(vec![FakeUploadBehavior::Hang; 99]);
-    node.configure(|script| script.uploads = uploads.collect());
-    let child = client_command(directory.path(), &[&node], &["1", "5"]).spawn();
-    eventually("a request hangs", || (node.received().uploads.len() >= 3).then_some(()));
-    child.signal(Signal::INT);
-    let output = child.wait();
-    assert_eq!(output.status.code(), Some(130));
-    let completed = String::from_utf8(output.stdout).unwrap().lines().count();
-    assert!((1..3).contains(&completed), "{completed}");
-    assert_eq!(std::fs::read_dir(directory.path().join("results/client-1")).unwrap().count(), completed);
+    for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
+        let command = client_command(directory.path(), &[&node], &["shell"]);
+        let mut shell = command.stdin(Stdio::piped()).timeout(WAIT_TIMEOUT).spawn();
+        // After this error, the shell blocks on its open input without yielding to the runtime.
+        shell.write_input("set color 'blue\n");
+        eventually("the shell rejects the line", || shell.stderr().contains("unterminated quote").then_some(()));
+        shell.signal(signal);
+        assert_eq!(shell.wait().status.code(), Some(code));
+    }
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "needs SIGINT and SIGTERM")]
+fn watched_status_succeeds_on_ctrl_c_but_not_on_sigterm() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = FakeNode::start(1);
+    let exit_code_after = |signal: Signal| {
+        let command = client_command(directory.path(), &[&node], &["status", "--watch", "-o", "json"]);
+        let status = command.timeout(WAIT_TIMEOUT).spawn();
+        eventually("the status is printed", || status.stdout().contains('\n').then_some(()));
+        status.signal(signal);
+        status.wait().status.code()
+    };
+    assert_eq!(exit_code_after(Signal::TERM), Some(143));
+    // On a busy machine, the forced exit with code 130 can come first.
+    eventually("Ctrl-C is a success", || (exit_code_after(Signal::INT) == Some(0)).then_some(()));
 }
 
 #[test]
