@@ -62,6 +62,37 @@ async fn all_lessons_pass_at_the_pace_of_the_page() {
     sandbox.assert_cleaned_up();
 }
 
+/// The checks can fail: with two nodes killed beforehand, losing a third breaks the quorum, and the lesson reports the
+/// failure.
+#[test]
+fn failed_check_is_reported_with_details() {
+    let sandbox = DemoSandbox::new();
+    let output = sandbox.base_command(&["lesson", "crash", "--sabotage"]).output();
+    assert_eq!(output.status.code(), Some(1), "{}", combined_output(&output));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let (_, failure_details) = stdout.split_once("FAIL").unwrap_or_else(|| panic!("no failed check in\n{stdout}"));
+    for expected in ["of 100 writes were acknowledged", "logs are in", "0 of 1 lessons passed"] {
+        assert!(
+            failure_details.replace("\n              ", " ").contains(expected),
+            "{expected} not found in\n{stdout}"
+        );
+    }
+    sandbox.assert_cleaned_up();
+}
+
+#[test]
+fn lesson_and_tour_tell_an_unavailable_cluster_from_other_failures() {
+    let sandbox = DemoSandbox::new();
+    // No directory can be created inside a file.
+    let file = sandbox.directory.path().join("pictures").join("1.png");
+    let temp_variable = if cfg!(windows) { "TMP" } else { "TMPDIR" };
+    for command in ["demo lesson crash", "demo tour"] {
+        let demo = || Program::new(command, &sandbox.directory).arg("--out");
+        demo().arg("out").env(temp_variable, &file).run().expect_failure(4, "cannot start the nodes");
+        demo().arg(&file).run().expect_failure(1, "cannot create the run directory");
+    }
+}
+
 /// The election walkthrough page is self-contained and needs no running node.
 #[test]
 fn inside_lesson_writes_self_contained_page() {

@@ -26,7 +26,6 @@ mod join_hints;
 mod lan;
 mod leadership;
 mod ledger;
-mod lessons;
 mod link_proxy;
 mod membership;
 mod namespaces;
