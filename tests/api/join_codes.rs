@@ -46,7 +46,7 @@ fn failed_join_names_the_cause_and_changes_nothing() {
     join(code.trim(), "").expect_failure(2, "visible to other users");
     let misdirected = JoinCode { nodes: parse(&foreign_code).nodes, ..parse(&code) };
     join("", &misdirected.to_string()).expect_failure(1, "different cluster");
-    join("--replace 1", &code).expect_failure(1, &format!("node 1 is still running at {};", parse(&code).nodes[0]));
+    join("--replace 1", &code).expect_failure(1, &format!("node 1 is still running at {}\n", parse(&code).nodes[0]));
     write_private(&computer.path("code.txt"), &code);
     join("code.txt --replace 9", "").expect_failure(1, "no node 9 to replace (nodes: 1)");
     foreign.run(&format!("cloud-node join {}", location()), &code).expect_failure(2, "belongs to another cluster");

@@ -223,7 +223,8 @@ async fn assert_only_the_latest_server_clears_the_presence(fixture: &SharingFixt
     let earlier = P2pServer::open(alice.clone(), 0).await.unwrap();
     let latest = P2pServer::open(alice.clone(), 0).await.unwrap();
     earlier.close().await;
-    assert_eq!(sender_presence(fixture, "bob").await.addresses, latest.addresses().await);
+    let presence = alice.inbox_item(1).await.unwrap().letter.presence.unwrap();
+    assert_eq!(presence.addresses, latest.addresses().await);
     latest.close().await;
     assert_eq!(alice.inbox_item(1).await.unwrap().letter.presence, None);
 }
