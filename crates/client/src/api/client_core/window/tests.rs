@@ -137,3 +137,20 @@ fn oldest_job_is_overtaken_only_under_overload_or_if_it_cannot_finish() {
         assert_eq!(chosen, Some(expected), "{seconds_left} s left, {newer_jobs} newer jobs");
     }
 }
+
+/// At 1 Mbit/s, a photo needs 16 s per MB for its upload and its download.
+#[test]
+fn another_node_is_tried_only_if_the_running_job_needs_twice_its_remaining_time() {
+    let mut window = full_link(MBIT, MBIT);
+    window.up.add(1, 1_000_000);
+    let forecast = window.forecast().unwrap();
+    let job = |megabytes: u64, seconds_left: u64| {
+        let deadline = Some(NOW + Duration::from_secs(seconds_left));
+        window.unstarted_job(NOW, Demand { deadline, ..photo(megabytes * 1_000_000) })
+    };
+    for (megabytes, seconds_left, expected) in [(3, 30, false), (3, 10, true), (5, 30, true), (1, 10, false)] {
+        let running = [job(megabytes, seconds_left)];
+        let is_tried = window.should_try_another_node(&forecast, &job(5, 30), &running);
+        assert_eq!(is_tried, expected, "{megabytes} MB with {seconds_left} s left");
+    }
+}
