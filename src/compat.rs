@@ -369,7 +369,8 @@ pub mod demo {
     }
 
     pub mod preparation {
-        pub use image_cloud_demo::run::setup::{PreparedLoadTest as Prepared, SetupError as Refusal, prepare};
+        pub use image_cloud_demo::deprecated::prepare;
+        pub use image_cloud_demo::run::setup::{PreparedLoadTest as Prepared, SetupError as Refusal};
     }
 
     pub mod progress {
@@ -437,6 +438,7 @@ pub mod demo {
             pub use image_cloud_demo::console::terminal::{ColorMode as Colour, TerminalTextStyle as Style, paint};
             pub use image_cloud_demo::deprecated::render_body as body;
             pub use image_cloud_demo::deprecated::render_text as page;
+            pub use image_cloud_demo::deprecated::{format_election as election, render_header as header};
             pub use image_cloud_demo::format::{
                 format_count as plural, format_offset as moment, format_percent as share, format_significant as figure,
                 format_thousands as grouped, wrap_text as wrapped,
@@ -444,7 +446,6 @@ pub mod demo {
             pub use image_cloud_demo::render::sections::{
                 format_rights_summary as rights_in_short, format_threshold_value as value,
             };
-            pub use image_cloud_demo::render::text::{election, render_header as header};
         }
     }
 

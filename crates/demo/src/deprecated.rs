@@ -3,31 +3,39 @@
 
 use crate::analyze::in_memory::ReportInputs;
 use crate::analyze::in_memory::ResponseTimestamps;
+use crate::analyze::leadership::Election;
 use crate::analyze::report::{LoadTestReport, RunReport, ThresholdResult};
 use crate::analyze::statistics::RequestStatistics;
 use crate::analyze::threshold::MetricThreshold;
-use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, run_node_process};
+use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, run_node_process};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
 use crate::compare_runs::side::Side;
 use crate::compare_runs::{CompareArguments, Comparison, names, read_and_warn};
 use crate::console::interrupt::ShutdownSignalWatcher;
 use crate::console::progress::{ProgressDisplay, RequestRateMeter};
+use crate::format::format_offset;
+use crate::load::client_limits::{MAX_IN_FLIGHT_PER_CLIENT, SharedClientLimits};
+use crate::load::clients::LoadTestClient;
+use crate::load::host_info::HostMachineSpecs;
 use crate::load::input_images::InputImage;
 use crate::load::request_record::{LoadRequestRecord, in_completion_order};
+use crate::load::request_task::{LoadTestContext, LoadTestTarget};
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
 use crate::load::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
+use crate::load::write_probe::{WriteProbe, WriteProbeSample};
+use crate::record::manifest::RunManifest;
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::run_record::{RecordedRunError, write_events};
-use crate::record::settings::ToolVersion;
+use crate::record::settings::{LoadTestSettings, ToolVersion};
 use crate::render::files::write_report_files;
 use crate::render::hdr_histogram::write_hlog;
 use crate::render::svg::RunTimeline;
-use crate::render::text::{render_run_report, render_run_report_body};
+use crate::render::text::{render_manifest_header, render_run_report, render_run_report_body};
 use crate::run::load_phase::{LoadTestResult, RecordedLoad, run_load_into};
 use crate::run::nodes_down::NodesDown;
 use crate::run::options::DemoRunOptions;
-use crate::run::setup::PreparedLoadTest;
+use crate::run::setup::{PreparedLoadTest, prepare_run};
 use anyhow::Result;
 use image_cloud_base::cli::print_error;
 use image_cloud_base::forward;
@@ -38,9 +46,18 @@ use image_cloud_client::api::Cluster;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 impl LocalCluster {
+    /// Starts the nodes without waiting for them to become ready.
+    ///
+    /// # Errors
+    /// Fails if there are no free ports, or a directory or process cannot be created.
+    pub fn start(settings: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
+        Self::start_with_jobs(settings, &[])
+    }
+
     forward! {
         fn end_nodes(self: &mut Self) => stop_nodes;
     }
@@ -240,4 +257,39 @@ fn read_and_compare(arguments: &CompareArguments) -> std::result::Result<String,
     let before = Side::single(before_name, read_and_warn(&arguments.before)?);
     let after = Side::single(after_name, read_and_warn(&arguments.after)?);
     Ok(Comparison::of([&before, &after]).to_text())
+}
+
+impl<S: LoadTestTarget> LoadTestClient<S> {
+    /// Creates the client with the given zero-based index.
+    pub fn new(client_index: u32, load: Arc<LoadTestContext<S>>) -> Self {
+        let duration = None;
+        Self::with_limits(client_index, load, SharedClientLimits::new(duration, MAX_IN_FLIGHT_PER_CLIENT))
+    }
+}
+
+impl WriteProbe {
+    /// Like [`finish_grouped`](WriteProbe::finish_grouped), but returns only the slowest write of each group.
+    pub fn finish(self) -> Vec<WriteProbeSample> {
+        self.finish_grouped().iter().map(|group| group.slowest).collect()
+    }
+}
+
+/// Renders the run settings and seed for a run with the default conditions.
+pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
+    let manifest = RunManifest { tool: tool.clone(), host: host.clone(), run: run.clone(), ..RunManifest::default() };
+    render_manifest_header(&manifest)
+}
+
+/// Formats an election with its time.
+pub fn format_election(election: &Election) -> String {
+    format!("{}  {}", format_offset(election.at_s), election.result)
+}
+
+/// Prepares a run. Dropping the future stops everything it has started.
+///
+/// # Errors
+/// Returns a [`SetupError`](crate::run::setup::SetupError) or a system error.
+pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
+    let (prepared, _manifest) = prepare_run(options.into()).await?;
+    Ok(prepared)
 }

@@ -102,15 +102,8 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the nodes without waiting for them to become ready.
-    ///
-    /// # Errors
-    /// Fails if there are no free ports, or a directory or process cannot be created.
-    pub fn start(settings: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
-        Self::start_with_jobs(settings, &[])
-    }
-
-    /// Like [`start`](LocalCluster::start), with individual job settings for the first `node_jobs.len()` nodes.
+    /// Starts the nodes without waiting for them to become ready. The first `node_jobs.len()` nodes have individual
+    /// job settings.
     ///
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.

@@ -21,7 +21,7 @@ use futures::FutureExt;
 use image_cloud_base::time::{MonotonicTime, now};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::client_limits::{MAX_IN_FLIGHT_PER_CLIENT, SharedClientLimits};
+use super::client_limits::SharedClientLimits;
 use super::load_shape::ClientSchedule;
 use super::request_plan::PlannedRequest;
 use super::request_task::{LoadTestContext, LoadTestTarget, RequestArrivalModel};
@@ -109,12 +109,6 @@ impl<S: LoadTestTarget> Handler<RequestFinished> for LoadTestClient<S> {
 }
 
 impl<S: LoadTestTarget> LoadTestClient<S> {
-    /// Creates the client with the given zero-based index.
-    pub fn new(client_index: u32, load: Arc<LoadTestContext<S>>) -> Self {
-        let duration = None;
-        Self::with_limits(client_index, load, SharedClientLimits::new(duration, MAX_IN_FLIGHT_PER_CLIENT))
-    }
-
     /// Creates a client that shares `limits` with the other clients of the run.
     pub fn with_limits(client_index: u32, load: Arc<LoadTestContext<S>>, limits: Arc<SharedClientLimits>) -> Self {
         let schedule = limits.shape.schedule(client_index, load.plan.clients);

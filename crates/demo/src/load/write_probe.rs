@@ -86,7 +86,7 @@ impl WriteHistory {
     }
 }
 
-/// Writes in the background until [`finish`](WriteProbe::finish) is called.
+/// Writes in the background until [`finish_grouped`](WriteProbe::finish_grouped) is called.
 pub struct WriteProbe {
     history: Arc<Mutex<WriteHistory>>,
     load_start: MonotonicTime,
@@ -102,11 +102,6 @@ impl WriteProbe {
         let history = Arc::new(Mutex::new(WriteHistory { groups, unrecorded_write_start: Duration::ZERO }));
         let task = tokio::spawn(write_loop(cluster, load_start, history.clone()));
         WriteProbe { history, load_start, task }
-    }
-
-    /// Like [`finish_grouped`](WriteProbe::finish_grouped), but returns only the slowest write of each group.
-    pub fn finish(self) -> Vec<WriteProbeSample> {
-        self.finish_grouped().iter().map(|group| group.slowest).collect()
     }
 
     /// Stops the probe and returns all completed writes, plus the pending one if it has timed out.

@@ -8,23 +8,14 @@ use super::sections;
 use super::summary::render_run_summary;
 use super::table::{Block, Section};
 use super::utilization::utilization;
-use crate::analyze::leadership::Election;
 use crate::analyze::report::RunReport;
 use crate::console::terminal::ColorMode;
-use crate::format::{format_offset, format_rate, printable, wrap_text};
-use crate::load::host_info::HostMachineSpecs;
+use crate::format::{format_rate, printable, wrap_text};
 use crate::record::condition_list::ConditionList;
 use crate::record::condition_list::catalog::Topic;
 use crate::record::manifest::RunManifest;
-use crate::record::settings::{LoadTestSettings, ToolVersion};
 
 const COLUMNS: usize = 80;
-
-/// Renders the run settings and seed for a run with the default conditions.
-pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
-    let manifest = RunManifest { tool: tool.clone(), host: host.clone(), run: run.clone(), ..RunManifest::default() };
-    render_manifest_header(&manifest)
-}
 
 /// Renders the header that the demo prints before the load starts.
 pub(crate) fn render_manifest_header(manifest: &RunManifest) -> String {
@@ -93,11 +84,6 @@ fn details(report: &RunReport) -> String {
         sections::notes(report),
     ];
     detail_sections.map(|section| section.to_text()).concat() + &footer(report)
-}
-
-/// Formats an election for the report and the live output.
-pub fn election(election: &Election) -> String {
-    format!("{}  {}", format_offset(election.at_s), election.result)
 }
 
 fn footer(report: &RunReport) -> String {

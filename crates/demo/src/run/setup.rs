@@ -95,16 +95,8 @@ pub struct PreparedLoadTest {
 pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: run `client join` with a code from \
                                    `cloud-node code`, or pass --admin-token-file";
 
-/// Prepares a run. Dropping the future stops everything it has started.
-///
-/// # Errors
-/// Returns a [`SetupError`] or a system error.
-pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
-    let (prepared, _manifest) = prepare_run(options.into()).await?;
-    Ok(prepared)
-}
-
-/// Like [`prepare`], but also returns the run's manifest, which still lacks the measurements.
+/// Prepares a run, and returns it with its manifest, which still lacks the measurements. Dropping the future stops
+/// everything it has started.
 pub(crate) async fn prepare_run(resolved: ResolvedRun) -> Result<(PreparedLoadTest, RunManifest)> {
     let (mut prepared, mut manifest) = start_and_connect(resolved).await?;
     wait_until_ready(&mut prepared).await?;

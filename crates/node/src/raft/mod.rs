@@ -311,6 +311,7 @@ impl RaftNode {
 
     /// Returns how long the leader has waited for a quorum to acknowledge an entry, excluding the expected transfer
     /// time. Zero if no entry is in flight.
+    // Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
     pub fn quorum_wait_time(&self) -> Duration {
         self.group.quorum_wait_time()
     }

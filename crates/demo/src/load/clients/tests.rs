@@ -10,6 +10,7 @@ use image_cloud_client::{Job, JobAttempt, JobOutput};
 use tokio::sync::{mpsc, watch};
 
 use super::*;
+use crate::load::client_limits::MAX_IN_FLIGHT_PER_CLIENT;
 use crate::load::input_images::InputImage;
 use crate::load::request_plan::LoadTestPlan;
 use crate::load::request_plan::OperationMix;
