@@ -183,6 +183,32 @@ async fn lost_blob_is_reported_to_its_owner_until_it_reappears() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn corrupt_blob_is_reported_even_if_it_cannot_be_set_aside() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    wait_for_blob_status(&fixture, |status| status.stored == 1).await;
+    let directory = fixture.cluster.directory().join("data/kept");
+    let blob = list_blobs(&directory).pop().unwrap();
+
+    // A file cannot replace a directory that has contents.
+    let destination = directory.join("quarantine").join(blob.file_name().unwrap()).with_extension("corrupt");
+    fs::create_dir_all(destination.join("obstacle")).unwrap();
+    // Overwrite in place, because a truncated blob would count as missing.
+    let first_byte = fs::read(&blob).unwrap()[0];
+    fs::File::options().write(true).open(&blob).unwrap().write_all(&[!first_byte]).unwrap();
+
+    fixture.run_expecting(4, "fetch all --user bob -o @bob/").await;
+    assert!(blob.is_file(), "the corrupt copy should have stayed in place");
+    wait_for_log(&fixture, "is corrupt").await;
+    wait_for("the corrupt copy is counted", async || {
+        let metrics = testkit::http::get(fixture.cluster.url(1) + "/metrics").await.ok()?.text().await.ok()?;
+        let count = metrics.lines().find_map(|line| line.strip_prefix("image_cloud_blobs_corrupt_total "))?;
+        (count != "0").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unmounted_blob_disk_is_neither_refilled_nor_taken_for_loss() {
     let mut cluster = TestCluster::configure(1, "");
     let (config, disk) = (cluster.directory().join("cluster.toml"), cluster.directory().join("photos"));

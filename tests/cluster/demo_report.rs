@@ -205,6 +205,9 @@ fn emulated_links_count_as_transfer_time() {
 #[test]
 fn failed_threshold_exits_99_and_writes_report() {
     let sandbox = DemoSandbox::new();
+    // An empty file has nothing to lose, so the run may overwrite it.
+    fs::create_dir_all(sandbox.output_dir()).unwrap();
+    fs::write(sandbox.output_dir().join("report.json"), "").unwrap();
     let args = "--nodes 1 --clients 2 --requests 3 --failures none --verify 2 --threshold max<0.001ms".split(' ');
     let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output();
     assert_eq!(output.status.code(), Some(99), "{}", combined_output(&output));
@@ -277,7 +280,8 @@ async fn hint_to_attach_works_after_options_that_need_own_nodes() {
     let output = run("--nodes 1 --delay 1");
     assert!(output.contains("1 node is already running here"), "{output}");
     let (_, hint) = output.split_once("running cluster, run `demo ").expect(&output);
-    run(hint.split_once('`').unwrap().0);
+    let output = run(hint.split_once('`').unwrap().0);
+    assert!(!output.contains("start  node 1 elected"), "events from before the run should not be printed: {output}");
     assert_eq!(sandbox.report()["run"]["attached"][0], cluster.url(1));
 
     let config = cluster.directory().join("cluster.toml");

@@ -57,6 +57,14 @@ async fn all_lessons_pass_at_the_pace_of_the_page() {
     ] {
         assert!(words.contains(figures), "{figures:?} not found in\n{stdout}");
     }
+    // To see the denial, the reader must repeat the view as the user whose quota the earlier commands spent.
+    let viewers: Vec<&str> = stdout
+        .lines()
+        .filter(|line| line.contains("client view "))
+        .filter_map(|line| line.split_whitespace().skip_while(|word| *word != "--user").nth(1))
+        .collect();
+    assert!(words.contains("--to bob=2"), "{stdout}");
+    assert_eq!(viewers, ["bob"; 3], "{stdout}");
     assert!(stdout.lines().all(|line| line == url || line.chars().count() <= 80), "{stdout}");
     assert_eq!(presses, steps + 5, "the page should start each step and end each lesson");
     sandbox.assert_cleaned_up();

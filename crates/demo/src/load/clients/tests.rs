@@ -15,6 +15,7 @@ use crate::load::input_images::InputImage;
 use crate::load::request_plan::LoadTestPlan;
 use crate::load::request_plan::OperationMix;
 use crate::load::request_record::{FailedRequestError, LoadRequestOutcome, LoadRequestRecord};
+use crate::load::share_workload::plan::ShareWorkloadPlan;
 use crate::load::verification_workers::ResponseVerifyMode;
 use crate::load::verification_workers::{self, ResponseChecker};
 
@@ -266,4 +267,13 @@ fn timed_run_spreads_its_verification_sample_over_time() {
     };
     let selected: Vec<u64> = (1..=150).map(|tick| tick * 100).filter(is_selected).collect();
     assert_eq!(selected, [100, 2600, 5100, 7600]);
+}
+
+#[test]
+fn one_image_per_owner_has_just_enough_recipients_for_all_clients() {
+    for clients in 2..=100 {
+        let plan = ShareWorkloadPlan { seed: 7, clients, requests_each: 10 };
+        let recipients: u32 = (0..plan.owners()).map(|image| plan.rights(image).len() as u32).sum();
+        assert!((clients..clients + plan.owners()).contains(&recipients), "{recipients} for {clients} clients");
+    }
 }

@@ -188,3 +188,20 @@ fn abandoned_edit_does_not_raise_the_views_of_a_later_one() {
     run_edit(&mut world, 0, &share(3), usize::MAX);
     assert_eq!(world.left(&key), 3);
 }
+
+#[test]
+fn lower_quota_keeps_only_the_unspent_views_that_another_album_grants() {
+    let key = (Holder::User("bob".to_owned()), image(0));
+    let set_quota = |views: u64| Changes { set_recipients: [("bob".to_owned(), views)].into(), ..Changes::default() };
+    for (unspent, expected) in [(9, 5), (3, 3), (1, 2)] {
+        let mut world = World::default();
+        for (album, views) in [(0, 9), (1, 5)] {
+            let share = Changes { add_images: [image(0)].into(), ..set_quota(views) };
+            run_edit(&mut world, album, &share, usize::MAX);
+        }
+        assert_eq!(world.left(&key), 9);
+        world.ledger.views.get_mut(&key).unwrap().left = unspent;
+        run_edit(&mut world, 0, &set_quota(2), usize::MAX);
+        assert_eq!(world.left(&key), expected, "{unspent} unspent views");
+    }
+}
