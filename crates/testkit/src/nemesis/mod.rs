@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::membership::{self, MemberList};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::time::now;
@@ -274,14 +275,14 @@ impl Nemesis {
         copy_dir(&data, &backup);
         // The backup may contain every entry that the other nodes currently have.
         let statuses = join_all(cluster.running().into_iter().map(|node| cluster.status(node))).await;
-        let backup_last_log = statuses.into_iter().flatten().map(|status| status.last_log).max();
+        let backup_entries = statuses.into_iter().flatten().map(|status| status.last_log.length).max();
         self.clocks.spawn(cluster, victim);
-        cluster.wait_until_stable().await;
+        let leader = cluster.wait_until_stable().await;
 
         // Wait until the node has acknowledged entries beyond the backup. Without client traffic, that never happens.
         let deadline = now() + Duration::from_secs(2);
-        let is_ahead_of_backup = wait_for("the node's log is ahead of its backup", async || {
-            let is_ahead_of_backup = Some(cluster.status(victim).await?.last_log) > backup_last_log;
+        let is_ahead_of_backup = wait_for("the leader knows that the node is ahead of its backup", async || {
+            let is_ahead_of_backup = self.acknowledged_entries(cluster, leader.node, victim).await > backup_entries;
             (is_ahead_of_backup || now() > deadline).then_some(is_ahead_of_backup)
         })
         .await;
@@ -289,8 +290,6 @@ impl Nemesis {
             // The backup may or may not be stale, so neither outcome could be checked.
             return fs::remove_dir_all(&backup).unwrap();
         }
-        self.sleep(200..600).await;
-        let leader = cluster.wait_until_stable().await;
         cluster.kill(victim);
         fs::remove_dir_all(&data).unwrap();
         fs::rename(&backup, &data).unwrap();
@@ -316,6 +315,13 @@ impl Nemesis {
             (code == 0).then_some(())
         })
         .await;
+    }
+
+    /// Returns how many log entries `node` has acknowledged to `leader`. The node's own log may be further ahead.
+    async fn acknowledged_entries(&self, cluster: &TestCluster, leader: NodeId, node: u16) -> Option<u64> {
+        let response = self.http.get(cluster.url(leader.0) + membership::route::MEMBERS).send().await.ok()?;
+        let list: MemberList = response.json().await.ok()?;
+        list.members.iter().find(|member| member.node == NodeId(node))?.entries
     }
 
     /// Chooses a node to target, usually the leader if one is known.
