@@ -65,7 +65,9 @@ async fn all_lessons_pass_at_the_pace_of_the_page() {
         .collect();
     assert!(words.contains("--to bob=2"), "{stdout}");
     assert_eq!(viewers, ["bob"; 3], "{stdout}");
-    assert!(stdout.lines().all(|line| line == url || line.chars().count() <= 80), "{stdout}");
+    // A URL or a long PowerShell command stays on one line, so that it can be pasted.
+    let is_unbreakable = |line: &str| line == url || line.contains("Start-Process") || line.contains("Stop-Process");
+    assert!(stdout.lines().all(|line| is_unbreakable(line) || line.chars().count() <= 80), "{stdout}");
     assert_eq!(presses, steps + 5, "the page should start each step and end each lesson");
     sandbox.assert_cleaned_up();
 }
