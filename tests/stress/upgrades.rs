@@ -140,7 +140,10 @@ async fn check_rolling_upgrade(old: &OldRelease) {
     assert!(stdout.contains("`client upgrade finish`"), "{stdout}");
 
     cluster.run_client_ok(&format!("backup {}", quote(cluster.directory().join("before.icb")))).await;
-    cluster.run_client_ok("upgrade finish --yes").await;
+    let (code, _, stderr) = cluster.run_client("upgrade finish --yes").await;
+    assert_eq!(code, 0, "{stderr}");
+    let summary = format!("the upgrade is finished; all nodes run release {}", env!("CARGO_PKG_VERSION"));
+    assert!(stderr.contains(&summary), "{stderr}");
     for id in 1..=3 {
         wait_for("the cluster version is raised", async || {
             (cluster.status(id).await?.level == max_supported_version()).then_some(())

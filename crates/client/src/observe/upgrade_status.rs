@@ -66,9 +66,9 @@ impl ClusterUpgradeStatus {
         Some(ClusterUpgradeStatus { level: version, newest, node_versions, unreachable: unavailable })
     }
 
-    /// Whether the upgrade is complete.
+    /// Whether all nodes are available, run the same release, and operate at its cluster version.
     pub fn is_finished(&self) -> bool {
-        self.level == self.newest && self.nodes_not_supporting(self.level).is_empty() && self.unreachable.is_empty()
+        self.unreachable.is_empty() && self.describe().is_none()
     }
 
     /// Summarizes the releases, e.g. `nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0`.
@@ -116,23 +116,26 @@ impl ClusterUpgradeStatus {
     /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
     pub fn blocker(&self) -> Option<String> {
         let outdated = self.nodes_not_supporting(self.newest);
-        if !outdated.is_empty() {
-            let verb = if outdated.len() == 1 { "runs" } else { "run" };
-            return Some(format!(
-                "cannot finish the upgrade: {} {verb} a release older than {}; hint: upgrade the binary, or remove \
-                 the node with `client members remove`",
-                format_nodes(&outdated),
-                self.newest
-            ));
-        }
         let is_version_raised = self.level >= self.newest;
-        if is_version_raised {
+        if is_version_raised && outdated.is_empty() {
             return None;
         }
-        let node = self.unreachable.first()?;
+        // This comes before the outdated nodes, because restarting one of them now could lose the quorum.
+        if let Some(node) = self.unreachable.first() {
+            return Some(format!(
+                "cannot finish the upgrade: node {node} is unavailable; hint: start the node, or run `client members \
+                 remove {node}` if it is permanently lost"
+            ));
+        }
+        if outdated.is_empty() {
+            return None;
+        }
+        let verb = if outdated.len() == 1 { "runs" } else { "run" };
         Some(format!(
-            "cannot finish the upgrade: node {node} is unavailable; hint: start the node, or run `client members \
-             remove {node}` if it is permanently lost"
+            "cannot finish the upgrade: {} {verb} a release older than {}; hint: upgrade the binary, or remove the \
+             node with `client members remove`",
+            format_nodes(&outdated),
+            self.newest
         ))
     }
 
@@ -247,6 +250,38 @@ mod tests {
         for (version, advice) in [(12, "restart node 1 with release 0.8.0"), (13, "install 0.8.0 on node 1")] {
             let description = upgrade(version, &[(1, "0.6.0", 12), (2, "0.8.0", 13)]).describe().unwrap();
             assert!(description.ends_with(advice), "{description}");
+        }
+    }
+
+    /// Every combination of three releases on two available nodes, at each cluster version that one of them supports.
+    fn all_two_node_upgrades() -> Vec<ClusterUpgradeStatus> {
+        let releases = [("0.6.0", 12), ("0.7.0", 13), ("0.8.0", 13)];
+        let mut upgrades = Vec::new();
+        for first in releases {
+            for second in releases {
+                for version in 12..=first.1.max(second.1) {
+                    upgrades.push(upgrade(version, &[(1, first.0, first.1), (2, second.0, second.1)]));
+                }
+            }
+        }
+        upgrades
+    }
+
+    #[test]
+    fn upgrade_is_finished_only_if_no_step_is_left() {
+        for upgrade in all_two_node_upgrades() {
+            let expected = !upgrade.has_mixed_releases() && upgrade.level == upgrade.newest;
+            assert_eq!(upgrade.is_finished(), expected, "{upgrade:?}");
+        }
+    }
+
+    #[test]
+    fn blocker_names_an_unavailable_node_before_any_restart() {
+        for available in all_two_node_upgrades() {
+            let has_work = available.level < available.newest || available.blocker().is_some();
+            let upgrade = ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..available };
+            let names_node = upgrade.blocker().map(|blocker| blocker.contains("node 3 is unavailable"));
+            assert_eq!(names_node, has_work.then_some(true), "{upgrade:?}");
         }
     }
 

@@ -53,9 +53,6 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if let Some(reason) = not_started_message(&upgrade) {
         return Err(CommandError::new(CliExitCode::Failure, reason));
     }
-    if upgrade.is_finished() {
-        return print_upgrade(&upgrade, arguments.output);
-    }
     // A leader that runs an older release does not support the finish request, so it could not explain what blocks the
     // upgrade. The client therefore checks that itself.
     if let Some(reason) = upgrade.blocker() {
@@ -63,6 +60,11 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     }
 
     let ClusterUpgradeStatus { level: current, newest, .. } = upgrade;
+    // Releases can share a cluster version, so nodes may still need a restart although there is nothing to raise.
+    let needs_only_restarts = current == newest && upgrade.describe().is_some();
+    if upgrade.is_finished() || needs_only_restarts {
+        return print_upgrade(&upgrade, arguments.output);
+    }
     if !skip_prompt && current < newest {
         let consequence = format!(
             "after this step, binaries older than {newest} cannot join the cluster or read its data, and rolling \
@@ -74,7 +76,8 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "level": version, "is_finished": true }))?);
     }
-    diagnostic!("cluster version set to {version}; the upgrade is finished");
+    // The cluster version can have the number of an earlier release, which would suggest an unfinished upgrade.
+    diagnostic!("the upgrade is finished; {}", upgrade.releases());
     Ok(())
 }
 
@@ -84,7 +87,10 @@ fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
         return None;
     }
     let releases = upgrade.releases();
-    Some(format!("{releases}, but this client is version {RELEASE}; hint: install {RELEASE} on one machine at a time"))
+    Some(format!(
+        "{releases}, but this client is version {RELEASE}; hint: install {RELEASE} on one machine at a time, while all \
+         other nodes are running"
+    ))
 }
 
 fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result<(), CommandError> {
