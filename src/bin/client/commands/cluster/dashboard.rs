@@ -57,8 +57,9 @@ pub async fn run(
     };
     let page = open_result.map_err(|error| match error {
         DashboardError::Client(error) => error.into(),
+        // A port in use is no error, because the page then takes a free one.
         DashboardError::Page(_) => {
-            CommandError::new(CliExitCode::Failure, format!("{error}; hint: choose another port with --port"))
+            CommandError::new(CliExitCode::Failure, format!("{error}; hint: close other programs, and try again"))
         }
     })?;
     let report = Report::new("dashboard", json!({ "url": page.address })).output(&page.address);
