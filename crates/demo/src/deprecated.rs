@@ -54,7 +54,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if there are no free ports, or a directory or process cannot be created.
-    pub fn start(settings: &LocalClusterSettings) -> Result<LocalCluster, LocalClusterError> {
+    pub fn start(settings: &LocalClusterSettings) -> std::result::Result<LocalCluster, LocalClusterError> {
         Self::start_with_jobs(settings, &[])
     }
 
