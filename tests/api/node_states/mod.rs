@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use futures::{StreamExt, stream};
 use image_cloud_base::protocol::job::{EncryptionResponse, route};
 use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::status::NodeState;
@@ -32,6 +33,10 @@ const OPEN_WATCH: &str = "Open watch";
 /// Long enough that repeating every request costs little CPU time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Nodes that start together compete for the CPU, and can miss their first election. With the fixtures' long timeouts,
+/// the next one comes too late. Under Wine on two cores, that happens if all eleven clusters start at once.
+const CONCURRENT_CLUSTERS: usize = 3;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_state_responds_as_documented() {
     let columns = table::columns();
@@ -41,7 +46,7 @@ async fn every_state_responds_as_documented() {
             checks.push(check_column(column, *role));
         }
     }
-    let mismatches = join_all(checks).await.concat();
+    let mismatches = stream::iter(checks).buffer_unordered(CONCURRENT_CLUSTERS).concat().await;
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
