@@ -201,8 +201,10 @@ async fn externally_started_nodes_are_not_managed() {
 
         assert_coordinator_is_restarted_last(&cluster).await;
 
+        // `wait_until_stable` would not accept node 3 as coordinator, because the runner started it.
+        assert_eq!(cloud_node(&cluster, "ready --wait 30s").0, 0);
+
         // Without node 2, a restart of node 1 would break quorum, so only `--yes` gets the request to the runner.
-        cluster.wait_until_stable().await;
         cluster.signal(2, Signal::KILL);
         wait_for("the restart is rejected", async || {
             let (code, output) = cloud_node(&cluster, "restart 1");
