@@ -182,6 +182,25 @@ async fn lost_blob_is_reported_to_its_owner_until_it_reappears() {
     wait_for_blob_status(&fixture, |status| (status.stored, status.lost) == (1, 0)).await;
 }
 
+/// Makes the quarantine directory a dangling link. A survey takes that for an empty directory, whereas it would take an
+/// obstacle at the blob's destination for a corrupt copy that is already reported.
+#[cfg(unix)]
+fn prevent_setting_aside(blob: &Path) -> PathBuf {
+    let quarantine = blob.with_file_name("quarantine");
+    std::os::unix::fs::symlink("absent", &quarantine).unwrap();
+    quarantine
+}
+
+/// Holds the blob open as a virus scanner may, so that it cannot be renamed.
+#[cfg(windows)]
+fn prevent_setting_aside(blob: &Path) -> fs::File {
+    use std::os::windows::fs::OpenOptionsExt;
+
+    const FILE_SHARE_READ: u32 = 1;
+    const FILE_SHARE_WRITE: u32 = 2;
+    fs::File::options().read(true).share_mode(FILE_SHARE_READ | FILE_SHARE_WRITE).open(blob).unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_blob_is_reported_even_if_it_cannot_be_set_aside() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
@@ -190,9 +209,7 @@ async fn corrupt_blob_is_reported_even_if_it_cannot_be_set_aside() {
     let directory = fixture.cluster.directory().join("data/kept");
     let blob = list_blobs(&directory).pop().unwrap();
 
-    // A file cannot replace a directory that has contents.
-    let destination = directory.join("quarantine").join(blob.file_name().unwrap()).with_extension("corrupt");
-    fs::create_dir_all(destination.join("obstacle")).unwrap();
+    let _obstacle = prevent_setting_aside(&blob);
     // Overwrite in place, because a truncated blob would count as missing.
     let first_byte = fs::read(&blob).unwrap()[0];
     fs::File::options().write(true).open(&blob).unwrap().write_all(&[!first_byte]).unwrap();
