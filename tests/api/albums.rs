@@ -1,6 +1,8 @@
 //! An album's recipients can view every image in it, including images added later, until the owner revokes their
 //! access.
 
+mod histories;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -327,79 +329,89 @@ async fn names_match_in_either_unicode_normalization() {
     assert_eq!((&albums[0]["pictures"], &albums[0]["links"], &albums[1]), (&json!([]), &json!({}), &Value::Null));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn replaced_file_stays_revoked_under_each_of_its_linked_names() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    write_image(&fixture, "trip/a.png", &test_png(1));
-    fs::hard_link(fixture.path("trip/a.png"), fixture.path("trip/b.png")).unwrap();
-    #[cfg(unix)]
-    std::os::unix::fs::symlink("a.png", fixture.path("trip/c.png")).unwrap();
-    let output = fixture.run_ok("album Trip @trip @trip/a.png --to bob=2 --user alice").await;
-    assert!(!output.contains("a.png: it is a duplicate"), "{output}");
-    fixture.run_ok("revoke @trip/b.png bob --user alice").await;
-
-    let links: &[&str] = if cfg!(unix) { &["trip/b.png", "trip/c.png"] } else { &["trip/b.png"] };
-    for (seed, link) in (2..).zip(links) {
-        fs::remove_file(fixture.path(link)).unwrap();
-        write_image(&fixture, link, &test_png(seed));
-        let output = fixture.run_ok("album Trip @trip --user alice").await;
-        assert!(!output.contains("offered to bob"), "{link}: {output}");
-    }
-
-    // A new link to an edited photo comes first in the folder.
-    write_image(&fixture, "trip/a.png", &test_png(9));
-    fs::hard_link(fixture.path("trip/a.png"), fixture.path("trip/0.png")).unwrap();
-    let output = fixture.run_ok("album Trip @trip --user alice").await;
-    assert!(!output.contains("offered to bob"), "{output}");
+/// Runs the command that follows `condition` in a hint.
+async fn follow_hint(fixture: &SharingFixture, output: &str, condition: &str) -> String {
+    let (_, rest) = output.split_once(&format!("{condition}, run `client ")).expect(output);
+    fixture.run_ok(&testkit::files::with_forward_slashes(rest.split('`').next().unwrap())).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_version_inherits_restrictions_while_a_duplicate_keeps_the_old_one() {
+async fn hints_settle_a_kept_version_and_a_guess() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
     write_image(&fixture, "trip/a.png", &test_png(1));
-    write_image(&fixture, "trip/b.png", &test_png(1));
-    let url = fixture.run_client("album Trip @trip --to bob=2 --link Grandma=3 --user alice").await.1;
+    fs::hard_link(fixture.path("trip/a.png"), fixture.path("trip/b.png")).unwrap();
+    let url = fixture.run_client("album Trip @trip @trip/a.png --to bob=2 --link Grandma=3 --user alice").await.1;
     let link = ShareLinkClient::new(&fixture, &url);
     fixture.run_ok("revoke @trip/a.png bob --user alice").await;
     fixture.run_ok("quota @trip/a.png Grandma --views 1 --user alice").await;
 
-    write_image(&fixture, "trip/a.png", &test_png(2));
-    for _ in 0..2 {
-        let output = fixture.run_ok("album Trip @trip --user alice").await;
-        assert!(!output.contains("offered to bob"), "{output}");
-        assert_eq!(link_views(&link).await, [1, 1]);
-    }
+    fs::remove_file(fixture.path("trip/b.png")).unwrap();
+    write_image(&fixture, "trip/b.png", &test_png(2));
+    let output = fixture.run_ok("album Trip @trip --user alice").await;
+    assert!(output.contains("a.png has the same contents") && !output.contains("offered to bob"), "{output}");
+    assert_eq!(link_views(&link).await, [1, 1]);
+    follow_hint(&fixture, &output, "to remove it").await;
+    assert_eq!(link_views(&link).await, [1]);
 
-    // An older client drops the names. The next update warns about new images, and records the names again.
+    write_image(&fixture, "card/b.png", &test_png(2));
+    let output = fixture.run_ok("album Trip @card --user alice").await;
+    assert!(output.contains("b.png: it is a duplicate of the album's image b.png"), "{output}");
+    fs::remove_dir_all(fixture.path("card")).unwrap();
+    write_image(&fixture, "later/b.png", &test_png(3));
+    let output = fixture.run_ok("album Trip @later --user alice").await;
+    assert_eq!(link_views(&link).await, [1, 1]);
+    let listing = fixture.run_ok("album Trip --user alice").await;
+    assert!(listing.contains("bob cannot open") && !listing.contains("b.png and b.png"), "{listing}");
+    follow_hint(&fixture, &output, "if it is not").await;
+    assert_eq!(link_views(&link).await, [1, 3]);
+    assert!(has_views(&fixture, "later/locked_b.png").await);
+    fixture.run_expecting(5, "view @trip/locked_b.png --user bob -o @denied.png").await;
+    follow_hint(&fixture, &output, "if it is").await;
+    assert_eq!(link_views(&link).await, [3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicate_in_a_subfolder_stays_revoked_after_a_move() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    for name in ["a", "day/b", "day/c"] {
+        write_image(&fixture, &format!("trip/{name}.png"), &test_png(1));
+    }
+    fixture.run_ok("album Trip @trip --recursive --to bob=2 --user alice").await;
+    let output = fixture.run_ok("album Trip --remove c.png --user alice").await;
+    assert!(output.contains("c.png also removes") && output.contains("b.png, because"), "{output}");
+    fs::remove_file(fixture.path("trip/day/c.png")).unwrap();
+    fixture.run_ok("album Trip @trip --recursive --user alice").await;
+    fixture.run_ok("revoke @trip/a.png bob --user alice").await;
+
+    // The first edit leaves the image with one name, which is not beside its encrypted file.
+    write_image(&fixture, "trip/a.png", &test_png(2));
+    fixture.run_ok("album Trip @trip --user alice").await;
+    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
+    write_image(&fixture, "moved/day/b.png", &test_png(3));
+    let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
+    assert!(output.contains("b.png may be an edit of") && !output.contains("offered to bob"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn warning_about_older_clients_ends_once_the_folder_was_added_again() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    write_image(&fixture, "trip/0.png", &test_png(0));
+    fixture.run_ok("album Trip @trip --to bob=2 --user alice").await;
+    fixture.run_ok("revoke @trip bob --user alice").await;
     let mut record: Value = serde_json::from_slice(&fs::read(album_file(&fixture, "Trip")).unwrap()).unwrap();
     for field in ["names", "fully_named"] {
         record["state"].as_object_mut().unwrap().remove(field).unwrap();
     }
     fs::write(album_file(&fixture, "Trip"), record.to_string()).unwrap();
-    for (name, seed) in [("c", 1), ("day/d", 1), ("e", 1), ("new", 3)] {
-        write_image(&fixture, &format!("trip/{name}.png"), &test_png(seed));
+
+    for (seed, input, warns, asks_for_folders) in
+        [(1, "trip/1.png", true, true), (2, "trip", true, false), (3, "trip/3.png", false, false)]
+    {
+        write_image(&fixture, &format!("trip/{seed}.png"), &test_png(seed));
+        let output = fixture.run_ok(&format!("album Trip @{input} --user alice")).await;
+        assert_eq!(output.contains(&format!("bob gets {seed}.png")), warns, "{output}");
+        assert_eq!(output.contains("add the album's folders again"), asks_for_folders, "{output}");
     }
-    let output = fixture.run_ok("album Trip @trip --recursive --user alice").await;
-    assert_eq!(output.matches("is a duplicate of").count(), 4, "{output}");
-    assert!(output.contains("bob gets new.png"), "{output}");
-    assert!(output.contains("e.png: it is a duplicate of the album's image "), "{output}");
-
-    // Two skipped duplicates are edited differently, in a folder that was moved.
-    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
-    write_image(&fixture, "moved/c.png", &test_png(4));
-    write_image(&fixture, "moved/day/d.png", &test_png(5));
-    write_image(&fixture, "moved/old/f.png", &test_png(1));
-    let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
-    assert!(!output.contains("offered to bob"), "{output}");
-
-    // Only the folder of a duplicate is renamed.
-    fs::rename(fixture.path("moved/old"), fixture.path("moved/renamed")).unwrap();
-    write_image(&fixture, "moved/renamed/f.png", &test_png(6));
-    let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
-    assert!(!output.contains("offered to bob"), "{output}");
-
-    let output = fixture.run_ok("album Trip --remove e.png --user alice").await;
-    assert!(output.contains("e.png also removes") && output.contains("b.png, because"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

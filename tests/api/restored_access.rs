@@ -182,8 +182,9 @@ async fn albums_and_shares_announce_each_others_revocations() {
         fs::write(fixture.path(&photo), test_png(seed)).unwrap();
         run(format!("share @{photo} {flag} {name}=3")).await;
         run(format!("revoke @{photo} {name}")).await;
-        let output = run(format!("album {name} @{photo} {flag} {name}=3")).await;
-        assert!(output.contains("to undo this"), "{output}");
+        let output = run(format!("album {name} @{photo} {flag} {name}=3 --json")).await;
+        let results = output.lines().filter(|line| line.starts_with('{'));
+        assert_eq!(results.flat_map(undo_warnings).count(), 1, "{output}");
 
         // Two links have the name by now, so the album's is selected by its number.
         let link_number = output.split_once("(share link ").and_then(|(_, rest)| rest.split(')').next());

@@ -3,7 +3,7 @@
 //! To *seal* an original is to encrypt it into a file with its own image ID. The *catalog* is this machine's list of
 //! sealed files. It has the hash of each original, so an unchanged original is not sealed twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use image_cloud_base::id::ImageId;
@@ -12,11 +12,11 @@ use tokio::sync::Mutex;
 use super::observe::AlbumContext;
 use super::originals::{name_next_to, without_repeated_names};
 use super::plan::Changes;
-use super::plan::names::{Input, Namesake, revoked_without_names};
+use super::plan::names::{Input, Location, Namesake, revoked_without_names};
 use super::record::{NamesByImage, OriginalName};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::normalize_name;
-use crate::sharing::share::{SealedImageIndex, Sharer};
+use crate::sharing::share::{EditedFile, SealedImageIndex, Sharer};
 use crate::sharing::{AlbumRemoval, ImageSource, PreviewMetadata, ShareError, ShareRequest, SharedImage};
 
 /// An image that this edit sealed or found.
@@ -40,6 +40,8 @@ struct KnownImages<'a> {
     in_catalog: SealedImageIndex,
     /// The album's images and their names, by normalized file name.
     by_name: BTreeMap<String, Vec<(&'a CatalogEntry, OriginalName)>>,
+    /// The contents that this edit has removed by name. The owner adds them again to undo a guess.
+    removed: BTreeSet<&'a OriginalImageHash>,
 }
 
 /// The image that this edit has sealed from each content. An input locks its entry while it is being sealed, so that an
@@ -52,6 +54,7 @@ impl AlbumContext<'_> {
     pub async fn seal_images<'s>(
         &mut self,
         sources: &'s [ImageSource],
+        removed: &BTreeSet<ImageId>,
         changes: &mut Changes,
         removals: &mut Vec<AlbumRemoval>,
     ) -> Result<BTreeMap<ImageId, AddedImage<'s>>, ShareError> {
@@ -59,7 +62,7 @@ impl AlbumContext<'_> {
         let request = ShareRequest { expires_in: None, ..self.sharer.request.clone() };
         let sharer_without_expiry = Sharer::new(self.sharer.session, &request, &|_event| ());
         let names: NamesByImage = self.record.images().map(|image| (image, self.names_of(image))).collect();
-        let known = self.known_images(&names);
+        let known = self.known_images(&names, removed);
         let sources = without_repeated_names(sources);
         let new_images = Mutex::default();
         let seal_source =
@@ -82,10 +85,10 @@ impl AlbumContext<'_> {
             }
             match details {
                 Some(details) => _ = added.insert(input.image, details),
-                None => self.announce_duplicate(source, &input),
+                None => self.announce_duplicate(&input),
             }
-            for old in input.namesakes.iter().filter(|namesake| namesake.is_edited) {
-                descriptions.insert(old.image, format!("the previous version of {}", source.name));
+            for old in input.proven_originals() {
+                descriptions.insert(old, format!("the previous version of {}", source.name));
             }
             if let Some(lost) = input.lost_copy {
                 descriptions.insert(lost, format!("the previous copy of {}", source.name));
@@ -93,7 +96,7 @@ impl AlbumContext<'_> {
             inputs.push(input);
         }
 
-        changes.add_inputs(&inputs, &names, |name| name.path().exists());
+        self.plan_inputs(&inputs, &names, changes).await;
         for image in changes.superseded_images() {
             if let Some(selector) = descriptions.remove(&image) {
                 removals.push(AlbumRemoval::Image { selector, image });
@@ -102,13 +105,38 @@ impl AlbumContext<'_> {
         Ok(added)
     }
 
-    /// Says that an input was skipped, unless the album already knows its image under that name.
-    fn announce_duplicate(&self, source: &ImageSource, input: &Input) {
-        if input.namesakes.iter().any(|namesake| namesake.image == input.image) {
-            return;
+    /// Adds the inputs to `changes`, and announces each previous version that stays.
+    async fn plan_inputs(&self, inputs: &[Input], names: &NamesByImage, changes: &mut Changes) {
+        let mut files: BTreeMap<ImageId, String> =
+            inputs.iter().map(|input| (input.image, input.label.clone())).collect();
+        for old in inputs.iter().flat_map(Input::proven_originals) {
+            files.extend(self.find_unedited_file(old).await.map(|file| (old, file)));
         }
-        let image = self.image_name(input.image);
-        self.announce(&format!("skipped {}: it is a duplicate of the album's image {image}", source.label()));
+        changes.add_inputs(inputs, names, |image| files.contains_key(&image));
+        let images = &(&self.record.album.pictures | &changes.add_images) - &changes.superseded_images();
+        changes.fully_named = self.images_in_covered_folders(&images - &self.record.state.fully_named, inputs);
+
+        // Old contents can also stay as another image, such as the replacement of a lost encrypted file.
+        let kept_as = |old| images.iter().filter(move |image| self.original_hash(**image) == self.original_hash(old));
+        for input in inputs {
+            let edit = EditedFile { album: &self.record.album.name, path: &input.label, image: input.image };
+            for &kept in input.proven_originals().into_iter().flat_map(kept_as) {
+                let copy = files.get(&kept).cloned().unwrap_or_else(|| self.image_label(kept));
+                self.announce(&edit.kept_version_warning(kept, &copy));
+            }
+            for old in input.guessed_originals() {
+                let has_expiry = self.current.expiries.contains_key(&old);
+                self.announce(&edit.guess_warning(&self.image_label(old), kept_as(old).next(), has_expiry));
+            }
+        }
+    }
+
+    /// Says that an input was skipped, unless the album already knows its image under that name.
+    fn announce_duplicate(&self, input: &Input) {
+        if !input.nearby_images().contains(&input.image) {
+            let image = self.image_label(input.image);
+            self.announce(&format!("skipped {}: it is a duplicate of the album's image {image}", input.label));
+        }
     }
 
     /// Warns if a new image could be an edit of a revoked one, under a name that the album has no record of.
@@ -121,14 +149,16 @@ impl AlbumContext<'_> {
         for (holder, images) in revoked_without_names(&self.record, &self.current) {
             let holder = self.holder_name(&holder);
             let revoked = self.image_names(&images);
+            let is_last = images.is_subset(&changes.fully_named);
+            let next_step = if is_last { "" } else { "; hint: to end this warning, add the album's folders again" };
             self.announce(&format!(
                 "{holder} gets {new}, and an older client left no record of the duplicates of {revoked}, which you \
-                 revoked; hint: if a new image is an edit of such a duplicate, revoke it too"
+                 revoked; hint: if a new image is an edit of such a duplicate, revoke it too{next_step}"
             ));
         }
     }
 
-    fn known_images(&self, names: &NamesByImage) -> KnownImages<'_> {
+    fn known_images(&self, names: &NamesByImage, removed: &BTreeSet<ImageId>) -> KnownImages<'_> {
         let in_album = SealedImageIndex::new(self.album_catalog_entries().into_iter().cloned());
         let in_catalog = SealedImageIndex::new(self.catalog.values().cloned());
         let mut by_name: BTreeMap<String, Vec<_>> = BTreeMap::new();
@@ -137,26 +167,8 @@ impl AlbumContext<'_> {
                 by_name.entry(normalize_name(&name.file_name)).or_default().push((entry, name.clone()));
             }
         }
-        KnownImages { in_album, in_catalog, by_name }
-    }
-
-    /// Finds the album images that were added from the same file as `source`, whose contents now have this hash.
-    async fn find_namesakes(
-        &self,
-        source: &ImageSource,
-        hash: &OriginalImageHash,
-        known: &KnownImages<'_>,
-    ) -> Vec<Namesake> {
-        let Some(path) = source.path() else { return Vec::new() };
-        let Some(candidates) = known.by_name.get(&normalize_name(&source.name)) else { return Vec::new() };
-        let mut namesakes = Vec::new();
-        for (entry, name) in candidates {
-            if self.is_same_folder(entry, name, path).await {
-                let is_edited = entry.original.as_ref().is_some_and(|original| original != hash);
-                namesakes.push(Namesake { image: entry.image, name: name.clone(), is_edited });
-            }
-        }
-        namesakes
+        let removed = removed.iter().filter_map(|image| self.original_hash(*image)).collect();
+        KnownImages { in_album, in_catalog, by_name, removed }
     }
 
     /// Seals one input, unless the album or an earlier input has the same contents.
@@ -178,29 +190,36 @@ impl AlbumContext<'_> {
         drop(new_images);
         let is_original = !image_cloud_image::has_sealed_prefix(&contents);
 
-        let name = source.path().filter(|_| is_original).map(|path| name_next_to(path, &source.name));
-        let namesakes = if is_original { self.find_namesakes(source, &hash, known).await } else { Vec::new() };
+        let path = source.path().filter(|_| is_original);
+        let mut namesakes = Vec::new();
+        if let Some(path) = path {
+            for (entry, name) in known.by_name.get(&normalize_name(&source.name)).into_iter().flatten() {
+                let is_edited = entry.original.as_ref().is_some_and(|original| *original != hash);
+                namesakes.push(self.compare(entry, name, path, is_edited).await);
+            }
+        }
 
         // Reuse an album image with the same contents. Prefer one from the same file, and then one with the same name.
         let mut same_contents = known.in_album.get(&hash).to_vec();
         same_contents.sort_by_key(|entry| {
-            let is_namesake = namesakes.iter().any(|namesake| namesake.image == entry.image);
-            (!is_namesake, entry.name != source.name)
+            let is_nearby = |other: &Namesake| other.image == entry.image && other.location != Location::Elsewhere;
+            (!namesakes.iter().any(is_nearby), entry.name != source.name)
         });
+        let name = path.map(|path| name_next_to(path, &source.name));
+        let is_new = same_contents.is_empty() && !known.removed.contains(&hash);
+        let input = |image, lost_copy| Input { label: source.label(), image, name, namesakes, lost_copy, is_new };
         for entry in &same_contents {
             if let Some(path) = &entry.file
                 && self.file_holds_image(path, entry.image).await
             {
-                let input = Input { image: entry.image, name, namesakes, lost_copy: None };
-                return Ok(SealOutcome { input, added: None });
+                return Ok(SealOutcome { input: input(entry.image, None), added: None });
             }
         }
 
         // An album that already has duplicates keeps them, so each of those needs its own file again.
         let has_duplicates = same_contents.len() > 1;
         if !has_duplicates && let Some(image) = *new_image {
-            let input = Input { image, name, namesakes, lost_copy: None };
-            return Ok(SealOutcome { input, added: None });
+            return Ok(SealOutcome { input: input(image, None), added: None });
         }
 
         let no_quotas = BTreeMap::new();
@@ -220,6 +239,6 @@ impl AlbumContext<'_> {
         let lost_copy = same_contents.first().filter(|_| is_new_to_album).map(|entry| entry.image);
         *new_image = Some(image);
         let added = AddedImage { report: sealed.report, original: is_original.then_some(source) };
-        Ok(SealOutcome { input: Input { image, name, namesakes, lost_copy }, added: Some(added) })
+        Ok(SealOutcome { input: input(image, lost_copy), added: Some(added) })
     }
 }

@@ -42,6 +42,8 @@ pub struct AlbumDelivery<'a> {
     pub added: BTreeMap<ImageId, AddedImage<'a>>,
     pub changes: Changes,
     pub earlier: AccessByImage,
+    /// The warnings about the access that the edit restores to users.
+    pub restored: Vec<(ImageId, ShareWarning)>,
 }
 
 struct PendingOffer {
@@ -212,6 +214,8 @@ impl AlbumDelivery<'_> {
             }
         };
         let mut sealed = SealedImage { file, report, metadata };
+        let restored = self.restored.iter().filter(|(restored, _)| *restored == image);
+        sealed.report.warnings.extend(restored.map(|(_, warning)| warning.clone()));
         self.sharer.offer(&mut sealed, &recipients).await?;
 
         for number in self.superseded_offer_numbers(image, &sealed.report.offers) {

@@ -12,14 +12,12 @@ use image_cloud_image::ImageSizeLimits;
 
 use super::observe::AlbumContext;
 use super::plan::{Changes, Difference, Holder, Plan, plan};
+use crate::sharing::batch::id_prefix;
 use crate::sharing::share::{Sharer, quote};
 use crate::sharing::{ShareError, ShareRequest, UserSession};
 
 /// The number of images that one description names.
 const MAX_NAMED_IMAGES: usize = 5;
-
-/// The number of digits of an image ID in a suggested command.
-const ID_PREFIX_LEN: usize = 12;
 
 /// An album's state in the cluster, as text for its owner.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +43,7 @@ impl UserSession {
         Ok(AlbumStatus {
             differences: context
                 .describe_differences(&plan, &[Difference::Excess, Difference::Missing, Difference::Lost]),
-            revocations: context.describe_revocations(&plan, |_| true),
+            revocations: context.describe_revocations(&plan, |_, _| true),
         })
     }
 }
@@ -85,14 +83,16 @@ impl AlbumContext<'_> {
         lines
     }
 
-    /// Describes the revoked images of the selected holders, and how to share them again.
-    pub fn describe_revocations(&self, plan: &Plan, is_selected: impl Fn(&Holder) -> bool) -> Vec<String> {
+    /// Describes the selected revocations, and how to share them again.
+    pub fn describe_revocations(&self, plan: &Plan, is_selected: impl Fn(&Holder, ImageId) -> bool) -> Vec<String> {
         let mut lines = Vec::new();
         for ((kind, holder), images) in &plan.differences {
-            if *kind == Difference::Revoked && is_selected(holder) {
-                let hint = share_again_hint(holder, images);
+            let images: BTreeSet<ImageId> =
+                images.iter().copied().filter(|image| is_selected(holder, *image)).collect();
+            if *kind == Difference::Revoked && !images.is_empty() {
+                let hint = share_again_hint(holder, &images);
                 let holder = self.holder_name(holder);
-                let images = self.image_names(images);
+                let images = self.image_names(&images);
                 lines.push(format!("{holder} cannot open {images}, which you revoked; hint: to undo that, {hint}"));
             }
         }
@@ -118,7 +118,7 @@ impl AlbumContext<'_> {
         for &image in images.iter().take(MAX_NAMED_IMAGES) {
             // Use the name of the owner's file, because a link's copy of it may have another extension.
             let original = self.record.original_of_copy(image).unwrap_or(image);
-            names.push(self.image_name(original).replace(char::is_control, "?"));
+            names.push(self.image_label(original).replace(char::is_control, "?"));
         }
         names.sort();
         let unnamed_count = images.len() - names.len();
@@ -133,11 +133,7 @@ fn share_again_hint(holder: &Holder, images: &BTreeSet<ImageId>) -> String {
     match holder {
         Holder::User(name) => {
             // The command uses ID prefixes instead of paths, because a file may have moved or been overwritten.
-            let prefixes: String = images
-                .iter()
-                .take(MAX_NAMED_IMAGES)
-                .map(|image| format!("{:.ID_PREFIX_LEN$} ", image.to_string()))
-                .collect();
+            let prefixes: String = images.iter().take(MAX_NAMED_IMAGES).map(|image| id_prefix(*image) + " ").collect();
             let remark_on_others = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
             format!("run `client grant {prefixes}{} --views N`{remark_on_others}", quote(name))
         }

@@ -293,7 +293,7 @@ impl AlbumContext<'_> {
         if edit.delete {
             return Ok(());
         }
-        self.add_and_share(edit, recipients, album_existed).await
+        self.add_and_share(edit, recipients, &removals.changes.remove_images, album_existed).await
     }
 
     /// Runs the second round: encrypts the new images, revokes those that they replace, and gives access.
@@ -301,6 +301,7 @@ impl AlbumContext<'_> {
         &mut self,
         edit: &AlbumEdit,
         recipients: &[(User, u64)],
+        removed_images: &BTreeSet<ImageId>,
         album_existed: bool,
     ) -> Result<(), ShareError> {
         let sharer = self.sharer;
@@ -313,7 +314,7 @@ impl AlbumContext<'_> {
             ..Changes::default()
         };
         let mut replaced = Vec::new();
-        let added = self.seal_images(&edit.add, &mut changes, &mut replaced).await?;
+        let added = self.seal_images(&edit.add, removed_images, &mut changes, &mut replaced).await?;
         if !album_existed && added.is_empty() {
             // Every image failed, so do not create an empty album.
             return Ok(());
@@ -331,24 +332,24 @@ impl AlbumContext<'_> {
         self.announce_possible_edits(&changes);
         let sharing_plan = plan(&self.record, &self.current, &changes);
         let earlier = self.earlier_access(&sharing_plan, &just_sealed).await?;
-        self.announce_restored_grants(&sharing_plan, &earlier);
+        let restored = self.announce_restored_grants(&sharing_plan, &earlier);
         self.inherit_expiries(&sharing_plan, &just_sealed).await?;
         self.restrict(&sharing_plan).await?;
         for removal in replaced {
             sharer.report_removal(removal);
         }
-        let revocations =
-            self.describe_revocations(&sharing_plan, |holder| is_affected(holder, &changes, &sharing_plan));
+        let revocations = self
+            .describe_revocations(&sharing_plan, |holder, image| is_affected(holder, image, &changes, &sharing_plan));
         for reason in revocations {
             sharer.warn(ShareWarning::StillRevoked { reason });
         }
-        AlbumDelivery { context: self, sharer, added, changes, earlier }.deliver(&sharing_plan).await
+        AlbumDelivery { context: self, sharer, added, changes, earlier, restored }.deliver(&sharing_plan).await
     }
 }
 
-/// Whether the edit names this user or link, or replaces an image, which affects all of them.
-fn is_affected(holder: &Holder, changes: &Changes, plan: &Plan) -> bool {
-    if !changes.replace_images.is_empty() {
+/// Whether the edit names this user or link, or `image` inherits restrictions, which affects all of them.
+fn is_affected(holder: &Holder, image: ImageId, changes: &Changes, plan: &Plan) -> bool {
+    if changes.old_versions_of(image).next().is_some() {
         return true;
     }
     match holder {

@@ -95,6 +95,20 @@ impl<'a> AlbumContext<'a> {
         }
     }
 
+    /// Returns the image's name for a message, or its path if another image of the album has the same name.
+    pub fn image_label(&self, image: ImageId) -> String {
+        let name = self.image_name(image);
+        let is_ambiguous = self.record.images().any(|other| other != image && self.image_name(other) == name);
+        match self.names_of(image).iter().find(|recorded| recorded.file_name == name) {
+            Some(recorded) if is_ambiguous => recorded.path().display().to_string(),
+            _ => name,
+        }
+    }
+
+    pub fn original_hash(&self, image: ImageId) -> Option<&OriginalImageHash> {
+        self.catalog.get(&image)?.original.as_ref()
+    }
+
     pub fn link(&self, id: UserId) -> Option<&DecryptedShareLink> {
         self.links.iter().find(|link| link.id == id)
     }

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::id::ImageId;
 
 use super::observe::AlbumContext;
+use super::plan::names::{Input, Location, Namesake};
 use super::record::OriginalName;
-use crate::keystore::CatalogEntry;
+use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::ImageSource;
-use crate::sharing::names::fold_name;
+use crate::sharing::batch::{canonical, directory_of, is_same_directory, originals_in};
+use crate::sharing::names::{fold_name, normalize_name};
 
 impl AlbumContext<'_> {
     /// Returns an image's names. If none is recorded, assumes that its original is next to its encrypted file.
@@ -32,11 +34,9 @@ impl AlbumContext<'_> {
         }
         names.retain(|name| name.path().exists());
         // Only the directory is resolved, because a symbolic link is a name of its own.
-        let path = Path::new(selector);
-        let selected_file = path.file_name().map(|file_name| directory_of(path).join(file_name));
-        let is_selected = |name: &&OriginalName| {
-            Some(name.path()) == selected_file || fold_name(&name.file_name) == fold_name(selector)
-        };
+        let selected_file = canonical(Path::new(selector));
+        let is_selected =
+            |name: &&OriginalName| name.path() == selected_file || fold_name(&name.file_name) == fold_name(selector);
         let selected: Vec<OriginalName> = names.iter().filter(is_selected).cloned().collect();
         if let [only] = selected.as_slice() {
             names.retain(|name| name != only);
@@ -44,30 +44,56 @@ impl AlbumContext<'_> {
         names.iter().map(|name| name.path().display().to_string()).collect()
     }
 
-    /// Whether `input` is in the folder of `known`, which is a name of `entry`. The folder may have been moved.
-    pub async fn is_same_folder(&self, entry: &CatalogEntry, known: &OriginalName, input: &Path) -> bool {
-        let input_directory = directory_of(input);
-        let known_directory = directory_of(&known.path());
-        if input_directory.to_string_lossy() == known_directory.to_string_lossy() {
-            return true;
+    /// Compares `name`, a name of `entry`, with an input `file` that has the same file name.
+    pub async fn compare(&self, entry: &CatalogEntry, name: &OriginalName, file: &Path, is_edited: bool) -> Namesake {
+        let is_sealed_elsewhere = entry.file.as_ref().is_some_and(|path| !is_same_directory(path, &name.path()));
+        Namesake {
+            image: entry.image,
+            name: name.clone(),
+            is_edited,
+            location: self.locate(entry, &name.path(), file).await,
+            is_main_file_name: normalize_name(&self.image_name(entry.image)) == normalize_name(&name.file_name),
+            has_duplicates: self.names_of(entry.image).len() > 1 || is_sealed_elsewhere,
+            has_missing_file: !name.path().exists() || !entry.file.as_deref().is_some_and(Path::exists),
         }
-        let Some(sealed_path) = &entry.file else { return false };
-        let Some(sealed_name) = sealed_path.file_name() else { return false };
-        if sealed_path.exists() && known_directory.exists() {
-            return false;
-        }
+    }
 
-        // A folder of skipped duplicates has no encrypted file. Once it is gone, the file name alone must do.
-        if sealed_path.exists() && self.names_of(entry.image).len() > 1 {
-            return true;
+    async fn locate(&self, entry: &CatalogEntry, recorded: &Path, input: &Path) -> Location {
+        if is_same_directory(recorded, input) {
+            return Location::RecordedPath;
         }
+        let Some(sealed_path) = &entry.file else { return Location::Elsewhere };
+        let may_have_moved = !sealed_path.exists() || !directory_of(recorded).exists();
+        let next_to_input = input.with_file_name(sealed_path.file_name().unwrap_or_default());
+        let has_turned_up = may_have_moved && self.file_holds_image(&next_to_input, entry.image).await;
+        if has_turned_up && !recorded.exists() {
+            Location::MovedPath
+        } else if has_turned_up || is_same_directory(sealed_path, input) {
+            Location::BesideEncryptedFile
+        } else {
+            Location::Elsewhere
+        }
+    }
 
-        // A moved folder is recognized by the encrypted file. For a duplicate, that can be in a neighboring folder.
-        let next_to_input = input_directory.join(sealed_name);
-        let to_neighbor = relative_path(&known_directory, &directory_of(sealed_path));
-        let in_neighbor = input_directory.join(to_neighbor).join(sealed_name);
-        self.file_holds_image(&next_to_input, entry.image).await
-            || (!sealed_path.exists() && self.file_holds_image(&in_neighbor, entry.image).await)
+    /// Returns the path of a name that still has the image's contents. An unreadable file counts as missing.
+    pub async fn find_unedited_file(&self, image: ImageId) -> Option<String> {
+        for path in self.names_of(image).iter().map(OriginalName::path).filter(|path| path.is_file()) {
+            let Ok(contents) = ImageSource::file(&path).read(&self.sharer.request.limits).await else { continue };
+            if self.original_hash(image) == Some(&OriginalImageHash::from_bytes(&contents)) {
+                return Some(path.display().to_string());
+            }
+        }
+        None
+    }
+
+    /// Returns those of `images` whose encrypted file is in a folder that has no originals other than `inputs`.
+    pub fn images_in_covered_folders(&self, images: BTreeSet<ImageId>, inputs: &[Input]) -> BTreeSet<ImageId> {
+        let folder_of = |image: &ImageId| Some(directory_of(self.catalog.get(image)?.file.as_ref()?));
+        let files: BTreeSet<PathBuf> = inputs.iter().map(|input| canonical(Path::new(&input.label))).collect();
+        let mut folders: BTreeSet<PathBuf> = images.iter().filter_map(folder_of).collect();
+        folders.retain(|folder| files.iter().any(|file| file.parent() == Some(folder)));
+        folders.retain(|folder| originals_in(folder, &self.sharer.request.limits).is_subset(&files));
+        images.into_iter().filter(|image| folder_of(image).is_some_and(|folder| folders.contains(&folder))).collect()
     }
 
     pub async fn file_holds_image(&self, path: &Path, image: ImageId) -> bool {
@@ -81,11 +107,7 @@ pub fn without_repeated_names(sources: &[ImageSource]) -> Vec<&ImageSource> {
     let mut seen = BTreeSet::new();
     let mut kept = Vec::new();
     for source in sources {
-        let is_new = match source.path() {
-            Some(path) => seen.insert((directory_of(path), path.file_name())),
-            None => true,
-        };
-        if is_new {
+        if source.path().is_none_or(|path| seen.insert(canonical(path))) {
             kept.push(source);
         }
     }
@@ -95,42 +117,4 @@ pub fn without_repeated_names(sources: &[ImageSource]) -> Vec<&ImageSource> {
 /// Returns the name of `file_name` in the directory that contains `path`.
 pub fn name_next_to(path: &Path, file_name: &str) -> OriginalName {
     OriginalName { directory: directory_of(path).to_string_lossy().into_owned(), file_name: file_name.to_owned() }
-}
-
-/// Returns the directory that contains `path`, in canonical form as far as it exists. A folder that was moved
-/// away thus keeps the path under which it was recorded, even behind a symbolic link.
-fn directory_of(path: &Path) -> PathBuf {
-    let mut directory = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    directory.pop();
-    for ancestor in directory.ancestors() {
-        if let Ok(mut canonical) = ancestor.canonicalize() {
-            let missing_part = directory.components().skip(ancestor.components().count());
-            canonical.extend(missing_part);
-            return canonical;
-        }
-    }
-    directory
-}
-
-fn relative_path(from: &Path, to: &Path) -> PathBuf {
-    let mut upward = PathBuf::new();
-    for ancestor in from.ancestors() {
-        if let Ok(downward) = to.strip_prefix(ancestor) {
-            return upward.join(downward);
-        }
-        upward.push("..");
-    }
-    to.to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn relative_path_leads_through_the_common_folder() {
-        let from = PathBuf::from_iter(["trip", "day", "morning"]);
-        let to = PathBuf::from_iter(["trip", "best"]);
-        assert_eq!(relative_path(&from, &to), PathBuf::from_iter(["..", "..", "best"]));
-    }
 }

@@ -10,7 +10,7 @@ use crate::keystore::CatalogEntry;
 use crate::sharing::names::fold_name;
 use crate::sharing::share::EarlierAccess;
 use crate::sharing::share::restored_access::{self, PhotoAccess, RestoredImage};
-use crate::sharing::{ShareError, SharedLink};
+use crate::sharing::{ShareError, ShareWarning, SharedLink};
 
 /// Who could open each photo that a plan delivers, before the edit.
 pub type AccessByImage = BTreeMap<ImageId, PhotoAccess>;
@@ -40,7 +40,9 @@ impl AlbumContext<'_> {
         self.sharer.for_each(&entries, look_up).await?.into_iter().collect()
     }
 
-    pub fn announce_restored_grants(&self, plan: &Plan, earlier: &AccessByImage) {
+    /// Also returns the warnings, for the reports of their images.
+    pub fn announce_restored_grants(&self, plan: &Plan, earlier: &AccessByImage) -> Vec<(ImageId, ShareWarning)> {
+        let mut warnings = Vec::new();
         let owner = self.sharer.session.identity.name();
         for ((holder, image), _) in &plan.grant {
             let Some(id) = self.holder_id(holder) else { continue };
@@ -54,15 +56,18 @@ impl AlbumContext<'_> {
             if let Some(photo) = earlier.get(image)
                 && let Some(restriction) = photo.lifted_restriction(*image, &recipient, &name)
             {
-                self.sharer.warn(restriction.user_warning(&name, *image, &self.image_name(*image), owner));
+                let warning = restriction.user_warning(&name, *image, &self.image_label(*image), owner);
+                self.sharer.warn(warning.clone());
+                warnings.push((*image, warning));
             }
         }
+        warnings
     }
 
     /// `copies` maps album images to the copies that `link` has just received.
     pub fn announce_restored_copies(
         &self,
-        link: &SharedLink,
+        link: &mut SharedLink,
         copies: &BTreeMap<ImageId, ImageId>,
         earlier: &AccessByImage,
     ) {
@@ -73,12 +78,14 @@ impl AlbumContext<'_> {
             if let Some(photo) = earlier.get(image)
                 && let Some(restriction) = photo.lifted_restriction(*copy, &holder, &link.recipient)
             {
-                let label = self.image_name(*image);
+                let label = self.image_label(*image);
                 restored.entry(restriction).or_default().push(RestoredImage { image: *copy, label });
             }
         }
         for (restriction, images) in restored {
-            self.sharer.warn(restriction.link_warning(link, &images, owner));
+            let warning = restriction.link_warning(link, &images, owner);
+            self.sharer.warn(warning.clone());
+            link.warnings.push(warning);
         }
     }
 }

@@ -7,12 +7,11 @@ use unicode_normalization::UnicodeNormalization;
 
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::ShareError;
+use crate::sharing::batch::id_prefix;
 use crate::sharing::names::{fold_name, normalize_name};
 
 /// The minimum length of an ID prefix.
 const MIN_ID_DIGITS: usize = 4;
-/// The length of the ID prefixes in error messages.
-const SHOWN_ID_DIGITS: usize = 12;
 
 /// The ways in which a selector can match an image, most specific first.
 const RULES: [fn(&Query<'_>, &CatalogEntry) -> bool; 7] = [
@@ -112,7 +111,7 @@ fn canonical(path: &Path) -> Option<PathBuf> {
 
 fn describe(entry: &CatalogEntry) -> String {
     let location = entry.file.as_deref().unwrap_or(Path::new(&entry.name));
-    format!("{} ({})", &entry.image.to_string()[..SHOWN_ID_DIGITS], location.display())
+    format!("{} ({})", id_prefix(entry.image), location.display())
 }
 
 #[cfg(test)]

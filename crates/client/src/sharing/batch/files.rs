@@ -134,6 +134,26 @@ pub fn canonical(path: &Path) -> PathBuf {
     resolved.unwrap_or(path)
 }
 
+/// Returns the directory that contains `path`, in canonical form as far as it exists. A folder that was moved
+/// away thus keeps the path under which it was recorded, even behind a symbolic link.
+pub fn directory_of(path: &Path) -> PathBuf {
+    let mut directory = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    directory.pop();
+    for ancestor in directory.ancestors() {
+        if let Ok(mut canonical) = ancestor.canonicalize() {
+            let missing_part = directory.components().skip(ancestor.components().count());
+            canonical.extend(missing_part);
+            return canonical;
+        }
+    }
+    directory
+}
+
+/// Whether two files are in one directory. Compares text, because an album records its paths as text.
+pub fn is_same_directory(first: &Path, second: &Path) -> bool {
+    directory_of(first).to_string_lossy() == directory_of(second).to_string_lossy()
+}
+
 /// Returns a file's name without its extension, for comparing it with the name of a sealed copy.
 pub fn stem(path: &Path) -> String {
     normalize_name(&path.file_stem().unwrap_or_default().to_string_lossy())

@@ -2,6 +2,7 @@
 //! run the same steps through [`Sharer`].
 
 mod earlier_access;
+mod edited_file;
 mod error;
 mod link;
 mod offer;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 pub(super) use earlier_access::EarlierAccess;
+pub(super) use edited_file::EditedFile;
 pub use error::ShareError;
 pub(super) use error::quote;
 pub(super) use link::LinkDraft;

@@ -133,7 +133,7 @@ impl AlbumDelivery<'_> {
     }
 
     fn warn_about_omitted_images(&self, update: &LinkUpdate) {
-        let names = format_list(update.omitted.iter().map(|image| self.context.image_name(*image)));
+        let names = format_list(update.omitted.iter().map(|image| self.context.image_label(*image)));
         let reason = format!(
             "the new link for {} omits {names}, which you revoked or let expire; hint: to share an image \
              again, remove it from the album and add it again",
@@ -187,8 +187,8 @@ impl AlbumDelivery<'_> {
         let images: Vec<ImageId> = copies.keys().copied().collect();
         let copy_ids = copies.iter().map(|(image, copy)| (*image, copy.id)).collect();
         let warnings = copies.into_values().flat_map(|copy| copy.warnings).collect();
-        let link = self.sharer.commit_link(draft, warnings).await?;
-        self.context.announce_restored_copies(&link, &copy_ids, &self.earlier);
+        let mut link = self.sharer.commit_link(draft, warnings).await?;
+        self.context.announce_restored_copies(&mut link, &copy_ids, &self.earlier);
 
         // Try every copy before returning the first error.
         let mut results = Vec::new();

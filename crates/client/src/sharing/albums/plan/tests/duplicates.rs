@@ -2,7 +2,7 @@
 //! it, only after a command that granted it by name or warned, or after the photo was removed and added again.
 
 use super::*;
-use crate::sharing::albums::plan::names::{Input, Namesake, revoked_without_names};
+use crate::sharing::albums::plan::names::{Input, Location, Namesake, revoked_without_names};
 use crate::sharing::albums::record::OriginalName;
 
 type Contents = u64;
@@ -43,12 +43,29 @@ impl Folder {
             self.catalog.entry(image).or_insert((name.clone(), *contents));
             let mut namesakes = Vec::new();
             for (old, _) in known.iter().filter(|(_, names)| names.contains(name)) {
-                namesakes.push(Namesake { image: *old, name: name.clone(), is_edited: *old != image });
+                namesakes.push(Namesake {
+                    image: *old,
+                    name: name.clone(),
+                    is_edited: *old != image,
+                    location: Location::RecordedPath,
+                    is_main_file_name: true,
+                    has_duplicates: false,
+                    has_missing_file: false,
+                });
             }
-            inputs.push(Input { image, name: Some(name.clone()), namesakes, lost_copy: None });
+            let is_new = !known.contains_key(&image);
+            inputs.push(Input {
+                label: String::new(),
+                image,
+                name: Some(name.clone()),
+                namesakes,
+                lost_copy: None,
+                is_new,
+            });
         }
         let mut changes = Changes::default();
-        changes.add_inputs(&inputs, &known, |name| self.files.contains_key(name));
+        let has_contents = |name: &OriginalName, image: ImageId| self.files.get(name) == Some(&self.catalog[&image].1);
+        changes.add_inputs(&inputs, &known, |image| known[&image].iter().any(|name| has_contents(name, image)));
         changes
     }
 
@@ -132,8 +149,9 @@ impl Folder {
             return;
         }
         let images = self.album_images();
-        for contents in self.files.keys().filter_map(|name| self.added.get(name)) {
-            assert!(images.contains_key(contents), "an image left although a name still has it");
+        for (name, contents) in &self.files {
+            let is_unedited = self.added.get(name) == Some(contents);
+            assert!(!is_unedited || images.contains_key(contents), "an image left although a name still has it");
         }
     }
 }

@@ -1,0 +1,46 @@
+//! The warnings about an edited photo whose previous version stays in an album. Like those about restored access
+//! (`restored_access.rs`), their commands name images by ID, because a path may lead to either version.
+
+use image_cloud_base::id::ImageId;
+
+use super::quote;
+use crate::sharing::batch::id_prefix;
+
+/// A file that was added to an album, and that is or may be an edit of another image.
+pub struct EditedFile<'a> {
+    pub album: &'a str,
+    pub path: &'a str,
+    pub image: ImageId,
+}
+
+impl EditedFile<'_> {
+    /// Says that the previous version, `old`, stays because of the file `copy`.
+    pub fn kept_version_warning(&self, old: ImageId, copy: &str) -> String {
+        let removal = self.removal_command(old);
+        format!(
+            "the previous version of {} stays in the album, because {copy} has the same contents; hint: to remove it, \
+             run `{removal}`, and do not add that file again",
+            self.path
+        )
+    }
+
+    /// Says that the file has inherited the restrictions of `original` on a guess. `kept` is the image that has the
+    /// original's contents, unless a proven edit has just replaced it.
+    pub fn guess_warning(&self, original: &str, kept: Option<&ImageId>, has_expiry: bool) -> String {
+        let mut warning = format!("{} may be an edit of {original}, so it has the same restrictions", self.path);
+        if let Some(kept) = kept {
+            let removal = self.removal_command(*kept);
+            warning += &format!("; hint: if it is, run `{removal}` to remove the previous version");
+        }
+        // Unlike `client grant`, adding the file again also works for share links. The image keeps its expiry.
+        let mut undo = format!("`{} {}`", self.removal_command(self.image), quote(self.path));
+        if has_expiry {
+            undo = format!("`client expire {} --never` and {undo}", id_prefix(self.image));
+        }
+        format!("{warning}; hint: if it is not, run {undo} to add it without restrictions")
+    }
+
+    fn removal_command(&self, image: ImageId) -> String {
+        format!("client album {} --remove {}", quote(self.album), id_prefix(image))
+    }
+}
