@@ -1,7 +1,7 @@
 //! Generates the histories of real folders, and checks each update of their album against a model:
 //!
 //! 1. A revoked recipient opens no edit that is proven or guessed (`albums/plan/names.rs`).
-//! 2. A photo leaves the album only after a proven edit, and only if no other name still has it.
+//! 2. A photo leaves the album only after a proven edit, and only if no other name has it or another edit of it.
 //! 3. After a proven or guessed edit, the previous version is closed, or a warning names it.
 //!
 //! Only this album gives Bob access. Shares and a second album go to Carol, but move the catalog's paths.
@@ -224,7 +224,8 @@ impl History {
         let is_gone = |name: &&PathBuf| name.file_name() == file.file_name() && !name.exists();
         let was_moved = self.added.get(file).is_some_and(|added| names.contains(&added) && is_gone(&added));
         let photo = &before[old];
-        let is_traceable = folder_of(&photo.encrypted_file) == folder_of(file) || !photo.encrypted_file.exists();
+        let is_in_place = image_in(&photo.encrypted_file) == Some(photo.image);
+        let is_traceable = folder_of(&photo.encrypted_file) == folder_of(file) || !is_in_place;
         let is_proven = was_moved && is_traceable && photo.is_beside(file);
         let is_guessed = names.len() > 1 && names.iter().any(is_gone);
         is_proven || is_guessed
@@ -232,7 +233,10 @@ impl History {
 
     /// Whether an update with `files` may remove `old`.
     fn may_leave(&self, old: &Contents, photo: &Photo, files: &[PathBuf]) -> bool {
-        let is_kept = self.names.iter().any(|(name, added)| added == old && contents_of(name).as_ref() == Some(old));
+        let added: Vec<Contents> = files.iter().filter_map(|file| contents_of(file)).collect();
+        let mut versions =
+            self.names.keys().filter(|name| self.names[*name] == *old).filter_map(|name| contents_of(name));
+        let is_kept = versions.any(|contents| contents == *old || !added.contains(&contents));
         let has_proof = files
             .iter()
             .any(|file| self.names.get(file) == Some(old) || self.former_names.contains(file) || photo.is_beside(file));

@@ -16,7 +16,7 @@ use super::plan::names::{Input, Location, Namesake, revoked_without_names};
 use super::record::{NamesByImage, OriginalName};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::normalize_name;
-use crate::sharing::share::{EditedFile, SealedImageIndex, Sharer};
+use crate::sharing::share::{EditedFile, OtherFile, SealedImageIndex, Sharer};
 use crate::sharing::{AlbumRemoval, ImageSource, PreviewMetadata, ShareError, ShareRequest, SharedImage};
 
 /// An image that this edit sealed or found.
@@ -40,7 +40,7 @@ struct KnownImages<'a> {
     in_catalog: SealedImageIndex,
     /// The album's images and their names, by normalized file name.
     by_name: BTreeMap<String, Vec<(&'a CatalogEntry, OriginalName)>>,
-    /// The contents that this edit has removed by name. The owner adds them again to undo a guess.
+    /// The contents that this edit has removed by name. Added again, they inherit nothing from a similar name.
     removed: BTreeSet<&'a OriginalImageHash>,
 }
 
@@ -85,7 +85,11 @@ impl AlbumContext<'_> {
             }
             match details {
                 Some(details) => _ = added.insert(input.image, details),
-                None => self.announce_duplicate(&input),
+                None if input.nearby_images().contains(&input.image) => {}
+                None => {
+                    let image = self.image_name(input.image);
+                    self.announce(&format!("skipped {}: it is a duplicate of the album's image {image}", input.label));
+                }
             }
             for old in input.proven_originals() {
                 descriptions.insert(old, format!("the previous version of {}", source.name));
@@ -107,10 +111,10 @@ impl AlbumContext<'_> {
 
     /// Adds the inputs to `changes`, and announces each previous version that stays.
     async fn plan_inputs(&self, inputs: &[Input], names: &NamesByImage, changes: &mut Changes) {
-        let mut files: BTreeMap<ImageId, String> =
-            inputs.iter().map(|input| (input.image, input.label.clone())).collect();
+        let mut files: BTreeMap<_, _> =
+            inputs.iter().map(|input| (input.image, OtherFile::unedited(&input.label))).collect();
         for old in inputs.iter().flat_map(Input::proven_originals) {
-            files.extend(self.find_unedited_file(old).await.map(|file| (old, file)));
+            files.extend(self.find_other_version(old, inputs).await.map(|file| (old, file)));
         }
         changes.add_inputs(inputs, names, |image| files.contains_key(&image));
         let images = &(&self.record.album.pictures | &changes.add_images) - &changes.superseded_images();
@@ -121,21 +125,12 @@ impl AlbumContext<'_> {
         for input in inputs {
             let edit = EditedFile { album: &self.record.album.name, path: &input.label, image: input.image };
             for &kept in input.proven_originals().into_iter().flat_map(kept_as) {
-                let copy = files.get(&kept).cloned().unwrap_or_else(|| self.image_label(kept));
-                self.announce(&edit.kept_version_warning(kept, &copy));
+                self.announce(&edit.kept_version_warning(kept, files.get(&kept)));
             }
             for old in input.guessed_originals() {
                 let has_expiry = self.current.expiries.contains_key(&old);
-                self.announce(&edit.guess_warning(&self.image_label(old), kept_as(old).next(), has_expiry));
+                self.announce(&edit.guess_warning(&self.image_path(old), kept_as(old).next(), has_expiry));
             }
-        }
-    }
-
-    /// Says that an input was skipped, unless the album already knows its image under that name.
-    fn announce_duplicate(&self, input: &Input) {
-        if !input.nearby_images().contains(&input.image) {
-            let image = self.image_label(input.image);
-            self.announce(&format!("skipped {}: it is a duplicate of the album's image {image}", input.label));
         }
     }
 
@@ -150,7 +145,7 @@ impl AlbumContext<'_> {
             let holder = self.holder_name(&holder);
             let revoked = self.image_names(&images);
             let is_last = images.is_subset(&changes.fully_named);
-            let next_step = if is_last { "" } else { "; hint: to end this warning, add the album's folders again" };
+            let next_step = if is_last { "" } else { "; hint: to end this warning, add all the album's folders again" };
             self.announce(&format!(
                 "{holder} gets {new}, and an older client left no record of the duplicates of {revoked}, which you \
                  revoked; hint: if a new image is an edit of such a duplicate, revoke it too{next_step}"
@@ -198,6 +193,9 @@ impl AlbumContext<'_> {
                 namesakes.push(self.compare(entry, name, path, is_edited).await);
             }
         }
+        if known.removed.contains(&hash) {
+            namesakes.retain(|namesake| namesake.location == Location::RecordedPath);
+        }
 
         // Reuse an album image with the same contents. Prefer one from the same file, and then one with the same name.
         let mut same_contents = known.in_album.get(&hash).to_vec();
@@ -206,12 +204,10 @@ impl AlbumContext<'_> {
             (!namesakes.iter().any(is_nearby), entry.name != source.name)
         });
         let name = path.map(|path| name_next_to(path, &source.name));
-        let is_new = same_contents.is_empty() && !known.removed.contains(&hash);
+        let is_new = same_contents.is_empty();
         let input = |image, lost_copy| Input { label: source.label(), image, name, namesakes, lost_copy, is_new };
         for entry in &same_contents {
-            if let Some(path) = &entry.file
-                && self.file_holds_image(path, entry.image).await
-            {
+            if self.has_sealed_file(entry).await {
                 return Ok(SealOutcome { input: input(entry.image, None), added: None });
             }
         }

@@ -18,7 +18,7 @@ use image_cloud_base::protocol::user::User;
 use image_cloud_image::seal::sanitize_name;
 
 use super::plan::{Changes, CurrentLink, CurrentRights, Holder};
-use super::record::{Access, AlbumRecord, LinkState};
+use super::record::{Access, AlbumRecord, LinkState, OriginalName};
 use super::store::StoredAlbum;
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
@@ -99,10 +99,13 @@ impl<'a> AlbumContext<'a> {
     pub fn image_label(&self, image: ImageId) -> String {
         let name = self.image_name(image);
         let is_ambiguous = self.record.images().any(|other| other != image && self.image_name(other) == name);
-        match self.names_of(image).iter().find(|recorded| recorded.file_name == name) {
-            Some(recorded) if is_ambiguous => recorded.path().display().to_string(),
-            _ => name,
-        }
+        if is_ambiguous { self.image_path(image) } else { name }
+    }
+
+    /// Returns the path of one of the image's names, if possible of one that exists.
+    pub fn image_path(&self, image: ImageId) -> String {
+        let path = self.names_of(image).iter().map(OriginalName::path).min_by_key(|path| !path.exists());
+        path.map_or_else(|| self.image_name(image), |path| path.display().to_string())
     }
 
     pub fn original_hash(&self, image: ImageId) -> Option<&OriginalImageHash> {

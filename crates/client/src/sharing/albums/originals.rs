@@ -12,6 +12,7 @@ use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::ImageSource;
 use crate::sharing::batch::{canonical, directory_of, is_same_directory, originals_in};
 use crate::sharing::names::{fold_name, normalize_name};
+use crate::sharing::share::OtherFile;
 
 impl AlbumContext<'_> {
     /// Returns an image's names. If none is recorded, assumes that its original is next to its encrypted file.
@@ -33,7 +34,6 @@ impl AlbumContext<'_> {
             return Vec::new();
         }
         names.retain(|name| name.path().exists());
-        // Only the directory is resolved, because a symbolic link is a name of its own.
         let selected_file = canonical(Path::new(selector));
         let is_selected =
             |name: &&OriginalName| name.path() == selected_file || fold_name(&name.file_name) == fold_name(selector);
@@ -54,8 +54,14 @@ impl AlbumContext<'_> {
             location: self.locate(entry, &name.path(), file).await,
             is_main_file_name: normalize_name(&self.image_name(entry.image)) == normalize_name(&name.file_name),
             has_duplicates: self.names_of(entry.image).len() > 1 || is_sealed_elsewhere,
-            has_missing_file: !name.path().exists() || !entry.file.as_deref().is_some_and(Path::exists),
+            has_missing_file: !name.path().exists() || !self.has_sealed_file(entry).await,
         }
+    }
+
+    /// Whether the image's encrypted file is where the catalog says. Another image's file may have taken its place.
+    pub async fn has_sealed_file(&self, entry: &CatalogEntry) -> bool {
+        let Some(path) = &entry.file else { return false };
+        self.sharer.file_holds_image(path, entry.image).await
     }
 
     async fn locate(&self, entry: &CatalogEntry, recorded: &Path, input: &Path) -> Location {
@@ -63,9 +69,9 @@ impl AlbumContext<'_> {
             return Location::RecordedPath;
         }
         let Some(sealed_path) = &entry.file else { return Location::Elsewhere };
-        let may_have_moved = !sealed_path.exists() || !directory_of(recorded).exists();
+        let may_have_moved = !directory_of(recorded).exists() || !self.has_sealed_file(entry).await;
         let next_to_input = input.with_file_name(sealed_path.file_name().unwrap_or_default());
-        let has_turned_up = may_have_moved && self.file_holds_image(&next_to_input, entry.image).await;
+        let has_turned_up = may_have_moved && self.sharer.file_holds_image(&next_to_input, entry.image).await;
         if has_turned_up && !recorded.exists() {
             Location::MovedPath
         } else if has_turned_up || is_same_directory(sealed_path, input) {
@@ -75,12 +81,14 @@ impl AlbumContext<'_> {
         }
     }
 
-    /// Returns the path of a name that still has the image's contents. An unreadable file counts as missing.
-    pub async fn find_unedited_file(&self, image: ImageId) -> Option<String> {
+    /// Returns a name of `image` whose contents are not among `inputs`. An unreadable file counts as missing.
+    pub async fn find_other_version(&self, image: ImageId, inputs: &[Input]) -> Option<OtherFile> {
         for path in self.names_of(image).iter().map(OriginalName::path).filter(|path| path.is_file()) {
             let Ok(contents) = ImageSource::file(&path).read(&self.sharer.request.limits).await else { continue };
-            if self.original_hash(image) == Some(&OriginalImageHash::from_bytes(&contents)) {
-                return Some(path.display().to_string());
+            let hash = OriginalImageHash::from_bytes(&contents);
+            let has_contents = |image| self.original_hash(image) == Some(&hash);
+            if !inputs.iter().any(|input| has_contents(input.image)) {
+                return Some(OtherFile { path: path.display().to_string(), is_edited: !has_contents(image) });
             }
         }
         None
@@ -94,10 +102,6 @@ impl AlbumContext<'_> {
         folders.retain(|folder| files.iter().any(|file| file.parent() == Some(folder)));
         folders.retain(|folder| originals_in(folder, &self.sharer.request.limits).is_subset(&files));
         images.into_iter().filter(|image| folder_of(image).is_some_and(|folder| folders.contains(&folder))).collect()
-    }
-
-    pub async fn file_holds_image(&self, path: &Path, image: ImageId) -> bool {
-        self.sharer.read_sealed(path).await.is_some_and(|file| file.image == image)
     }
 }
 

@@ -66,7 +66,7 @@ impl AlbumContext<'_> {
             let action = ImageRightsAction::Expire { at: Some(*expiry) };
             sharer.session.act_by_id(*image, action, new_request_id(), &sharer.request.limits).await?;
             if *expiry <= self.current.now {
-                sharer.warn(ShareWarning::Expired { image: self.image_name(*image) });
+                sharer.warn(ShareWarning::Expired { image: self.image_path(*image) });
             }
         }
         for (image, expiry) in not_inherited {

@@ -13,15 +13,35 @@ pub struct EditedFile<'a> {
     pub image: ImageId,
 }
 
+/// A file for whose sake a previous version stays.
+pub struct OtherFile {
+    pub path: String,
+    /// An edited file needs the previous version until it is added, because it must inherit that version's revocations.
+    pub is_edited: bool,
+}
+
+impl OtherFile {
+    pub fn unedited(path: &str) -> OtherFile {
+        OtherFile { path: path.to_owned(), is_edited: false }
+    }
+}
+
 impl EditedFile<'_> {
-    /// Says that the previous version, `old`, stays because of the file `copy`.
-    pub fn kept_version_warning(&self, old: ImageId, copy: &str) -> String {
+    /// Says that the previous version, `old`, stays. Without `other`, the album has a second image with its contents.
+    pub fn kept_version_warning(&self, old: ImageId, other: Option<&OtherFile>) -> String {
+        let opening = format!("the previous version of {} stays in the album", self.path);
         let removal = self.removal_command(old);
-        format!(
-            "the previous version of {} stays in the album, because {copy} has the same contents; hint: to remove it, \
-             run `{removal}`, and do not add that file again",
-            self.path
-        )
+        match other {
+            Some(OtherFile { path, is_edited: true }) => format!(
+                "{opening} until you add {path}, another edit of it; hint: to remove it now, run `{removal}`; that edit \
+                 then counts as a new image"
+            ),
+            Some(OtherFile { path, is_edited: false }) => format!(
+                "{opening}, because {path} has the same contents; hint: to remove it, run `{removal}`, and keep that \
+                 copy out of later updates"
+            ),
+            None => format!("{opening} as a duplicate; hint: to remove it, run `{removal}`"),
+        }
     }
 
     /// Says that the file has inherited the restrictions of `original` on a guess. `kept` is the image that has the

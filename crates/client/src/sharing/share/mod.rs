@@ -13,7 +13,7 @@ pub(super) mod restored_access;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::panic::resume_unwind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use image_cloud_base::id::ImageId;
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 pub(super) use earlier_access::EarlierAccess;
-pub(super) use edited_file::EditedFile;
+pub(super) use edited_file::{EditedFile, OtherFile};
 pub use error::ShareError;
 pub(super) use error::quote;
 pub(super) use link::LinkDraft;
@@ -87,6 +87,8 @@ pub(super) struct Sharer<'a> {
     /// The existing sealed (encrypted) files that have been matched to an input for reuse. Each is matched only once,
     /// so that two identical inputs do not end up with the same sealed file.
     claimed_for_reuse: Mutex<BTreeSet<ImageId>>,
+    /// The sealed image that was found at each path, so that a file is not read once per input with a similar name.
+    found_images: Mutex<BTreeMap<PathBuf, Option<ImageId>>>,
 }
 
 impl<'a> Sharer<'a> {
@@ -102,6 +104,7 @@ impl<'a> Sharer<'a> {
             outputs: BatchOutputs::new(current_directory, OverwritePolicy::Refuse, protected_inputs),
             output_path_locks: Mutex::default(),
             claimed_for_reuse: Mutex::default(),
+            found_images: Mutex::default(),
         }
     }
 

@@ -288,6 +288,16 @@ impl Sharer<'_> {
         SealedImageFile::parse(bytes, limits.clone()).ok()
     }
 
+    /// Whether the file at `path` is `image`, which must have been sealed before this command.
+    pub async fn file_holds_image(&self, path: &Path, image: ImageId) -> bool {
+        if let Some(found) = self.found_images.lock().get(path) {
+            return *found == Some(image);
+        }
+        let found = self.read_sealed(path).await.map(|file| file.image);
+        self.found_images.lock().insert(path.to_owned(), found);
+        found == Some(image)
+    }
+
     /// Whether the permissions of the user's image have expired. Fails if the user does not own the image.
     async fn is_expired(&self, file: &SealedImageFile) -> Result<bool, SharingError> {
         let info = self.session.current_rights(file).await?;

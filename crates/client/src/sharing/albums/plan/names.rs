@@ -26,7 +26,7 @@ pub struct Input {
     pub namesakes: Vec<Namesake>,
     /// An album image with the same contents, whose encrypted file is lost.
     pub lost_copy: Option<ImageId>,
-    /// False if the album has these contents, or had them until this edit removed them by name.
+    /// Whether no image of the album has these contents.
     pub is_new: bool,
 }
 
@@ -86,8 +86,8 @@ impl Input {
 
 impl Changes {
     /// Adds the inputs, their names and what they replace. `known` has an entry for each of the album's images.
-    /// `is_on_disk` says whether a name of an edited image still has that image's contents.
-    pub fn add_inputs(&mut self, inputs: &[Input], known: &NamesByImage, is_on_disk: impl Fn(ImageId) -> bool) {
+    /// `is_needed` says whether another name of an edited image has its contents, or an edit that has yet to inherit.
+    pub fn add_inputs(&mut self, inputs: &[Input], known: &NamesByImage, is_needed: impl Fn(ImageId) -> bool) {
         self.add_images.extend(inputs.iter().map(|input| input.image));
         self.assign_names(inputs, known);
 
@@ -99,7 +99,7 @@ impl Changes {
         }
         for input in inputs {
             for old in input.proven_originals() {
-                if is_on_disk(old) && !self.replaces(old) {
+                if is_needed(old) && !self.replaces(old) {
                     self.add_images.insert(old);
                 }
                 self.replace(old, input.image, known);
@@ -140,7 +140,7 @@ impl Changes {
         }
         self.replace_images.insert((old, new));
         if !old_stays {
-            // The other names carry over, because their files are other edits, or can come back with their disk.
+            // The other names carry over, because they are links to the edit, or can come back with their disk.
             let remaining = std::mem::take(self.names_mut(old, known));
             self.names_mut(new, known).extend(remaining);
         }

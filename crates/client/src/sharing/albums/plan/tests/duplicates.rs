@@ -64,8 +64,9 @@ impl Folder {
             });
         }
         let mut changes = Changes::default();
-        let has_contents = |name: &OriginalName, image: ImageId| self.files.get(name) == Some(&self.catalog[&image].1);
-        changes.add_inputs(&inputs, &known, |image| known[&image].iter().any(|name| has_contents(name, image)));
+        let is_other_version = |contents: &Contents| !files.values().any(|added| added == contents);
+        let is_needed = |image| known[&image].iter().filter_map(|name| self.files.get(name)).any(is_other_version);
+        changes.add_inputs(&inputs, &known, is_needed);
         changes
     }
 
