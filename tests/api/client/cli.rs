@@ -56,6 +56,14 @@ fn version_flag_prints_the_release() {
     assert!(version.starts_with(concat!("client ", env!("CARGO_PKG_VERSION"))), "{version}");
 }
 
+/// The wait for the coordinator is bounded, so on a busy computer, the client may still place some jobs.
+#[tokio::test(flavor = "multi_thread")]
+async fn positional_form_asks_the_coordinator_after_its_first_job_too() {
+    let cluster = testkit::TestCluster::single("").await;
+    let (_, output, _) = cluster.run_client("1 12").await;
+    assert!(output.matches("placed by the coordinator").count() > 2, "{output}");
+}
+
 #[test]
 fn positional_form_sends_requests_and_prints_output_directory() {
     let directory = tempfile::tempdir().unwrap();

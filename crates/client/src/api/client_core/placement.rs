@@ -111,7 +111,7 @@ impl ClientCore {
         let asking_seconds = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
         let would_delay_job = ROUND_TRIPS_IN_QUEUE * asking_seconds > worker_wait;
         let is_delay_significant = asking_seconds > ASKING_SHARE_OF_JOB * prediction.alone;
-        if would_delay_job && is_delay_significant {
+        if would_delay_job && is_delay_significant && !self.always_asks {
             return own_choice;
         }
 
