@@ -350,8 +350,7 @@ async fn node_in_a_terminal_shows_each_placed_and_finished_job() {
 
     let job = format!(r#"{{"request_id":"{}","operation":"seal","size_bytes":3072}}"#, "07".repeat(16));
     cluster.post_json(1, route::ANNOUNCEMENTS, &format!(r#"{{"requests":[{job}]}}"#)).await;
-    let line = terminal.stdout_line("placed a job of 3 KiB on node 1: no other node is available").await;
-    assert!(!line.contains("the client"), "{line}");
+    terminal.stdout_line("3 KiB to node 1, the only one available (1: ").await;
 
     let image = test_png(1);
     let prefix = format!("encrypted an image of {} in ", format_size(image.len() as u64));

@@ -42,7 +42,7 @@ fn commands_work_in_order_and_the_terminals_explain_them() {
         for expected in [
             "waiting for node 2 and node 3",
             "[COORDINATOR]",
-            "placed a job",
+            "KiB to node 1, the least loaded (1: 0.",
             "encrypted an image",
             "is recovering",
             "synced",

@@ -18,8 +18,11 @@
 //! A node that seems slower gets no jobs, so a wrong measurement would not be corrected. One node is therefore preferred
 //! only if the difference is too large to be noise. Otherwise the nodes take turns: the least recently used one is next.
 
+mod explanation;
+
 use std::ops::Range;
 
+pub use self::explanation::ExplainedChoice;
 use crate::id::NodeLoad;
 use crate::load_formula;
 use crate::protocol::job::ImageJobKind;
@@ -158,6 +161,7 @@ pub enum PlacementReason {
 
 impl PlacementReason {
     /// A phrase that follows the node's name.
+    // Only released programs call this. Nodes print an `ExplainedChoice`.
     pub fn description(self) -> &'static str {
         match self {
             PlacementReason::OnlyCandidate => "no other node is available",

@@ -1,7 +1,7 @@
 //! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first.
 //!
 //! A client *announces* its jobs to the coordinator, which picks a node for each one with
-//! `NodeLoadTable::place_with_reason`. [`image_cloud_base::completion_time`] predicts the completion times from two
+//! [`place_job`]. [`image_cloud_base::completion_time`] predicts the completion times from two
 //! sources:
 //!
 //! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that report only
@@ -29,7 +29,9 @@ mod pending;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{Candidate, Choice, CompletionModel, JobSize, PlacementReason};
+use image_cloud_base::completion_time::{
+    Candidate, Choice, CompletionModel, ExplainedChoice, JobSize, PlacementReason,
+};
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::load_formula;
 use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
@@ -90,13 +92,13 @@ pub enum JobPlacementInput {
     Nodes(BTreeSet<NodeId>),
     /// A node is suspected of having failed.
     Lost(NodeId),
-    /// Places a job of unknown size. Only released programs send this; nodes call `place_with_reason`.
+    /// Places a job of unknown size. Only released programs send this.
     Place,
     /// Imports another coordinator's table, including its pending placements, from a `StateSync`.
     Adopt(Vec<PlacementLoadEntry>),
     /// A node's backlog and speed. Supplements the node's latest `Report`, and is valid until the next one.
     Work(NodeId, WorkReport),
-    /// Places a job of the given size. Only released programs send this; nodes call `place_with_reason`.
+    /// Places a job of the given size. Only released programs send this.
     PlaceWork(JobWork),
 }
 
@@ -107,6 +109,18 @@ pub enum JobPlacementEffect {
     Placed(NodeId),
     /// No node is Active.
     NoActiveNode,
+}
+
+/// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when the
+/// announcement's next job is placed. Returns `None` if no node is Active.
+// A method would become part of the library's API.
+pub fn place_job(
+    table: &mut NodeLoadTable,
+    now: MonotonicTime,
+    job: JobSize,
+    hints: &mut PlacementHints,
+) -> Option<ExplainedChoice> {
+    table.place_and_explain(now, job, hints)
 }
 
 impl NodeLoadTable {
@@ -144,8 +158,7 @@ impl NodeLoadTable {
         Vec::new()
     }
 
-    /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when
-    /// the announcement's next job is placed. Returns `None` if no node is Active.
+    /// Places one job of an announcement, and returns only the choice.
     #[doc(hidden)]
     pub fn place_with_reason(
         &mut self,
@@ -153,6 +166,15 @@ impl NodeLoadTable {
         job: JobSize,
         hints: &mut PlacementHints,
     ) -> Option<Choice<NodeId>> {
+        self.place_and_explain(now, job, hints).map(|explained| explained.choice)
+    }
+
+    fn place_and_explain(
+        &mut self,
+        now: MonotonicTime,
+        job: JobSize,
+        hints: &mut PlacementHints,
+    ) -> Option<ExplainedChoice> {
         let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = self.settings;
         let model = self.completion_model();
         for (node, entry) in &mut self.nodes {
@@ -160,15 +182,16 @@ impl NodeLoadTable {
             entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
         }
 
-        let choice = self.choose(now, &model, job, hints)?;
+        let explained = self.choose(now, &model, job, hints)?;
+        let node = explained.choice.node;
 
-        let entry = self.nodes.entry(choice.node).or_default();
+        let entry = self.nodes.entry(node).or_default();
         entry.record_placement(now, job.work, max_pending);
-        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == choice.node) {
+        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
             hint.open_jobs = hint.open_jobs.saturating_add(1);
             hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
         }
-        Some(choice)
+        Some(explained)
     }
 
     /// Returns the best node for a job.
@@ -178,7 +201,7 @@ impl NodeLoadTable {
         model: &CompletionModel,
         job: JobSize,
         hints: &PlacementHints,
-    ) -> Option<Choice<NodeId>> {
+    ) -> Option<ExplainedChoice> {
         let is_congested = self.is_congested(model);
         let client_runs_trials = hints.runs_trials;
         let gets_trial = |entry: &NodeLoadEntry| !client_runs_trials && entry.is_trial_due(now, model, is_congested);
@@ -199,11 +222,11 @@ impl NodeLoadTable {
             candidates.push((*node, candidate));
         }
 
-        let mut choice = model.choose(&candidates, job)?;
-        if gets_trial(&self.nodes[&choice.node]) {
-            choice.reason = PlacementReason::Trial;
+        let mut explained = ExplainedChoice::choose(*model, candidates, job)?;
+        if gets_trial(&self.nodes[&explained.choice.node]) {
+            explained.choice.reason = PlacementReason::Trial;
         }
-        Some(choice)
+        Some(explained)
     }
 
     /// Whether jobs are queuing on all of the fast nodes.

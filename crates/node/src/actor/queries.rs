@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix::{Handler, Message, MessageResult};
-use image_cloud_base::completion_time::PlacementReason;
+use image_cloud_base::completion_time::ExplainedChoice;
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
@@ -66,7 +66,7 @@ impl Handler<PlaceJobs> for NodeActor {
         let outcomes = placed.unwrap_or_else(|| self.core.unplaced_outcomes(requests, instantaneous_load));
         for (request, outcome) in requests.iter().zip(&outcomes) {
             if let Some(node) = outcome.response.placement {
-                self.record_placement(request, node, outcome.reason);
+                self.record_placement(request, node, outcome.reason.as_ref());
             }
         }
         outcomes.into_iter().map(|outcome| outcome.response).collect()
@@ -156,21 +156,21 @@ impl NodeActor {
     }
 
     /// Counts and logs a placement. `reason` is `None` if the client chose the node.
-    fn record_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
+    fn record_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<&ExplainedChoice>) {
         let EncryptionRequest { request_id, operation, size_bytes } = request;
-        let is_coordinator_choice = reason.is_some();
-        if is_coordinator_choice {
+        if reason.is_some() {
             self.placements += 1;
         }
-        let decider = if is_coordinator_choice { "" } else { "the client " };
-        let explanation = reason.map_or("its own choice", PlacementReason::description);
-        console::show_job(Some(node), || {
-            format!("{decider}placed a job of {} on node {node}: {explanation}", format_size(*size_bytes))
-        });
+        let destination = || match reason {
+            Some(explained) => explained.to_string(),
+            None => format!("node {node}, the client's own choice"),
+        };
+        console::show_job(Some(node), || format!("{} to {}", format_size(*size_bytes), destination()));
         console::detail!(
             Debug,
-            "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}: {explanation}",
-            self.node_id()
+            "node {}: assigned {operation} {request_id} ({size_bytes} bytes) to {}",
+            self.node_id(),
+            destination()
         );
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{JobSize, PlacementReason};
+use image_cloud_base::completion_time::{ExplainedChoice, JobSize};
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
@@ -13,7 +13,7 @@ use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{ElectionInput, RaftView};
-use image_cloud_core::job_placement::JobPlacementInput;
+use image_cloud_core::job_placement::{JobPlacementInput, place_job};
 use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 
 use super::{NodeCore, NodeCoreEffect, NodeTickMeasurements};
@@ -47,7 +47,7 @@ pub struct HeartbeatDetails {
 pub(crate) struct AnnouncementOutcome {
     pub response: EncryptionResponse,
     /// Why the coordinator chose the node. `None` if the client did, or if the job was not placed.
-    pub reason: Option<PlacementReason>,
+    pub reason: Option<ExplainedChoice>,
 }
 
 impl NodeCore {
@@ -146,9 +146,9 @@ impl NodeCore {
                 // The client has already sent this job. The node's heartbeats count it, so adding it to the placement
                 // table would count it twice.
                 outcome.response.placement = Some(node);
-            } else if let Some(choice) = self.placement.place_with_reason(now, size, &mut hints) {
-                outcome.response.placement = Some(choice.node);
-                outcome.reason = Some(choice.reason);
+            } else if let Some(explained) = place_job(&mut self.placement, now, size, &mut hints) {
+                outcome.response.placement = Some(explained.choice.node);
+                outcome.reason = Some(explained);
             }
         }
         outcomes
