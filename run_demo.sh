@@ -7,9 +7,9 @@ cd "$(dirname "$0")"
 [ . -ef "${OLDPWD:-}" ] || echo "note: running in $PWD; relative paths start there" >&2
 
 if [ -z "${PROGRAMS:-}" ]; then
-    profile=${PROFILE:-dev}
-    PROGRAMS=${CARGO_TARGET_DIR:-target}/${profile/#dev/debug}
-    [ -e "$PROGRAMS/demo" ] || echo "The first build takes a few minutes." >&2
-    cargo build --profile "$profile" --bins
+    # Cargo's configuration can move the target directory, so take the path from its JSON messages.
+    built=$(cargo build --profile "${PROFILE:-dev}" --bins --message-format json-render-diagnostics |
+        sed -En 's/.*"executable":"(.*)[/\\]demo(\.exe)?".*/\1/p')
+    PROGRAMS=$(sed -E 's/\\(.)/\1/g' <<<"$built")
 fi
 exec "$PROGRAMS/demo" "$@"

@@ -8,11 +8,13 @@ usage() {
     cat <<'TEXT'
 Build the binaries and manage a local cluster in the background.
 
-Usage: ./run_nodes.sh [start [N] | stop [NODE] | status | ports | reset [NODE]]
+Usage: ./run_nodes.sh [start [N] [OPTION...] | stop [NODE] | status | ports | reset [NODE]]
 
 Examples:
   ./run_nodes.sh            start any nodes that are not running and wait until they are ready
   ./run_nodes.sh start 5    start a new five-node cluster
+  ./run_nodes.sh start --failures
+                            pass options to `cloud-node up`
   ./run_nodes.sh ports      move the stopped nodes to free ports, e.g. on a shared server
   ./run_nodes.sh status     show each node's readiness and process
   ./run_nodes.sh stop       stop all nodes and keep their data; `stop 2` stops only node 2
@@ -26,13 +28,36 @@ TEXT
 }
 
 node() {
-    if [ -z "${PROGRAMS:-}" ]; then
-        local profile=${PROFILE:-dev} # the same build as run_demo.sh and `cargo run`
-        PROGRAMS=${CARGO_TARGET_DIR:-target}/${profile/#dev/debug}
-        [ -e "$PROGRAMS/cloud-node" ] || echo "The first build takes a few minutes." >&2
-        cargo build --quiet --profile "$profile" --bins
-    fi
+    [ -n "${PROGRAMS:-}" ] || build || return
     "$PROGRAMS/cloud-node" "$@"
+}
+
+# The same build as run_demo.sh and `cargo run`.
+build() {
+    # Cargo's configuration can move the target directory, so take the path from its JSON messages.
+    built=$(cargo build --profile "${PROFILE:-dev}" --bins --message-format json-render-diagnostics |
+        sed -En 's/.*"executable":"(.*)[/\\]cloud-node(\.exe)?".*/\1/p') || return
+    PROGRAMS=$(sed -E 's/\\(.)/\1/g' <<<"$built")
+}
+
+# Usage: allow_arguments COUNT ARGUMENT...
+allow_arguments() {
+    local count=$1
+    shift
+    [ $# -gt "$count" ] || return 0
+    shift "$count"
+    printf "error: unexpected argument '%s'\nhint: run './run_nodes.sh --help'\n" "$1" >&2
+    exit 2
+}
+
+# Usage: start [N] [OPTION...]
+start() {
+    local count=
+    if [ $# -gt 0 ] && [[ $1 != -* ]]; then
+        count=$1
+        shift
+    fi
+    node up --detach ${count:+-n "$count"} "$@"
 }
 
 reset() {
@@ -46,12 +71,12 @@ reset() {
 }
 
 case "${1:-start}" in
-    start) node up --detach ${2:+-n "$2"} ;;
-    [1-9]*) node up --detach -n "$1" ;;
-    stop) node down "${2:-all}" ;;
-    status) node ready || true ;;
-    ports) node ports ;;
-    reset) reset "${2:-all}" ;;
-    -h | --help | help) usage ;;
+    start) start "${@:2}" ;;
+    [1-9]*) start "$@" ;;
+    stop) allow_arguments 2 "$@"; node down "${2:-all}" ;;
+    status) allow_arguments 1 "$@"; node ready || true ;;
+    ports) allow_arguments 1 "$@"; node ports ;;
+    reset) allow_arguments 2 "$@"; reset "${2:-all}" ;;
+    -h | --help | help) allow_arguments 1 "$@"; usage ;;
     *) usage >&2; exit 2 ;;
 esac

@@ -24,6 +24,8 @@ mod output;
 mod permission_scope;
 mod privacy;
 mod restored_access;
+#[cfg(unix)]
+mod run_scripts;
 mod settings;
 mod share_link_editor;
 mod share_links;
