@@ -262,7 +262,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 discard_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
                 return;
             }
-            Err(reason) if self.is_caused_by_replay(&reason) => return,
+            Err(reason) if self.is_caused_by_replay(&reason) || reason.is_disconnect() => return,
             Err(reason) => {
                 let local_id = self.config.me.node;
                 let warning_kind = reason.to_string();
@@ -303,14 +303,14 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         result: Result<(), ConnectionCloseReason>,
     ) {
         let local_id = self.config.me.node;
-        match result {
-            Ok(()) | Err(ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated)) => {
+        match result.err().filter(|reason| !reason.is_disconnect()) {
+            None => {
                 detail!(Debug, "node {local_id}: the {} connection of node {} ended", hello.purpose, hello.member);
             }
-            Err(reason) if self.is_caused_by_replay(&reason) => {
+            Some(reason) if self.is_caused_by_replay(&reason) => {
                 detail!(Debug, "node {local_id}: closed a connection of node {} while catching up", hello.member);
             }
-            Err(reason) => {
+            Some(reason) => {
                 let description = format!("the {} connection of node {}", hello.purpose, hello.member);
                 let warning_kind = format!("{description}: {reason}");
                 self.peer_warnings.warn_closed(local_id, remote_addr, warning_kind, &description, &reason);
@@ -352,7 +352,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         match tls_result {
             Ok(accepted) => accepted,
             Err(rejected) => {
-                if !may_be_local_search(remote_addr.ip(), &rejected.why) {
+                let is_disconnect = matches!(rejected.why, TlsHandshakeError::Io(_));
+                if !is_disconnect && !may_be_local_search(remote_addr.ip(), &rejected.why) {
                     self.warn_unauthenticated(remote_addr, rejected.why.kind(), &rejected.why);
                 }
                 rejected.close_gracefully(WRITE_TIMEOUT).await;
@@ -609,6 +610,13 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 PeerWireFrame::KeptResponse { id, response: self.handler.kept(from, request).await }
             }
         }
+    }
+}
+
+impl ConnectionCloseReason {
+    /// Whether the peer only closed the connection, as a node does at any point when it stops.
+    fn is_disconnect(&self) -> bool {
+        matches!(self, ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated))
     }
 }
 

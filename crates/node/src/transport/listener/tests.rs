@@ -186,6 +186,51 @@ async fn poll_briefly<T>(mut next: impl AsyncFnMut() -> T) -> Option<T> {
     None
 }
 
+/// Returns the socket beneath a connection, so that it can be closed without TLS's `close_notify`.
+fn socket_of(stream: PeerTlsStream) -> TcpStream {
+    let PeerTlsStream::Client(stream) = stream else { panic!("expected the dialing side") };
+    stream.into_inner().0
+}
+
+/// Records the warnings of all tests in this process.
+struct WarningRecorder(Mutex<Vec<String>>);
+
+impl log::Log for WarningRecorder {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        self.0.lock().push(record.args().to_string());
+    }
+
+    fn flush(&self) {}
+}
+
+#[tokio::test]
+async fn peer_that_stops_during_a_handshake_causes_no_warning() {
+    static WARNINGS: WarningRecorder = WarningRecorder(Mutex::new(Vec::new()));
+    log::set_logger(&WARNINGS).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
+    let server = start_server(8).await;
+    let warns = async |mut socket: TcpStream| {
+        let address = format!("from {}:", socket.local_addr().unwrap());
+        let earlier_count = WARNINGS.0.lock().len();
+        socket.shutdown().await.unwrap();
+        read_until_closed(socket).await;
+        WARNINGS.0.lock()[earlier_count..].iter().any(|warning| warning.contains(&address))
+    };
+
+    let hello = encode_hello(1, PeerTrafficClass::Heartbeat);
+    for length in [0, 1, hello.len() - 1] {
+        let socket = socket_of(server.connect_tls(&hello[..length]).await);
+        assert!(!warns(socket).await, "{length} bytes of the hello");
+    }
+    let start_of_tls_record = [0x16, 0x03, 0x01];
+    assert!(!warns(connect_raw(server.address, &start_of_tls_record).await).await);
+    assert!(warns(socket_of(server.connect_tls(b"another protocol, and not a node").await)).await);
+}
+
 /// Reads until the listener closes the connection.
 async fn read_until_closed(mut stream: impl AsyncRead + Unpin) -> Vec<u8> {
     let mut response = Vec::new();
