@@ -2,6 +2,8 @@
 //!
 //! Both commands send a request to the runner, the process that supervises those nodes, and return an exit code.
 
+use std::path::Path;
+
 use image_cloud_base::cli::print_error;
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
@@ -100,7 +102,7 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
     runtime.block_on(async {
         let reply = send_to_runner(&directory, request).await?;
         if reply == RunnerReply::NoRunner {
-            return Ok(report_missing_runner(request));
+            return Ok(report_missing_runner(request, &selected.config.data));
         }
         if let RunnerControlRequest::Restart(nodes) = request {
             warn_about_runner(&selected, paths, nodes.as_deref()).await;
@@ -114,14 +116,20 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
 }
 
 /// Reports that no nodes are running, and returns the exit code. For a request to stop them, that is a success.
-fn report_missing_runner(request: &RunnerControlRequest) -> u8 {
+fn report_missing_runner(request: &RunnerControlRequest, data: &Path) -> u8 {
+    let data = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
+    let data = data.display();
     if matches!(request, RunnerControlRequest::Stop(_)) {
         diagnostic!(
-            "No nodes started by `cloud-node up` are running.\nhint: to stop a node that runs in its own \
-             terminal, press Ctrl-C there"
+            "No nodes started by `cloud-node up` are running with the data in {data}.\nhint: run this command in the \
+             directory where you started the nodes\nhint: to stop a node that runs in its own terminal, press Ctrl-C \
+             there"
         );
         return 0;
     }
-    print_error("no nodes started by `cloud-node up` are running; hint: run `cloud-node up` to start them");
+    print_error(format!(
+        "no nodes started by `cloud-node up` are running with the data in {data}; hint: run this command in the \
+         directory where you started the nodes, or run `cloud-node up` to start them"
+    ));
     exit_code::FAILURE
 }

@@ -141,6 +141,12 @@ pub fn unused_settings_warning(generated: &Path, own: Option<&Path>) -> Option<S
     ))
 }
 
+/// Whether the `generated` configuration was modified after the user's own. Its differences are then intended.
+pub fn has_latest_edit(generated: &Path, own: Option<&Path>) -> bool {
+    let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    modified(generated) > modified(config_path(own))
+}
+
 /// Deletes the generated configuration if no node has run. It would otherwise override the configuration of the next
 /// cluster in this data directory.
 ///
@@ -186,6 +192,21 @@ mod tests {
         SelectedCluster::with_nodes(None, Some(&data), 5).unwrap();
         fs::create_dir_all(data.join("node-1/raft")).unwrap();
         assert_eq!(SelectedCluster::load(Some(&config_path), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
+    }
+
+    #[test]
+    fn file_with_the_later_modification_has_the_latest_edit() {
+        let root = tempfile::tempdir().unwrap();
+        let (generated, own) = (root.path().join("generated.toml"), root.path().join("own.toml"));
+        let edit = |path: &Path, second| {
+            let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
+            fs::File::create(path).unwrap().set_modified(time).unwrap();
+        };
+        edit(&generated, 1_000_020);
+        for (second, expected) in [(1_000_010, true), (1_000_020, false), (1_000_030, false)] {
+            edit(&own, second);
+            assert_eq!(has_latest_edit(&generated, Some(&own)), expected, "{second}");
+        }
     }
 
     #[test]

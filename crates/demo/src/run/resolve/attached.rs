@@ -31,6 +31,16 @@ pub(super) fn cluster_key(spec: &RunSpec) -> Result<Option<secrets::ClusterKeyBy
     load_cluster_key(arguments).map(Some)
 }
 
+pub(super) fn missing_key_warning() -> String {
+    let key = Path::new(DemoRunOptions::DEFAULT_KEY);
+    let key = std::path::absolute(key).unwrap_or_else(|_| key.to_owned());
+    format!(
+        "the cluster key is not at {}, so encrypted images are checked for their format and checksums, but not \
+         decrypted; hint: for a full check, run the demo in the nodes' directory, or pass --cluster-key",
+        key.display()
+    )
+}
+
 fn load_cluster_key(arguments: &DemoArguments) -> Result<secrets::ClusterKeyBytes, CliUsageError> {
     let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_KEY));
     secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {

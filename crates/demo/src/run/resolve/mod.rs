@@ -29,9 +29,6 @@ use crate::load::load_shape::MachineShare;
 use crate::load::verification_workers::ResponseVerifyMode;
 use crate::record::command::RunCommand;
 
-const NO_KEY: &str = "this computer does not have the cluster key, so encrypted images are checked for their format \
-                      and checksums, but not decrypted; hint: pass --cluster-key for a full check";
-
 /// What this machine does in a run.
 #[derive(Clone, Debug)]
 pub(crate) struct ResolvedRun {
@@ -153,7 +150,7 @@ fn option_warnings(spec: &RunSpec, options: &DemoRunOptions) -> Vec<String> {
     }
     let is_attached = matches!(options.target, ClusterTarget::Attached { .. });
     if is_attached && attached::needs_key(&options.arguments) && options.cluster_key.is_none() {
-        warnings.push(NO_KEY.to_owned());
+        warnings.push(attached::missing_key_warning());
     }
     warnings
 }
