@@ -5,7 +5,7 @@
 //! Coordinator bars and latency curves use the text color.
 //!
 //! An x coordinate or a width is a fraction of the plot's width, and a y coordinate or a height is in pixels. Text with
-//! the CSS class `wide` is hidden on narrow screens.
+//! the CSS class `wide` is hidden on narrow screens. Each `LABEL_WIDTH` is what that label needs in a file.
 
 use image_cloud_base::id::NodeId;
 
@@ -50,7 +50,8 @@ const HEADROOM: f64 = 1.15;
 const MIN_LATENCY_AXIS_MS: f64 = 10.0;
 /// One color per node, mostly from Paul Tol's palettes. Any two are at least 0.12 apart in Oklab, with normal vision and
 /// with simulated protanopia, deuteranopia and tritanopia.
-const NODE_COLORS: [&str; 7] = ["#648FFF", "#228833", "#AA4499", "#88CCEE", "#882255", "#CC79A7", "#CCBB44"];
+const NODE_COLORS: [&str; 9] =
+    ["#648FFF", "#228833", "#AA4499", "#88CCEE", "#882255", "#CC79A7", "#CCBB44", "#551199", "#7722EE"];
 
 /// Returns the color for the node at `position`, consistent across all panels.
 pub fn node_color(position: usize) -> &'static str {
@@ -219,7 +220,7 @@ impl<'a> RunTimeline<'a> {
 
     /// Marks the time between the end of the load and the last recovery, which would otherwise look like an outage.
     fn draw_load_end(&self, canvas: &mut Canvas, panel: &Panel) {
-        const LABEL_WIDTH: f64 = 0.1;
+        const LABEL_WIDTH: f64 = 0.11;
 
         let Some(last) = self.columns.last().filter(|last| last.until_s < self.end_s) else { return };
         let left = self.x(last.until_s);
@@ -262,7 +263,7 @@ impl<'a> RunTimeline<'a> {
 
     /// Labels each failure whose label neither overlaps the previous one nor leaves the chart.
     fn draw_failure_labels(&self, canvas: &mut Canvas, top: f64) {
-        const LABEL_WIDTH: f64 = 0.14;
+        const LABEL_WIDTH: f64 = 0.15;
         const MAX_X: f64 = 0.88;
         // On a narrow screen, a label covers more of the chart.
         const NARROW_EXTRA_WIDTH: f64 = 0.2;
@@ -338,7 +339,7 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_lane_failures(&self, canvas: &mut Canvas, lane: &Lane) {
-        const LABEL_WIDTH: f64 = 0.05;
+        const LABEL_WIDTH: f64 = 0.08;
         /// Keeps a fast recovery visible.
         const MIN_RECOVERY_WIDTH: f64 = 0.003;
 
@@ -510,6 +511,21 @@ mod tests {
             assert_eq!(opened, closed + self_closing, "{element}");
         }
         assert!(!svg.contains("NaN") && !svg.contains("inf"));
+    }
+
+    #[test]
+    fn nine_nodes_have_their_own_colors_and_readable_labels() {
+        assert_eq!((0..9).map(node_color).collect::<std::collections::BTreeSet<_>>().len(), 9);
+        let mut report = sample_report();
+        report.nodes = vec![report.nodes[0].clone(); 9];
+        for position in 0..9 {
+            report.nodes[position].node = NodeId(position as u16 + 1);
+            let from_s = 0.45 * position as f64;
+            let node = report.nodes[position].node;
+            report.failures.push(NodeFailureReport { node, from_s, ..report.failures[0].clone() });
+        }
+        report.failures.remove(0);
+        chart::assert_readable(&RunTimeline::new(&RunReport::from(&report)).draw().into_file());
     }
 
     #[test]

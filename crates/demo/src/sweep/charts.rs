@@ -11,7 +11,9 @@ use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
 use super::results::{CombinationSummary, Spread, SweepResults, group_along_axis};
 use super::text::format_range;
-use crate::render::chart::{self, Canvas, Fill, Panel, Scale, Stroke};
+use crate::render::chart::{
+    self, Canvas, FILE_PLOT_WIDTH, Fill, LINE_HEIGHT, Panel, Scale, Stroke, legend_entry_width, text_width, wrap_label,
+};
 use crate::render::svg::node_color;
 
 /// The color and marker of each series. The colors are indices into the node palette, ordered so that the first few
@@ -24,15 +26,14 @@ const MIN_LABEL_GAP: f64 = 0.1;
 /// Latencies that differ by more than this factor get a logarithmic scale.
 const MAX_LINEAR_RATIO: f64 = 20.0;
 const PANEL_HEIGHT: f64 = 190.0;
-/// A panel with its title and x axis.
-const PLOT_HEIGHT: f64 = TITLE_HEIGHT + PANEL_HEIGHT + X_AXIS_HEIGHT;
 const TITLE_HEIGHT: f64 = 34.0;
 const X_AXIS_HEIGHT: f64 = 42.0;
 
 const LEGEND_LINE_HEIGHT: f64 = 18.0;
 /// The distance from the top of a legend line to the baseline of its text.
 const LEGEND_BASELINE: f64 = 12.0;
-const LEGEND_ENTRIES_PER_LINE: usize = 3;
+/// The least space between two labels, in pixels.
+const LABEL_MARGIN: f64 = 6.0;
 const X_CENTER: f64 = 0.5;
 /// The width that all bars of a plot may take together.
 const TOTAL_BAR_WIDTH: f64 = 0.8;
@@ -47,7 +48,7 @@ const DASHED: Stroke = Stroke::Class("p99");
 pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<String> {
     let mut cards = Vec::new();
     for plot in build_plots(results, groups) {
-        let mut canvas = Canvas::new(PLOT_HEIGHT, plot.group.title);
+        let mut canvas = Canvas::new(plot.height(), plot.group.title);
         let top = 0.0;
         plot.draw(&mut canvas, top);
         cards.push(format!("<section>\n{}{}</section>\n", canvas.into_figure(), chart::legend(plot.legend())));
@@ -76,8 +77,8 @@ fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> String {
     let mut top = 0.0;
     for plot in plots {
         plot.draw(&mut canvas, top);
-        top += PLOT_HEIGHT;
-        for line in plot.legend().chunks(LEGEND_ENTRIES_PER_LINE) {
+        top += plot.height();
+        for line in plot.legend_lines() {
             let entries: Vec<_> = line.iter().map(|(stroke, name)| (*stroke, name.as_str())).collect();
             canvas.legend(top + LEGEND_BASELINE, &entries);
             top += LEGEND_LINE_HEIGHT;
@@ -100,6 +101,8 @@ struct Series {
     name: String,
     /// Whether the series is a line to compare with (linear scaling or the offered rate), and not a measurement.
     is_reference: bool,
+    /// An index into [`STYLES`], which is the same in each of the sweep's charts.
+    style_index: usize,
     /// The position and values of each point, from left to right.
     points: Vec<(f64, Spread)>,
 }
@@ -110,6 +113,15 @@ struct SeriesStyle {
     marker: char,
 }
 
+impl Series {
+    fn style(&self) -> SeriesStyle {
+        let (palette_index, marker) = STYLES[self.style_index];
+        let color = node_color(palette_index);
+        let stroke = if self.is_reference { DASHED } else { Stroke::Color(color) };
+        SeriesStyle { stroke, color, marker }
+    }
+}
+
 /// Returns one plot for each group, or several if the group has too many series for one.
 fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plot<'a>> {
     let summaries = results.summaries();
@@ -118,7 +130,7 @@ fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plo
     for group in groups {
         let all_series = build_series(group, &summaries, &x_axis);
         let value_range = value_range(&all_series);
-        for series in all_series.chunks(series_per_plot(group)) {
+        for series in all_series.chunks(series_per_plot(group, &all_series, &x_axis)) {
             plots.push(Plot { group, x_axis: x_axis.clone(), series: series.to_vec(), value_range });
         }
     }
@@ -127,9 +139,15 @@ fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plo
 
 /// Returns a series for each figure of the group and each combination of the options that are not on the x axis.
 fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &XAxis) -> Vec<Series> {
+    let is_reference = |key: &str| key == LINEAR || key == OFFERED;
+    let measured_count = group.figures.iter().filter(|(key, _)| !is_reference(key)).count();
     let mut series = Vec::new();
-    for (other_options, members) in group_along_axis(summaries, x_axis.option) {
-        for (key, label) in &group.figures {
+    for (combination, (other_options, members)) in group_along_axis(summaries, x_axis.option).into_iter().enumerate() {
+        // References do not count, so that a combination keeps its style in a chart without them. They take the styles
+        // that the plot's other combinations leave.
+        let stride = if measured_count < group.figures.len() { STYLES.len() / group.figures.len() } else { 1 };
+        for (figure, (key, label)) in group.figures.iter().enumerate() {
+            let style_index = (combination * measured_count + figure * stride) % STYLES.len();
             let name = series_name(group, label, &other_options);
             let mut points = Vec::new();
             for summary in &members {
@@ -137,7 +155,7 @@ fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &
                     points.push((x_axis.position(&summary.combination), spread));
                 }
             }
-            series.push(Series { name, is_reference: key == LINEAR || key == OFFERED, points });
+            series.push(Series { name, is_reference: is_reference(key), style_index, points });
         }
     }
     series
@@ -150,10 +168,18 @@ fn series_name(group: &FigureGroup, figure_label: &str, other_options: &str) -> 
     format!("{prefix}, {other_options}").trim_matches([',', ' ']).to_owned()
 }
 
-/// Returns how many series go in one plot. The figures of one combination stay together if they fit.
-fn series_per_plot(group: &FigureGroup) -> usize {
-    let series_per_combination = group.figures.len().clamp(1, STYLES.len());
-    let combinations_per_plot = STYLES.len() / series_per_combination;
+/// Returns how many series go in one plot: one per style, and only as many bars as leave room for their labels. The
+/// figures of one combination stay together if they fit.
+fn series_per_plot(group: &FigureGroup, all_series: &[Series], x_axis: &XAxis) -> usize {
+    let mut limit = STYLES.len();
+    if !x_axis.has_lines() {
+        let (_, max) = value_range(all_series);
+        let label_width = text_width(&format!("● {}", group.format(max))) + LABEL_MARGIN;
+        let bars = (TOTAL_BAR_WIDTH * FILE_PLOT_WIDTH / label_width) as usize;
+        limit = (bars / x_axis.ticks.len()).clamp(1, limit);
+    }
+    let series_per_combination = group.figures.len().clamp(1, limit);
+    let combinations_per_plot = limit / series_per_combination;
     combinations_per_plot * series_per_combination
 }
 
@@ -168,9 +194,9 @@ fn value_range(all_series: &[Series]) -> (f64, f64) {
 }
 
 impl Plot<'_> {
-    /// Draws the plot in the [`PLOT_HEIGHT`] pixels below `top`. A numeric x axis gets lines, and any other gets bars.
+    /// Draws the plot below `top`. A numeric x axis gets lines, and any other gets bars.
     fn draw(&self, canvas: &mut Canvas, top: f64) {
-        let has_lines = self.x_axis.option.is_some_and(Axis::is_numeric);
+        let has_lines = self.x_axis.has_lines();
         let (min, max) = self.value_range;
         let is_latency = self.group.file_stem == "p95";
         let is_logarithmic = has_lines && is_latency && max > MAX_LINEAR_RATIO * min;
@@ -191,8 +217,8 @@ impl Plot<'_> {
     }
 
     fn draw_lines(&self, canvas: &mut Canvas, panel: &Panel) {
-        for (index, series) in self.series.iter().enumerate() {
-            let style = self.style(index);
+        for series in &self.series {
+            let style = series.style();
             let medians: Vec<_> = series.points.iter().map(|(x, spread)| (*x, panel.y(spread.median))).collect();
             canvas.curve(&medians, style.stroke);
             let marker_color = if series.is_reference { None } else { Some(style.color) };
@@ -209,7 +235,7 @@ impl Plot<'_> {
         let width = (TOTAL_BAR_WIDTH / bar_count as f64).min(MAX_BAR_WIDTH);
         let middle_index = (self.series.len() - 1) as f64 / 2.0;
         for (index, series) in self.series.iter().enumerate() {
-            let SeriesStyle { color, marker, .. } = self.style(index);
+            let SeriesStyle { color, marker, .. } = series.style();
             let shift = (index as f64 - middle_index) * width;
             for &(tick_x, spread) in &series.points {
                 let x = tick_x + shift;
@@ -226,32 +252,49 @@ impl Plot<'_> {
         }
     }
 
-    fn style(&self, series_index: usize) -> SeriesStyle {
-        let (palette_index, marker) = STYLES[series_index];
-        let color = node_color(palette_index);
-        let stroke = if self.series[series_index].is_reference { DASHED } else { Stroke::Color(color) };
-        SeriesStyle { stroke, color, marker }
-    }
-
     fn tooltip(&self, spread: Spread) -> String {
         format!("{} {} ({})", self.group.format(spread.median), self.group.unit, format_range(spread))
     }
 
     fn legend(&self) -> Vec<(Stroke, String)> {
         let mut entries = Vec::new();
-        for (index, series) in self.series.iter().enumerate() {
+        for series in &self.series {
             if !series.name.is_empty() {
-                let SeriesStyle { stroke, marker, .. } = self.style(index);
-                // The trailing spaces make up for the width of the marker.
-                entries.push((stroke, format!("{marker} {}    ", series.name)));
+                let SeriesStyle { stroke, marker, .. } = series.style();
+                entries.push((stroke, format!("{marker} {}", series.name)));
             }
         }
         entries
     }
 
+    /// Divides the legend into lines that fit a file. A name that is too long for one line continues on the next.
+    fn legend_lines(&self) -> Vec<Vec<(Stroke, String)>> {
+        let mut lines: Vec<Vec<(Stroke, String)>> = Vec::new();
+        let mut free_width = 0.0;
+        for (stroke, name) in self.legend() {
+            for part in wrap_label(&name, FILE_PLOT_WIDTH - legend_entry_width("")) {
+                let width = legend_entry_width(&part);
+                match lines.last_mut() {
+                    Some(line) if width <= free_width => line.push((stroke, part)),
+                    _ => {
+                        lines.push(vec![(stroke, part)]);
+                        free_width = FILE_PLOT_WIDTH;
+                    }
+                }
+                free_width -= width;
+            }
+        }
+        lines
+    }
+
+    /// The height of the panel with its title and x axis.
+    fn height(&self) -> f64 {
+        let label_lines = self.x_axis.labels().iter().map(|(_, label)| label.lines().count()).fold(1, usize::max);
+        TITLE_HEIGHT + PANEL_HEIGHT + X_AXIS_HEIGHT + (label_lines - 1) as f64 * LINE_HEIGHT
+    }
+
     fn height_with_legend(&self) -> f64 {
-        let legend_lines = self.legend().len().div_ceil(LEGEND_ENTRIES_PER_LINE);
-        PLOT_HEIGHT + legend_lines as f64 * LEGEND_LINE_HEIGHT
+        self.height() + self.legend_lines().len() as f64 * LEGEND_LINE_HEIGHT
     }
 }
 
@@ -312,12 +355,16 @@ impl XAxis {
         XAxis { option: Some(*option), title, ticks: linear }
     }
 
+    fn has_lines(&self) -> bool {
+        self.option.is_some_and(Axis::is_numeric)
+    }
+
     fn position(&self, combination: &Combination) -> f64 {
         let Some(value) = self.option.and_then(|option| combination.value(option)) else { return X_CENTER };
         self.ticks.iter().find(|tick| tick.label == value).map_or(X_CENTER, |tick| tick.x)
     }
 
-    /// Returns the position and text of each label, leaving out those that would collide with the previous one.
+    /// Returns the position and wrapped text of each label, leaving out those that are too close to the previous one.
     fn labels(&self) -> Vec<(f64, String)> {
         let mut labels: Vec<(f64, String)> = Vec::new();
         for tick in &self.ticks {
@@ -325,6 +372,10 @@ impl XAxis {
             if !collides {
                 labels.push((tick.x, tick.label.clone()));
             }
+        }
+        let slot = if self.has_lines() { MIN_LABEL_GAP } else { min_gap(&self.ticks) };
+        for (_, label) in &mut labels {
+            *label = wrap_label(label, slot * FILE_PLOT_WIDTH - LABEL_MARGIN).join("\n");
         }
         labels
     }
@@ -360,8 +411,15 @@ fn min_gap(ticks: &[Tick]) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use image_cloud_base::id::NodeId;
+
     use super::*;
+    use crate::sweep::figures::choose_groups;
+    use crate::sweep::plan::PlannedRun;
     use crate::sweep::plan::tests::plan;
+    use crate::sweep::results::RunOutcome;
     use crate::sweep::results::tests::sample_results;
     use crate::test_fixtures::assert_phrases;
 
@@ -371,6 +429,67 @@ mod tests {
         for (name, tooltip) in [("throughput.svg", "70.0 req/s (60.0–90.0)"), ("p95.svg", "800 ms (700–900)")] {
             let (_, svg) = files.iter().find(|(file, _)| file == name).unwrap();
             assert!(svg.contains(tooltip), "{svg}");
+        }
+    }
+
+    /// Returns a sweep of nine nodes with failures. Its values are equal, so that labels collide if they can.
+    fn crowded_sweep(lists: &[(Axis, &str)]) -> SweepResults {
+        let mut results = sample_results();
+        results.plan = plan(lists, 1).unwrap();
+        let mut outcome = results.outcomes[0].clone();
+        let measurements = outcome.measurements.as_mut().unwrap();
+        measurements.plans_failures = true;
+        measurements.nodes = (1..=9).map(NodeId).collect();
+        let groups = choose_groups(&results.plan, &[measurements]);
+        for (key, _) in groups.into_iter().flat_map(|group| group.figures) {
+            measurements.figures.insert(key, 1234.0);
+        }
+        let outcome_of = |planned: &PlannedRun| RunOutcome { planned: planned.clone(), ..outcome.clone() };
+        results.outcomes = results.plan.runs.iter().map(outcome_of).collect();
+        results
+    }
+
+    fn crowded_sweeps() -> Vec<SweepResults> {
+        let placement = (Axis::PLACEMENT, "load,round-robin,single");
+        let election = (Axis::ELECTION, "load,highest-id,raft");
+        let failures = (Axis::FAILURES, "none,scenario");
+        let directories = format!("{},{}", "experiments/Week 12/".repeat(6), "W".repeat(70));
+        let lists: [&[(Axis, &str)]; 5] = [
+            &[placement, election, failures],
+            &[(Axis::DIRECTORY, &directories)],
+            &[(Axis::NODES, "1,3,5,9"), placement, failures],
+            &[(Axis::RATE, "0.123456789,0.5,1000000.125"), (Axis::NODES, "3,9"), election],
+            &[
+                (Axis::DOWN, "0,1,2"),
+                (Axis::CLIENTS, "1,1000"),
+                (Axis::RATE, "1,100000"),
+                (Axis::NODES, "7,9"),
+                failures,
+            ],
+        ];
+        lists.map(crowded_sweep).into()
+    }
+
+    #[test]
+    fn text_in_files_is_readable_in_print() {
+        for (_, svg) in crowded_sweeps().iter().flat_map(render_files) {
+            chart::assert_readable(&svg);
+        }
+    }
+
+    #[test]
+    fn series_has_one_style_in_a_sweep_and_shares_it_with_no_other_in_a_plot() {
+        for results in crowded_sweeps() {
+            let mut styles = BTreeMap::new();
+            for plot in build_plots(&results, &results.figure_groups()) {
+                let markers: BTreeSet<char> = plot.series.iter().map(|series| series.style().marker).collect();
+                assert_eq!(markers.len(), plot.series.len());
+                for series in &plot.series {
+                    let name = series.name.replace("Achieved, ", "").replace(" busy", "");
+                    let style = (series.style().color, series.style().marker);
+                    assert_eq!(*styles.entry(name).or_insert(style), style, "{}", series.name);
+                }
+            }
         }
     }
 

@@ -10,24 +10,28 @@ mod attributes;
 mod figure;
 mod file;
 mod shape;
+mod text;
 
 pub use self::attributes::STYLE;
 pub(crate) use self::figure::legend;
 use self::shape::Shape;
 pub use self::shape::escape;
 pub(crate) use self::shape::{Fill, Point, Stroke};
+#[cfg(test)]
+pub(crate) use self::text::assert_readable;
+pub(crate) use self::text::{text_width, wrap_label};
 use crate::format::format_thousands;
 
 /// Space to the left of the plot, for tick labels. `report.css` reserves the same space.
 const LEFT_MARGIN: f64 = 48.0;
-/// Width of a standalone file.
-const FILE_WIDTH: f64 = 960.0;
+/// Width of a standalone file. At the text width of an A4 page, 160 mm, its 12-pixel labels then have 8 points.
+const FILE_WIDTH: f64 = 680.0;
 const FILE_PADDING: f64 = 12.0;
 const FILE_PLOT_LEFT: f64 = FILE_PADDING + LEFT_MARGIN;
 /// The right margin is twice the padding, because the last label of the x axis overhangs the plot.
-const FILE_PLOT_WIDTH: f64 = FILE_WIDTH - FILE_PLOT_LEFT - 2.0 * FILE_PADDING;
-/// Approximate width of a character in a label, in pixels.
-const CHARACTER_WIDTH: f64 = 6.2;
+pub(crate) const FILE_PLOT_WIDTH: f64 = FILE_WIDTH - FILE_PLOT_LEFT - 2.0 * FILE_PADDING;
+/// The distance between the lines of a wrapped label.
+pub(crate) const LINE_HEIGHT: f64 = 14.0;
 /// The width of a legend entry's sample line, including the space before its name.
 const LEGEND_SAMPLE_WIDTH: f64 = 17.0;
 const LEGEND_ENTRY_GAP: f64 = 10.0;
@@ -115,7 +119,8 @@ impl Canvas {
         }
     }
 
-    /// Draws an x axis, which needs 40 pixels below `y`. A narrow screen shows only some of the labels.
+    /// Draws an x axis, which needs 40 pixels below `y`, and a [`LINE_HEIGHT`] for each further line of its labels.
+    /// A narrow screen shows only some of the labels.
     pub(crate) fn x_axis(&mut self, y: f64, ticks: impl IntoIterator<Item = (f64, String)>, title: &str) {
         // Distances below the axis, in pixels.
         const TICK_LENGTH: f64 = 4.0;
@@ -124,14 +129,19 @@ impl Canvas {
 
         let ticks: Vec<_> = ticks.into_iter().collect();
         let ticks_per_narrow_label = ticks.len().div_ceil(MAX_NARROW_TICKS);
+        let mut title_baseline = y + TITLE_BASELINE;
         for (index, (x, label)) in ticks.iter().enumerate() {
             self.line((*x, y), (*x, y + TICK_LENGTH), Stroke::Class("axis"));
             // The class `wide` hides a label on a narrow screen.
             let class = if index % ticks_per_narrow_label == 0 { "tick middle" } else { "tick middle wide" };
-            self.text((*x, y + LABEL_BASELINE), class, label);
+            for (line_index, line) in label.lines().enumerate() {
+                let top = y + LINE_HEIGHT * line_index as f64;
+                self.text((*x, top + LABEL_BASELINE), class, line);
+                title_baseline = title_baseline.max(top + TITLE_BASELINE);
+            }
         }
         self.line((0.0, y), (1.0, y), Stroke::Class("axis"));
-        self.text((0.5, y + TITLE_BASELINE), "tick middle", title);
+        self.text((0.5, title_baseline), "tick middle", title);
     }
 
     /// Draws a right-aligned legend on one line, with its baseline at `y`.
@@ -192,8 +202,8 @@ impl Canvas {
     }
 }
 
-fn legend_entry_width(name: &str) -> f64 {
-    LEGEND_SAMPLE_WIDTH + CHARACTER_WIDTH * name.chars().count() as f64 + LEGEND_ENTRY_GAP
+pub(crate) fn legend_entry_width(name: &str) -> f64 {
+    LEGEND_SAMPLE_WIDTH + text_width(name) + LEGEND_ENTRY_GAP
 }
 
 /// An axis that starts and ends at round values.
@@ -326,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn file_scales_only_horizontal_positions_to_its_876_pixels() {
+    fn file_scales_only_horizontal_positions_to_its_596_pixels() {
         let mut canvas = Canvas::new(100.0, "");
         canvas.rect([0.25, 10.0, 0.75, 40.0], Fill::Class("band"), "");
         canvas.line((0.25, 11.0), (0.5, 12.0), Stroke::Class("grid"));
@@ -335,12 +345,12 @@ mod tests {
         canvas.marker((0.5, 16.0), '●', None, "");
         canvas.shifted_text((0.5, 17.0), -8.0, "tick", "");
         let expected = [
-            r#"x="219.00" y="10.0" width="438.00" height="30.0""#,
-            r#"x1="219.0" y1="11.0" x2="438.0" y2="12.0""#,
-            "M219.0,13.0L 219.0,13.0 438.0,14.0",
-            r#"cx="438.0" cy="15.0""#,
-            r#"x="438.0" y="20.0""#,
-            r#"x="430.0" y="17.0""#,
+            r#"x="149.00" y="10.0" width="298.00" height="30.0""#,
+            r#"x1="149.0" y1="11.0" x2="298.0" y2="12.0""#,
+            "M149.0,13.0L 149.0,13.0 298.0,14.0",
+            r#"cx="298.0" cy="15.0""#,
+            r#"x="298.0" y="20.0""#,
+            r#"x="290.0" y="17.0""#,
         ];
         assert_phrases(&canvas.into_file(), &expected);
     }
