@@ -186,6 +186,15 @@ mod tests {
     }
 
     #[test]
+    fn run_that_is_compared_with_itself_says_so() {
+        let run = RunReport::from(&sample_report());
+        let mut other = run.clone();
+        other.base.run.id = "other".to_owned();
+        assert!(compare_single(run.clone(), run.clone()).contains("the same run"));
+        assert!(!compare_single(run, other).contains("the same run"));
+    }
+
+    #[test]
     fn default_directory_names_fit_the_line() {
         let names = ["20261121-031446-7f3a", "20261121-031502-09bc"];
         let sides = names.map(|name| Side::single(name.to_owned(), RunReport::from(&sample_report())));

@@ -14,6 +14,7 @@ pub mod in_memory;
 mod job_time;
 pub(crate) mod judge;
 pub mod leadership;
+pub(crate) mod majority;
 pub mod narrative;
 pub(crate) mod noise;
 mod outages;

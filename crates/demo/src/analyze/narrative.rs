@@ -14,6 +14,7 @@ use super::balance::{describe_balance, format_share};
 use super::failure::{Failover, NodeFailureReport, NodeRole};
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
+use super::majority::describe_missing_majority;
 use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
 use super::target_rate::{RateVerdict, judge_rate};
@@ -221,7 +222,7 @@ fn failures_with_recoveries(report: &LoadTestReport, limit: usize) -> Vec<(f64, 
 }
 
 /// Returns the coordinator at the given time.
-fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
+pub(super) fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
     elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
 }
 
@@ -279,6 +280,11 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
             _ => "an unknown time".to_owned(),
         };
         return format!("{opening} Node {} took over after {delay}{reason}.", failover.coordinator.node);
+    }
+    let middle_s = failure.from_s.max(0.0).midpoint(failure.until_s.unwrap_or(report.totals.duration_s));
+    if let Some(reason) = describe_missing_majority(report, middle_s) {
+        let effect = if failure.was_coordinator { "No other node took over" } else { "The cluster had no coordinator" };
+        return format!("{opening} {effect}, because {reason}.");
     }
     match failure.role {
         // It is certain that there was no successor only if the failure was observed to its end.

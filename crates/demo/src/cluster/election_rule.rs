@@ -15,7 +15,7 @@ const RAFT_ELECTION_MAX_MS: u64 = 300;
 pub(crate) enum ElectionRule {
     /// The least-loaded node wins
     Load,
-    /// The node with the highest ID wins, as in the classic Bully algorithm
+    /// The node with the highest ID wins each election
     HighestId,
     /// The first node whose random timeout expires wins
     Raft,
@@ -58,8 +58,9 @@ impl ElectionRule {
         match self {
             ElectionRule::Load => None,
             ElectionRule::HighestId => Some(
-                "The highest-id election applies the classic Bully rule, but uses Image Cloud's messages and \
-                 Raft's confirmation."
+                "The highest-id election picks the highest ID, with Image Cloud's messages and Raft's confirmation. \
+                 Unlike in classic Bully, a returning node with a higher ID takes over only after the delay of the \
+                 transfer policy."
                     .to_owned(),
             ),
             ElectionRule::Raft => Some(format!(

@@ -15,6 +15,11 @@ use crate::record::condition_list::{ConditionList, Difference};
 
 pub(super) fn of(sides: [&Side; 2], rows: &[Row]) -> Vec<String> {
     let mut notes = Vec::new();
+    let [before, after] = sides.map(|side| &side.runs[0].run.id);
+    if before == after {
+        notes
+            .push(format!("Both sides are the same run, {before}, so they cannot differ. Compare two different runs."));
+    }
     let is_repeated = sides[0].is_repeated;
     if is_repeated {
         let counts = sides.map(|side| format!("{} of {}", format_count(side.runs.len() as u64, "repeat"), side.name));

@@ -1,6 +1,7 @@
 //! `report.html`: the report as one self-contained page. The first screen and the first printed page have the
 //! headline numbers, the timeline and the summary; charts and tables with the details follow.
 
+use crate::analyze::majority::explain_client_decisions;
 use crate::analyze::narrative::HEADLINE_SENTENCES;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_thousands;
@@ -115,9 +116,10 @@ fn totals_html(report: &LoadTestReport) -> String {
         ("Load-balancing decisions", format_thousands(decisions.total)),
     ]);
     let note = format!(
-        "Decisions, including retries: {} by the coordinator, {} by clients. {}",
+        "Decisions, including retries: {} by the coordinator, {} by clients{}. {}",
         format_thousands(decisions.by_coordinator),
         format_thousands(decisions.by_clients),
+        explain_client_decisions(report),
         sections::LATENCY_METHOD
     );
     facts + &page::note(&note)

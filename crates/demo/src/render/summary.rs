@@ -3,6 +3,7 @@
 use image_cloud_client::observe::describe_events::format_nodes;
 
 use crate::analyze::balance::describe_balance;
+use crate::analyze::majority::explain_client_decisions;
 use crate::analyze::narrative::{self, MAX_SENTENCES};
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::cluster::replica_comparison::ReplicaVerdict;
@@ -131,10 +132,11 @@ fn why_not_compared(report: &RunReport) -> Option<String> {
 fn balancing_paragraphs(report: &LoadTestReport) -> Vec<String> {
     let decisions = &report.load_balancing.decisions;
     let mut paragraphs = vec![format!(
-        "{}: {} by the coordinator, {} by clients.",
+        "{}: {} by the coordinator, {} by clients{}.",
         format_count(decisions.total, "decision"),
         format_thousands(decisions.by_coordinator),
-        format_thousands(decisions.by_clients)
+        format_thousands(decisions.by_clients),
+        explain_client_decisions(report)
     )];
     paragraphs.extend(describe_balance(report));
     paragraphs

@@ -42,7 +42,7 @@ Examples:
                                    run every combination, and chart the results
   demo --down 0,1,2 --duration 10s --warm-up 2s
                                    compare runs with 0, 1 and 2 nodes down
-  demo --failures none,scenario --duration 10s --repeat 3
+  demo --failures none,scenario --workers 2 --delay 200 -c 12 -d 10s --repeat 3
                                    compare runs with and without failures
   demo --election load,raft --nodes 5 --simulated-load 2,0,1,3,4 -d 10s
                                    compare election rules while nodes fail
