@@ -8,8 +8,7 @@ cd "$(dirname "$0")"
 
 if [ -z "${PROGRAMS:-}" ]; then
     # Cargo's configuration can move the target directory, so take the path from its JSON messages.
-    built=$(cargo build --profile "${PROFILE:-dev}" --bins --message-format json-render-diagnostics |
-        sed -En 's/.*"executable":"(.*)[/\\]demo(\.exe)?".*/\1/p')
-    PROGRAMS=$(sed -E 's/\\(.)/\1/g' <<<"$built")
+    PROGRAMS=$(cargo build --profile "${PROFILE:-dev}" --bins --message-format json-render-diagnostics |
+        sed -En 's/\\(.)/\1/g; s/.*"executable":"(.*)[/\\]demo(\.exe)?".*/\1/p')
 fi
 exec "$PROGRAMS/demo" "$@"

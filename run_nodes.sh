@@ -13,8 +13,6 @@ Usage: ./run_nodes.sh [start [N] [OPTION...] | stop [NODE] | status | ports | re
 Examples:
   ./run_nodes.sh            start any nodes that are not running and wait until they are ready
   ./run_nodes.sh start 5    start a new five-node cluster
-  ./run_nodes.sh start --failures
-                            pass options to `cloud-node up`
   ./run_nodes.sh ports      move the stopped nodes to free ports, e.g. on a shared server
   ./run_nodes.sh status     show each node's readiness and process
   ./run_nodes.sh stop       stop all nodes and keep their data; `stop 2` stops only node 2
@@ -22,42 +20,18 @@ Examples:
 
 To stress the running nodes, use `./run_demo.sh --attach`.
 After a full reset, existing encrypted images can no longer be opened.
-See `cloud-node up --help` for details. Log file: data/run/nodes.log
+See `cloud-node up --help` for the options of `start`, such as --failures. Log file: data/run/nodes.log
 Environment: CLOUD_CONFIG=FILE, PROFILE=release for benchmarks, PROGRAMS=DIR to use prebuilt binaries, RUST_LOG=debug.
 TEXT
 }
 
 node() {
-    [ -n "${PROGRAMS:-}" ] || build || return
-    "$PROGRAMS/cloud-node" "$@"
-}
-
-# The same build as run_demo.sh and `cargo run`.
-build() {
-    # Cargo's configuration can move the target directory, so take the path from its JSON messages.
-    built=$(cargo build --profile "${PROFILE:-dev}" --bins --message-format json-render-diagnostics |
-        sed -En 's/.*"executable":"(.*)[/\\]cloud-node(\.exe)?".*/\1/p') || return
-    PROGRAMS=$(sed -E 's/\\(.)/\1/g' <<<"$built")
-}
-
-# Usage: allow_arguments COUNT ARGUMENT...
-allow_arguments() {
-    local count=$1
-    shift
-    [ $# -gt "$count" ] || return 0
-    shift "$count"
-    printf "error: unexpected argument '%s'\nhint: run './run_nodes.sh --help'\n" "$1" >&2
-    exit 2
-}
-
-# Usage: start [N] [OPTION...]
-start() {
-    local count=
-    if [ $# -gt 0 ] && [[ $1 != -* ]]; then
-        count=$1
-        shift
+    if [ -z "${PROGRAMS:-}" ]; then
+        # Cargo's configuration can move the target directory, so take the path from its JSON messages.
+        PROGRAMS=$(cargo build --profile "${PROFILE:-dev}" --bins --message-format json-render-diagnostics |
+            sed -En 's/\\(.)/\1/g; s/.*"executable":"(.*)[/\\]cloud-node(\.exe)?".*/\1/p') || return
     fi
-    node up --detach ${count:+-n "$count"} "$@"
+    "$PROGRAMS/cloud-node" "$@"
 }
 
 reset() {
@@ -70,13 +44,24 @@ reset() {
     node reset "$1" --yes
 }
 
+# Only `start` passes further arguments on.
 case "${1:-start}" in
-    start) start "${@:2}" ;;
-    [1-9]*) start "$@" ;;
-    stop) allow_arguments 2 "$@"; node down "${2:-all}" ;;
-    status) allow_arguments 1 "$@"; node ready || true ;;
-    ports) allow_arguments 1 "$@"; node ports ;;
-    reset) allow_arguments 2 "$@"; reset "${2:-all}" ;;
-    -h | --help | help) allow_arguments 1 "$@"; usage ;;
+    start | [1-9]*) allowed=$# ;;
+    stop | reset) allowed=2 ;;
+    *) allowed=1 ;;
+esac
+if [ $# -gt $allowed ]; then
+    printf "error: unexpected argument '%s'\nhint: run './run_nodes.sh --help'\n" "${@:allowed+1:1}" >&2
+    exit 2
+fi
+
+case "${1:-start}" in
+    start) if [[ ${2:-} = -* ]]; then node up --detach "${@:2}"; else node up --detach ${2:+-n "$2"} "${@:3}"; fi ;;
+    [1-9]*) node up --detach -n "$@" ;;
+    stop) node down "${2:-all}" ;;
+    status) node ready || true ;;
+    ports) node ports ;;
+    reset) reset "${2:-all}" ;;
+    -h | --help | help) usage ;;
     *) usage >&2; exit 2 ;;
 esac

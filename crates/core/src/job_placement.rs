@@ -113,14 +113,30 @@ pub enum JobPlacementEffect {
 
 /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when the
 /// announcement's next job is placed. Returns `None` if no node is Active.
-// A method would become part of the library's API.
+// This is a free function, because the library exports every method of the table.
 pub fn place_job(
     table: &mut NodeLoadTable,
     now: MonotonicTime,
     job: JobSize,
     hints: &mut PlacementHints,
 ) -> Option<ExplainedChoice> {
-    table.place_and_explain(now, job, hints)
+    let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = table.settings;
+    let model = table.completion_model();
+    for (node, entry) in &mut table.nodes {
+        entry.pending.remove_older_than(now - pending_ttl);
+        entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
+    }
+
+    let explained = table.choose(now, &model, job, hints)?;
+    let node = explained.choice.node;
+
+    let entry = table.nodes.entry(node).or_default();
+    entry.record_placement(now, job.work, max_pending);
+    if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
+        hint.open_jobs = hint.open_jobs.saturating_add(1);
+        hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
+    }
+    Some(explained)
 }
 
 impl NodeLoadTable {
@@ -166,32 +182,7 @@ impl NodeLoadTable {
         job: JobSize,
         hints: &mut PlacementHints,
     ) -> Option<Choice<NodeId>> {
-        self.place_and_explain(now, job, hints).map(|explained| explained.choice)
-    }
-
-    fn place_and_explain(
-        &mut self,
-        now: MonotonicTime,
-        job: JobSize,
-        hints: &mut PlacementHints,
-    ) -> Option<ExplainedChoice> {
-        let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = self.settings;
-        let model = self.completion_model();
-        for (node, entry) in &mut self.nodes {
-            entry.pending.remove_older_than(now - pending_ttl);
-            entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
-        }
-
-        let explained = self.choose(now, &model, job, hints)?;
-        let node = explained.choice.node;
-
-        let entry = self.nodes.entry(node).or_default();
-        entry.record_placement(now, job.work, max_pending);
-        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
-            hint.open_jobs = hint.open_jobs.saturating_add(1);
-            hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
-        }
-        Some(explained)
+        place_job(self, now, job, hints).map(|explained| explained.choice)
     }
 
     /// Returns the best node for a job.
@@ -222,11 +213,11 @@ impl NodeLoadTable {
             candidates.push((*node, candidate));
         }
 
-        let mut explained = ExplainedChoice::choose(*model, candidates, job)?;
-        if gets_trial(&self.nodes[&explained.choice.node]) {
-            explained.choice.reason = PlacementReason::Trial;
+        let mut choice = model.choose(&candidates, job)?;
+        if gets_trial(&self.nodes[&choice.node]) {
+            choice.reason = PlacementReason::Trial;
         }
-        Some(explained)
+        Some(ExplainedChoice { choice, model: *model, job, candidates })
     }
 
     /// Whether jobs are queuing on all of the fast nodes.

@@ -118,18 +118,14 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
 /// Reports that no nodes are running, and returns the exit code. For a request to stop them, that is a success.
 fn report_missing_runner(request: &RunnerControlRequest, data: &Path) -> u8 {
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
-    let data = data.display();
+    let state = format!("started by `cloud-node up` are running with the data in {}", data.display());
+    let hint = "hint: run this command in the directory where you started the nodes";
     if matches!(request, RunnerControlRequest::Stop(_)) {
         diagnostic!(
-            "No nodes started by `cloud-node up` are running with the data in {data}.\nhint: run this command in the \
-             directory where you started the nodes\nhint: to stop a node that runs in its own terminal, press Ctrl-C \
-             there"
+            "No nodes {state}.\n{hint}\nhint: to stop a node that runs in its own terminal, press Ctrl-C there"
         );
         return 0;
     }
-    print_error(format!(
-        "no nodes started by `cloud-node up` are running with the data in {data}; hint: run this command in the \
-         directory where you started the nodes, or run `cloud-node up` to start them"
-    ));
+    print_error(format!("no nodes {state}; {hint}, or run `cloud-node up` to start them"));
     exit_code::FAILURE
 }

@@ -7,9 +7,7 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::control_socket::compare_build;
-use image_cloud_client::node_runner::{
-    BuildComparison, SelectedCluster, generated_config, has_latest_edit, unused_settings_warning,
-};
+use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config, unused_settings_warning};
 
 use crate::local_cluster::ClusterPathArguments;
 
@@ -20,13 +18,6 @@ pub fn warn_about_settings(selected: &SelectedCluster, paths: &ClusterPathArgume
         && let Some(warning) = unused_settings_warning(&generated, paths.config.as_deref())
     {
         print_warning(warning);
-    }
-}
-
-/// Like [`warn_about_settings`], but accepts the documented way to change settings: editing the generated file.
-pub fn warn_about_unused_edit(selected: &SelectedCluster, paths: &ClusterPathArguments) {
-    if !has_latest_edit(&generated_config(selected), paths.config.as_deref()) {
-        warn_about_settings(selected, paths);
     }
 }
 
@@ -41,7 +32,7 @@ pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathAr
     if comparison.node_arguments.iter().any(|argument| *argument == generated) {
         running.file = Some(generated);
     }
-    warn_about_unused_edit(&running, paths);
+    warn_about_settings(&running, paths);
 
     if let Some(nodes) = nodes {
         comparison.outdated.retain(|node| nodes.contains(node));

@@ -1,41 +1,45 @@
-//! Explains a placement by the loads that the coordinator compared:
+//! Explains a placement by the loads that were compared: `node 1, the least loaded (1: 0.00, 2: 0.80, 3: 0.40)`.
 //!
-//! ```text
-//! node 1, the least loaded (1: 0.00, 2: 0.80, 3: 0.40)
-//! node 2, chosen by speed (1: 0.00, 2: 0.50, 3: 0.40)
-//! ```
-//!
-//! A [`PlacementReason`] does not say which input decided: a node can finish sooner because of its load, its speed or
-//! its link. So the choice is repeated with equal speeds and links, and then with equal links only.
+//! A `PlacementReason` does not say which input decided: a node can finish sooner because of its load, its speed or
+//! its link. So the choice is repeated with equal links, and then also with equal speeds.
 
-use std::fmt;
-
-use super::{Candidate, Choice, CompletionModel, JobSize, LOAD_NOISE, PlacementReason};
-use crate::id::{NodeId, NodeLoad};
+use super::PlacementReason::{LessLoaded, OnlyCandidate, Trial, Turn};
+use super::{Candidate, Choice, CompletionModel, JobSize, LOAD_NOISE};
+use crate::id::NodeId;
 
 /// With this many loads and the longest reason, the explanation still fits two lines of an 80-column terminal.
 const MAX_LISTED_LOADS: usize = 7;
 
-/// A choice and its inputs. The explanation is computed only when it is displayed.
+/// A choice and its inputs, as they were for that job.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ExplainedChoice {
     pub choice: Choice<NodeId>,
-    model: CompletionModel,
-    job: JobSize,
-    candidates: Vec<(NodeId, Candidate)>,
+    pub model: CompletionModel,
+    pub job: JobSize,
+    pub candidates: Vec<(NodeId, Candidate)>,
 }
 
 impl ExplainedChoice {
-    /// Returns `None` if there is no candidate.
-    pub fn choose(model: CompletionModel, candidates: Vec<(NodeId, Candidate)>, job: JobSize) -> Option<Self> {
-        let choice = model.choose(&candidates, job)?;
-        Some(ExplainedChoice { choice, model, job, candidates })
+    /// For a large cluster, lists only the chosen node and the lowest other loads.
+    pub fn describe(&self) -> String {
+        let mut listed = Vec::from_iter(&self.candidates);
+        listed.sort_by_key(|(node, candidate)| (*node != self.choice.node, candidate.load()));
+        listed.truncate(MAX_LISTED_LOADS);
+        listed.sort_by_key(|(node, _)| *node);
+        let describe_load =
+            |(node, candidate): &(NodeId, Candidate)| format!("{node}: {:.2}", candidate.load() as f64 / 100.0);
+        let loads: Vec<String> = listed.into_iter().map(describe_load).collect();
+        let ellipsis = if loads.len() < self.candidates.len() { ", ..." } else { "" };
+        format!("node {}, {} ({}{ellipsis})", self.choice.node, self.reason().unwrap_or_default(), loads.join(", "))
     }
 
-    fn reason(&self) -> Option<String> {
+    fn reason(&self) -> Option<&'static str> {
         let Choice { node, reason, .. } = self.choice;
-        let (_, chosen) = self.candidates.iter().find(|(candidate, _)| *candidate == node)?;
+        let (_, chosen) = self.candidates.iter().find(|(other, _)| *other == node)?;
+        let other_loads = self.candidates.iter().filter(|(other, _)| *other != node).map(|(_, other)| other.load());
+        let lowest_other = other_loads.min().unwrap_or_default();
+        let is_within_noise = (1..u64::from(LOAD_NOISE)).contains(&chosen.load().abs_diff(lowest_other));
+
         let mut equalized = self.candidates.clone();
         for (_, candidate) in &mut equalized {
             candidate.link = chosen.link;
@@ -46,55 +50,23 @@ impl ExplainedChoice {
         }
         let by_load = self.model.earliest(&equalized, self.job)?;
 
-        // If a node only happens to have its turn in a repeated choice, that does not explain a clear win. The
-        // win of a node that is warming up is never clear, because the model overlooks its jobs.
-        let is_turn = reason == PlacementReason::Turn || chosen.is_warming_up();
-        let agrees = |other: Choice<NodeId>| other.node == node && (is_turn || other.reason != PlacementReason::Turn);
-        let text = match reason {
-            PlacementReason::OnlyCandidate => "the only one available",
-            PlacementReason::Trial => "to measure its speed again",
-            _ if agrees(by_load) => return self.reason_by_load(chosen, by_load.reason),
-            _ if !agrees(without_links) => "chosen by its network link",
-            PlacementReason::Turn if chosen.is_warming_up() => "in turn while it warms up",
-            PlacementReason::Turn => "in turn among the fastest",
-            _ => "chosen by speed",
-        };
-        Some(text.to_owned())
-    }
-
-    fn reason_by_load(&self, chosen: &Candidate, reason: PlacementReason) -> Option<String> {
-        let others = self.candidates.iter().filter(|(node, _)| *node != self.choice.node);
-        let lowest_other = others.map(|(_, candidate)| candidate.load()).min()?;
-        let gap = chosen.load().abs_diff(lowest_other);
-        let is_noise = gap > 0 && gap < u64::from(LOAD_NOISE);
-        let noise = NodeLoad::from_hundredths(LOAD_NOISE);
-        Some(match reason {
-            PlacementReason::Turn if gap == 0 => "in turn among equal loads".to_owned(),
-            PlacementReason::Turn if is_noise => format!("in turn; gaps under {noise} are noise"),
-            _ if chosen.load() < lowest_other => "the least loaded".to_owned(),
-            PlacementReason::LessLoaded if is_noise => format!("by jobs; gaps under {noise} are noise"),
-            _ => "with the shortest queue".to_owned(),
+        // A turn in a repeated choice does not explain a clear win. The model overlooks the jobs of a node that is
+        // warming up, so its win is never clear.
+        let is_clear_win = reason != Turn && !chosen.is_warming_up();
+        let agrees = |other: Choice<NodeId>| other.node == node && !(is_clear_win && other.reason == Turn);
+        Some(match (reason, agrees(by_load).then_some(by_load.reason)) {
+            (OnlyCandidate, _) => "the only one available",
+            (Trial, _) => "to measure its speed again",
+            (_, Some(Turn)) if chosen.load() == lowest_other => "in turn among equal loads",
+            (_, Some(Turn)) if is_within_noise => "in turn; close loads count as equal",
+            (_, Some(_)) if chosen.load() < lowest_other => "the least loaded",
+            (_, Some(LessLoaded)) if is_within_noise => "by jobs; close loads count as equal",
+            (_, Some(_)) => "with the shortest queue",
+            (_, None) if !agrees(without_links) => "chosen by its network link",
+            (Turn, None) if chosen.is_warming_up() => "in turn while it warms up",
+            (Turn, None) => "in turn among the fastest",
+            (_, None) => "chosen by speed",
         })
-    }
-}
-
-impl fmt::Display for ExplainedChoice {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let chosen = self.choice.node;
-        // A large cluster lists the chosen node and the lowest other loads.
-        let mut listed = Vec::from_iter(&self.candidates);
-        listed.sort_by_key(|(node, candidate)| (*node != chosen, candidate.load()));
-        listed.truncate(MAX_LISTED_LOADS);
-        listed.sort_by_key(|(node, _)| *node);
-
-        let mut loads = Vec::new();
-        for (node, candidate) in &listed {
-            loads.push(format!("{node}: {:.2}", candidate.load() as f64 / 100.0));
-        }
-        if listed.len() < self.candidates.len() {
-            loads.push("...".to_owned());
-        }
-        write!(formatter, "node {chosen}, {} ({})", self.reason().unwrap_or_default(), loads.join(", "))
     }
 }
 
@@ -124,8 +96,9 @@ mod tests {
 
     fn explain(nodes: &[Candidate]) -> String {
         let model = CompletionModel::new(nodes.iter().filter_map(|node| node.backlog.service_time));
-        let candidates = (1..).map(NodeId).zip(nodes.iter().copied()).collect();
-        ExplainedChoice::choose(model, candidates, JOB).unwrap().to_string()
+        let candidates: Vec<_> = (1..).map(NodeId).zip(nodes.iter().copied()).collect();
+        let choice = model.choose(&candidates, JOB).unwrap();
+        ExplainedChoice { choice, model, job: JOB, candidates }.describe()
     }
 
     #[test]
@@ -136,8 +109,11 @@ mod tests {
             (vec![idle, node(50, 0, 0.8), node(50, 0, 0.4)], "node 1, the least loaded (1: 0.00, 2: 0.80, 3: 0.40)"),
             (vec![cold(0), node(50, 0, 0.4)], "node 1, the least loaded (1: 0.00, 2: 0.40)"),
             (vec![idle, idle], "node 1, in turn among equal loads (1: 0.00, 2: 0.00)"),
-            (vec![node(50, 0, 0.2), idle], "node 1, in turn; gaps under 0.25 are noise (1: 0.20, 2: 0.00)"),
-            (vec![node(50, 1, 0.0), node(50, 0, 0.2)], "node 2, by jobs; gaps under 0.25 are noise (1: 0.12, 2: 0.20)"),
+            (vec![node(50, 0, 0.2), idle], "node 1, in turn; close loads count as equal (1: 0.20, 2: 0.00)"),
+            (
+                vec![node(50, 1, 0.0), node(50, 0, 0.2)],
+                "node 2, by jobs; close loads count as equal (1: 0.12, 2: 0.20)",
+            ),
             (vec![idle, node(500, 0, 0.0)], "node 1, chosen by speed (1: 0.00, 2: 0.00)"),
             (vec![node(500, 0, 0.0), idle, idle], "node 2, in turn among the fastest (1: 0.00, 2: 0.00, 3: 0.00)"),
             (vec![distant(idle), node(50, 0, 0.4)], "node 2, chosen by its network link (1: 0.00, 2: 0.40)"),
@@ -171,7 +147,7 @@ mod tests {
             assert!(text.contains(&format!("{number}: {}.{:02}", load / 100, load % 100)), "{text}");
             assert!(!text.contains("least loaded") || load < lowest_other, "{text}");
             assert!(!text.contains("equal loads") || load == lowest_other, "{text}");
-            assert!(!text.contains("noise") || load.abs_diff(lowest_other) < 25, "{text}");
+            assert!(!text.contains("close loads") || load.abs_diff(lowest_other) < 25, "{text}");
             assert!(!text.contains("link") || links_differ, "{text}");
             assert!(!(text.contains("speed") || text.contains("fastest")) || speeds_differ || links_differ, "{text}");
         }

@@ -39,9 +39,7 @@ pub use link_address::LinkAddress;
 pub use move_ports::{MovePortsError, MovedCluster, move_ports};
 pub(crate) use node_data::has_formed_cluster;
 pub use processes::{NodeProcesses, StdinHandles};
-pub use select_cluster::{
-    SelectedCluster, discard_unused_config, generated_config, has_latest_edit, unused_settings_warning,
-};
+pub use select_cluster::{SelectedCluster, discard_unused_config, generated_config, unused_settings_warning};
 pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender};
 
 use image_cloud_base::config::ConfigError;

@@ -122,14 +122,16 @@ pub fn generated_config(selected: &SelectedCluster) -> PathBuf {
 }
 
 /// Returns a warning if the `generated` configuration has other settings than the user's own, apart from the nodes.
+/// If it has the later edit, the differences are intended.
 pub fn unused_settings_warning(generated: &Path, own: Option<&Path>) -> Option<String> {
     let own = config_path(own);
+    let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     let settings_of = |path: &Path| ClusterConfig::load(Some(path)).and_then(|config| config.settings()).ok();
     let applied = settings_of(generated)?;
     let mut differing = settings_of(own)?;
     differing.retain(|key, _| !key.starts_with("nodes."));
     differing.retain(|key, setting| applied.get(key).is_none_or(|applied| applied.value != setting.value));
-    if differing.is_empty() {
+    if differing.is_empty() || modified(generated) > modified(own) {
         return None;
     }
     let keys = format_list(differing.keys());
@@ -139,12 +141,6 @@ pub fn unused_settings_warning(generated: &Path, own: Option<&Path>) -> Option<S
         "the nodes from `cloud-node up -n` read {generated}, which differs from {own} in {keys}; hint: edit \
          {generated}, then restart the nodes"
     ))
-}
-
-/// Whether the `generated` configuration was modified after the user's own. Its differences are then intended.
-pub fn has_latest_edit(generated: &Path, own: Option<&Path>) -> bool {
-    let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-    modified(generated) > modified(config_path(own))
 }
 
 /// Deletes the generated configuration if no node has run. It would otherwise override the configuration of the next
@@ -195,21 +191,6 @@ mod tests {
     }
 
     #[test]
-    fn file_with_the_later_modification_has_the_latest_edit() {
-        let root = tempfile::tempdir().unwrap();
-        let (generated, own) = (root.path().join("generated.toml"), root.path().join("own.toml"));
-        let edit = |path: &Path, second| {
-            let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
-            fs::File::create(path).unwrap().set_modified(time).unwrap();
-        };
-        edit(&generated, 1_000_020);
-        for (second, expected) in [(1_000_010, true), (1_000_020, false), (1_000_030, false)] {
-            edit(&own, second);
-            assert_eq!(has_latest_edit(&generated, Some(&own)), expected, "{second}");
-        }
-    }
-
-    #[test]
     fn warning_names_exactly_the_settings_that_differ() {
         let root = tempfile::tempdir().unwrap();
         let own = root.path().join("own.toml");
@@ -233,6 +214,8 @@ mod tests {
                     assert_eq!(warning.contains(key), (before ^ after) & (1 << bit) != 0, "{warning}");
                 }
             }
+            fs::File::options().write(true).open(&own).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            assert_eq!(unused_settings_warning(&generated, Some(&own)), None, "the generated file has the later edit");
         }
     }
 }

@@ -1,51 +1,43 @@
 //! Infers from a run's failures when the cluster had no coordinator, and what that meant for the placement of jobs.
 
-use std::collections::BTreeSet;
-
 use image_cloud_base::id::NodeId;
-use image_cloud_client::jobs::PlacementPolicy;
 
-use super::narrative::coordinator_at;
+use super::leadership::Election;
 use super::report::LoadTestReport;
 
-/// The run is examined at this many moments, which gives its shares to the nearest percent.
-const SAMPLES: u32 = 100;
+/// Returns the coordinator at the given time.
+pub(super) fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
+    elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
+}
 
-fn nodes_down_at(report: &LoadTestReport, at_s: f64) -> BTreeSet<NodeId> {
-    let started = report.failures.iter().filter(|failure| failure.from_s <= at_s);
-    started.filter(|failure| failure.until_s.is_none_or(|until_s| at_s < until_s)).map(|failure| failure.node).collect()
+fn is_down(report: &LoadTestReport, node: NodeId, at_s: f64) -> bool {
+    let mut failures = report.failures.iter().filter(|failure| failure.node == node);
+    failures.any(|failure| (failure.from_s..failure.until_s.unwrap_or(f64::INFINITY)).contains(&at_s))
 }
 
 /// Returns a clause such as `1 of 2 nodes is not a majority`, unless a majority was up.
 pub(super) fn describe_missing_majority(report: &LoadTestReport, at_s: f64) -> Option<String> {
     let total = report.nodes.len();
-    let up = total.saturating_sub(nodes_down_at(report, at_s).len());
-    let verb = if up == 1 { "is" } else { "are" };
-    (total > 1 && 2 * up <= total).then(|| format!("{up} of {total} nodes {verb} not a majority"))
-}
-
-fn lacks_coordinator(report: &LoadTestReport, at_s: f64) -> bool {
-    let is_down = |coordinator| nodes_down_at(report, at_s).contains(&coordinator);
-    describe_missing_majority(report, at_s).is_some() || coordinator_at(&report.elections, at_s).is_some_and(is_down)
+    let up = report.nodes.iter().filter(|row| !is_down(report, row.node, at_s)).count();
+    (total > 1 && 2 * up <= total).then(|| format!("{up} of {total} nodes is not a majority"))
 }
 
 /// Returns a clause that follows the clients' number of decisions. It is empty unless they made most decisions.
 pub(crate) fn explain_client_decisions(report: &LoadTestReport) -> String {
+    let lacks_coordinator = |at_s: &f64| {
+        let has_failed = coordinator_at(&report.elections, *at_s).is_some_and(|node| is_down(report, node, *at_s));
+        has_failed || describe_missing_majority(report, *at_s).is_some()
+    };
+    let moments = (0..100).map(|percent| report.totals.duration_s * f64::from(percent) / 100.0);
+    let percent = moments.filter(lacks_coordinator).count() as u64;
     let decisions = &report.load_balancing.decisions;
-    if decisions.by_clients <= decisions.by_coordinator {
-        return String::new();
+    let explains_half = 2 * percent * decisions.total >= 100 * decisions.by_clients;
+    match report.conditions.placement.as_str() {
+        _ if decisions.by_clients <= decisions.by_coordinator => String::new(),
+        "load" | "" if explains_half => format!(", because there was no coordinator for {percent}% of the run"),
+        "load" | "" => ", which choose by the same rule when asking would delay a job".to_owned(),
+        policy => format!(", because {policy} placement does not ask the coordinator"),
     }
-    let policy = &report.conditions.placement;
-    if !policy.is_empty() && policy != PlacementPolicy::Load.as_str() {
-        return format!(", because {policy} placement does not ask the coordinator");
-    }
-    let moments = (0..SAMPLES).map(|sample| report.totals.duration_s * (f64::from(sample) + 0.5) / f64::from(SAMPLES));
-    let percent = moments.filter(|at_s| lacks_coordinator(report, *at_s)).count() as u64;
-    // The missing coordinator is the reason if it accounts for at least half of the clients' share.
-    if 2 * percent * decisions.total >= 100 * decisions.by_clients {
-        return format!(", because there was no coordinator for {percent}% of the run");
-    }
-    ", which choose by the same rule when asking would delay a job".to_owned()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::balance::{describe_balance, format_share};
 use super::failure::{Failover, NodeFailureReport, NodeRole};
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
-use super::majority::describe_missing_majority;
+use super::majority::{coordinator_at, describe_missing_majority};
 use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
 use super::target_rate::{RateVerdict, judge_rate};
@@ -219,11 +219,6 @@ fn failures_with_recoveries(report: &LoadTestReport, limit: usize) -> Vec<(f64, 
         sentences.push((failure.from_s, text));
     }
     sentences
-}
-
-/// Returns the coordinator at the given time.
-pub(super) fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
-    elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
 }
 
 /// Describes when a time range began and how long it lasted. Its length is unknown if it began before the load.

@@ -15,10 +15,8 @@ use crate::record::condition_list::{ConditionList, Difference};
 
 pub(super) fn of(sides: [&Side; 2], rows: &[Row]) -> Vec<String> {
     let mut notes = Vec::new();
-    let [before, after] = sides.map(|side| &side.runs[0].run.id);
-    if before == after {
-        notes
-            .push(format!("Both sides are the same run, {before}, so they cannot differ. Compare two different runs."));
+    if sides[0].runs[0].run.id == sides[1].runs[0].run.id {
+        notes.push("Both sides are the same run, so they cannot differ. Compare two different runs.".to_owned());
     }
     let is_repeated = sides[0].is_repeated;
     if is_repeated {

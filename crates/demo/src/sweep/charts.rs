@@ -78,7 +78,7 @@ fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> String {
     for plot in plots {
         plot.draw(&mut canvas, top);
         top += plot.height();
-        for line in plot.legend_lines() {
+        for line in plot.legend().chunks(plot.legend_entries_per_line()) {
             let entries: Vec<_> = line.iter().map(|(stroke, name)| (*stroke, name.as_str())).collect();
             canvas.legend(top + LEGEND_BASELINE, &entries);
             top += LEGEND_LINE_HEIGHT;
@@ -101,25 +101,11 @@ struct Series {
     name: String,
     /// Whether the series is a line to compare with (linear scaling or the offered rate), and not a measurement.
     is_reference: bool,
-    /// An index into [`STYLES`], which is the same in each of the sweep's charts.
-    style_index: usize,
-    /// The position and values of each point, from left to right.
-    points: Vec<(f64, Spread)>,
-}
-
-struct SeriesStyle {
     stroke: Stroke,
     color: &'static str,
     marker: char,
-}
-
-impl Series {
-    fn style(&self) -> SeriesStyle {
-        let (palette_index, marker) = STYLES[self.style_index];
-        let color = node_color(palette_index);
-        let stroke = if self.is_reference { DASHED } else { Stroke::Color(color) };
-        SeriesStyle { stroke, color, marker }
-    }
+    /// The position and values of each point, from left to right.
+    points: Vec<(f64, Spread)>,
 }
 
 /// Returns one plot for each group, or several if the group has too many series for one.
@@ -147,7 +133,9 @@ fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &
         // that the plot's other combinations leave.
         let stride = if measured_count < group.figures.len() { STYLES.len() / group.figures.len() } else { 1 };
         for (figure, (key, label)) in group.figures.iter().enumerate() {
-            let style_index = (combination * measured_count + figure * stride) % STYLES.len();
+            let (palette_index, marker) = STYLES[(combination * measured_count + figure * stride) % STYLES.len()];
+            let color = node_color(palette_index);
+            let stroke = if is_reference(key) { DASHED } else { Stroke::Color(color) };
             let name = series_name(group, label, &other_options);
             let mut points = Vec::new();
             for summary in &members {
@@ -155,7 +143,7 @@ fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &
                     points.push((x_axis.position(&summary.combination), spread));
                 }
             }
-            series.push(Series { name, is_reference: is_reference(key), style_index, points });
+            series.push(Series { name, is_reference: is_reference(key), stroke, color, marker, points });
         }
     }
     series
@@ -218,12 +206,11 @@ impl Plot<'_> {
 
     fn draw_lines(&self, canvas: &mut Canvas, panel: &Panel) {
         for series in &self.series {
-            let style = series.style();
             let medians: Vec<_> = series.points.iter().map(|(x, spread)| (*x, panel.y(spread.median))).collect();
-            canvas.curve(&medians, style.stroke);
-            let marker_color = if series.is_reference { None } else { Some(style.color) };
+            canvas.curve(&medians, series.stroke);
+            let marker_color = if series.is_reference { None } else { Some(series.color) };
             for &(x, spread) in &series.points {
-                canvas.marker((x, panel.y(spread.median)), style.marker, marker_color, &self.tooltip(spread));
+                canvas.marker((x, panel.y(spread.median)), series.marker, marker_color, &self.tooltip(spread));
                 draw_whisker(canvas, panel, x, spread);
             }
         }
@@ -235,7 +222,7 @@ impl Plot<'_> {
         let width = (TOTAL_BAR_WIDTH / bar_count as f64).min(MAX_BAR_WIDTH);
         let middle_index = (self.series.len() - 1) as f64 / 2.0;
         for (index, series) in self.series.iter().enumerate() {
-            let SeriesStyle { color, marker, .. } = series.style();
+            let Series { color, marker, .. } = *series;
             let shift = (index as f64 - middle_index) * width;
             for &(tick_x, spread) in &series.points {
                 let x = tick_x + shift;
@@ -257,34 +244,13 @@ impl Plot<'_> {
     }
 
     fn legend(&self) -> Vec<(Stroke, String)> {
-        let mut entries = Vec::new();
-        for series in &self.series {
-            if !series.name.is_empty() {
-                let SeriesStyle { stroke, marker, .. } = series.style();
-                entries.push((stroke, format!("{marker} {}", series.name)));
-            }
-        }
-        entries
+        let named = self.series.iter().filter(|series| !series.name.is_empty());
+        named.map(|series| (series.stroke, format!("{} {}", series.marker, series.name))).collect()
     }
 
-    /// Divides the legend into lines that fit a file. A name that is too long for one line continues on the next.
-    fn legend_lines(&self) -> Vec<Vec<(Stroke, String)>> {
-        let mut lines: Vec<Vec<(Stroke, String)>> = Vec::new();
-        let mut free_width = 0.0;
-        for (stroke, name) in self.legend() {
-            for part in wrap_label(&name, FILE_PLOT_WIDTH - legend_entry_width("")) {
-                let width = legend_entry_width(&part);
-                match lines.last_mut() {
-                    Some(line) if width <= free_width => line.push((stroke, part)),
-                    _ => {
-                        lines.push(vec![(stroke, part)]);
-                        free_width = FILE_PLOT_WIDTH;
-                    }
-                }
-                free_width -= width;
-            }
-        }
-        lines
+    fn legend_entries_per_line(&self) -> usize {
+        let widest = self.legend().iter().map(|(_, name)| legend_entry_width(name)).fold(1.0, f64::max);
+        ((FILE_PLOT_WIDTH / widest) as usize).max(1)
     }
 
     /// The height of the panel with its title and x axis.
@@ -294,7 +260,8 @@ impl Plot<'_> {
     }
 
     fn height_with_legend(&self) -> f64 {
-        self.height() + self.legend_lines().len() as f64 * LEGEND_LINE_HEIGHT
+        let legend_lines = self.legend().len().div_ceil(self.legend_entries_per_line());
+        self.height() + legend_lines as f64 * LEGEND_LINE_HEIGHT
     }
 }
 
@@ -482,11 +449,11 @@ mod tests {
         for results in crowded_sweeps() {
             let mut styles = BTreeMap::new();
             for plot in build_plots(&results, &results.figure_groups()) {
-                let markers: BTreeSet<char> = plot.series.iter().map(|series| series.style().marker).collect();
+                let markers: BTreeSet<char> = plot.series.iter().map(|series| series.marker).collect();
                 assert_eq!(markers.len(), plot.series.len());
                 for series in &plot.series {
                     let name = series.name.replace("Achieved, ", "").replace(" busy", "");
-                    let style = (series.style().color, series.style().marker);
+                    let style = (series.color, series.marker);
                     assert_eq!(*styles.entry(name).or_insert(style), style, "{}", series.name);
                 }
             }

@@ -162,7 +162,7 @@ impl NodeActor {
             self.placements += 1;
         }
         let destination = || match reason {
-            Some(explained) => explained.to_string(),
+            Some(explained) => explained.describe(),
             None => format!("node {node}, the client's own choice"),
         };
         console::show_job(Some(node), || format!("{} to {}", format_size(*size_bytes), destination()));

@@ -25,7 +25,7 @@ use self::runner::{run_as_daemon, run_in_foreground};
 use crate::lan::{self, ServeLanArgument, format_addresses};
 use crate::link_address::{self, LinkAddressArgument};
 use crate::local_cluster::{ClusterPathArguments, NodeSelector, RunnerReply, node_ids, send_to_runner};
-use crate::unused_changes::{warn_about_runner, warn_about_unused_edit};
+use crate::unused_changes::{warn_about_runner, warn_about_settings};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -150,7 +150,7 @@ async fn start_nodes(
         return Ok(finish_delegated_start(arguments, &selected, home_addresses, reply));
     }
 
-    warn_about_unused_edit(&selected, &arguments.paths);
+    warn_about_settings(&selected, &arguments.paths);
     if arguments.detach {
         detach(arguments, &selected, nodes, home_addresses).await
     } else {
