@@ -46,9 +46,9 @@ reset() {
 
 # Only `start` passes further arguments on.
 case "${1:-start}" in
-    start | [1-9]*) allowed=$# ;;
+    status | ports | -h | --help | help) allowed=1 ;;
     stop | reset) allowed=2 ;;
-    *) allowed=1 ;;
+    *) allowed=$# ;;
 esac
 if [ $# -gt $allowed ]; then
     printf "error: unexpected argument '%s'\nhint: run './run_nodes.sh --help'\n" "${@:allowed+1:1}" >&2

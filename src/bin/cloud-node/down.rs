@@ -119,13 +119,13 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
 fn report_missing_runner(request: &RunnerControlRequest, data: &Path) -> u8 {
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
     let state = format!("started by `cloud-node up` are running with the data in {}", data.display());
-    let hint = "hint: run this command in the directory where you started the nodes";
+    let hint = "hint: if you started the nodes in another directory, run this command there";
     if matches!(request, RunnerControlRequest::Stop(_)) {
         diagnostic!(
             "No nodes {state}.\n{hint}\nhint: to stop a node that runs in its own terminal, press Ctrl-C there"
         );
         return 0;
     }
-    print_error(format!("no nodes {state}; {hint}, or run `cloud-node up` to start them"));
+    print_error(format!("no nodes {state}; {hint}; hint: run `cloud-node up` to start them"));
     exit_code::FAILURE
 }

@@ -57,12 +57,12 @@ impl ExplainedChoice {
         Some(match (reason, agrees(by_load).then_some(by_load.reason)) {
             (OnlyCandidate, _) => "the only one available",
             (Trial, _) => "to measure its speed again",
-            (_, Some(Turn)) if chosen.load() == lowest_other => "in turn among equal loads",
+            (_, Some(Turn)) if chosen.load() == lowest_other => "in turn, equal loads",
             (_, Some(Turn)) if is_within_noise => "in turn; close loads count as equal",
             (_, Some(_)) if chosen.load() < lowest_other => "the least loaded",
-            (_, Some(LessLoaded)) if is_within_noise => "by jobs; close loads count as equal",
+            (_, Some(LessLoaded)) if is_within_noise => "fewer jobs; close loads count as equal",
             (_, Some(_)) => "with the shortest queue",
-            (_, None) if !agrees(without_links) => "chosen by its network link",
+            (_, None) if !agrees(without_links) => "chosen by transfer time",
             (Turn, None) if chosen.is_warming_up() => "in turn while it warms up",
             (Turn, None) => "in turn among the fastest",
             (_, None) => "chosen by speed",
@@ -108,15 +108,15 @@ mod tests {
         for (nodes, expected) in [
             (vec![idle, node(50, 0, 0.8), node(50, 0, 0.4)], "node 1, the least loaded (1: 0.00, 2: 0.80, 3: 0.40)"),
             (vec![cold(0), node(50, 0, 0.4)], "node 1, the least loaded (1: 0.00, 2: 0.40)"),
-            (vec![idle, idle], "node 1, in turn among equal loads (1: 0.00, 2: 0.00)"),
+            (vec![idle, idle], "node 1, in turn, equal loads (1: 0.00, 2: 0.00)"),
             (vec![node(50, 0, 0.2), idle], "node 1, in turn; close loads count as equal (1: 0.20, 2: 0.00)"),
             (
                 vec![node(50, 1, 0.0), node(50, 0, 0.2)],
-                "node 2, by jobs; close loads count as equal (1: 0.12, 2: 0.20)",
+                "node 2, fewer jobs; close loads count as equal (1: 0.12, 2: 0.20)",
             ),
             (vec![idle, node(500, 0, 0.0)], "node 1, chosen by speed (1: 0.00, 2: 0.00)"),
             (vec![node(500, 0, 0.0), idle, idle], "node 2, in turn among the fastest (1: 0.00, 2: 0.00, 3: 0.00)"),
-            (vec![distant(idle), node(50, 0, 0.4)], "node 2, chosen by its network link (1: 0.00, 2: 0.40)"),
+            (vec![distant(idle), node(50, 0, 0.4)], "node 2, chosen by transfer time (1: 0.00, 2: 0.40)"),
             (vec![cold(2), idle], "node 1, in turn while it warms up (1: 0.25, 2: 0.00)"),
             (vec![node(50, 4, 0.0)], "node 1, the only one available (1: 0.50)"),
         ] {
@@ -148,7 +148,7 @@ mod tests {
             assert!(!text.contains("least loaded") || load < lowest_other, "{text}");
             assert!(!text.contains("equal loads") || load == lowest_other, "{text}");
             assert!(!text.contains("close loads") || load.abs_diff(lowest_other) < 25, "{text}");
-            assert!(!text.contains("link") || links_differ, "{text}");
+            assert!(!text.contains("transfer") || links_differ, "{text}");
             assert!(!(text.contains("speed") || text.contains("fastest")) || speeds_differ || links_differ, "{text}");
         }
     }

@@ -92,6 +92,8 @@ pub fn move_ports(explicit_path: Option<&Path>, data: Option<&Path>) -> Result<M
     }
     let ports = choose_ports(nodes, main_file)?;
 
+    // The file with the user's latest edit must stay the newer one, because `up` compares their times.
+    files.sort_by_key(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
     // Check both files before changing either.
     let mut updates = Vec::new();
     for file in files {
@@ -148,6 +150,18 @@ fn write_error(path: &Path, source: io::Error) -> MovePortsError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn moving_the_ports_keeps_the_warning_about_an_unused_edit() {
+        let root = tempfile::tempdir().unwrap();
+        let (own, data) = (root.path().join("own.toml"), root.path().join("data"));
+        fs::write(&own, "").unwrap();
+        let generated = SelectedCluster::with_nodes(Some(&own), Some(&data), 5).unwrap().file.unwrap();
+        File::options().write(true).open(&generated).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        fs::create_dir_all(data.join("node-1/raft")).unwrap();
+        fs::write(&own, "jobs.workers = 7").unwrap();
+        assert_eq!(move_ports(Some(&own), Some(&data)).unwrap().written_files, [generated, own]);
+    }
 
     #[test]
     fn loopback_nodes_get_consecutive_ports_in_the_order_of_their_ids() {

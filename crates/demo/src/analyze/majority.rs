@@ -31,11 +31,13 @@ pub(crate) fn explain_client_decisions(report: &LoadTestReport) -> String {
     let moments = (0..100).map(|percent| report.totals.duration_s * f64::from(percent) / 100.0);
     let percent = moments.filter(lacks_coordinator).count() as u64;
     let decisions = &report.load_balancing.decisions;
+    // The time without a coordinator is the reason if it covers half of the clients' share of the decisions.
     let explains_half = 2 * percent * decisions.total >= 100 * decisions.by_clients;
+    // Older reports have an empty policy.
     match report.conditions.placement.as_str() {
         _ if decisions.by_clients <= decisions.by_coordinator => String::new(),
         "load" | "" if explains_half => format!(", because there was no coordinator for {percent}% of the run"),
-        "load" | "" => ", which choose by the same rule when asking would delay a job".to_owned(),
+        "load" | "" => ", which choose by load themselves when asking would delay a job".to_owned(),
         policy => format!(", because {policy} placement does not ask the coordinator"),
     }
 }
@@ -68,7 +70,7 @@ mod tests {
             (50, "load", 4.0, ""),
             (100, "round-robin", 4.0, ", because round-robin placement does not ask the coordinator"),
             (60, "load", 4.0, ", because there was no coordinator for 50% of the run"),
-            (60, "load", 40.0, ", which choose by the same rule when asking would delay a job"),
+            (60, "load", 40.0, ", which choose by load themselves when asking would delay a job"),
         ] {
             let mut report = report_without_successor(2);
             report.totals.duration_s = duration_s;

@@ -108,7 +108,7 @@ struct Series {
     points: Vec<(f64, Spread)>,
 }
 
-/// Returns one plot for each group, or several if the group has too many series for one.
+/// Returns one plot for each group, or several if the group has too many series for one. Those omit empty plots.
 fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plot<'a>> {
     let summaries = results.summaries();
     let x_axis = XAxis::choose(&results.plan.axes);
@@ -117,7 +117,9 @@ fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plo
         let all_series = build_series(group, &summaries, &x_axis);
         let value_range = value_range(&all_series);
         for series in all_series.chunks(series_per_plot(group, &all_series, &x_axis)) {
-            plots.push(Plot { group, x_axis: x_axis.clone(), series: series.to_vec(), value_range });
+            if series.len() == all_series.len() || series.iter().any(|series| !series.points.is_empty()) {
+                plots.push(Plot { group, x_axis: x_axis.clone(), series: series.to_vec(), value_range });
+            }
         }
     }
     plots

@@ -339,8 +339,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         is_latest
     }
 
-    /// Performs the TLS handshake. Returns `None` if the peer is rejected, which is logged, or disconnects without
-    /// sending data, as probes do.
+    /// Performs the TLS handshake. Returns `None` if the peer is rejected, which is logged, or disconnects,
+    /// as probes and stopping nodes do.
     async fn authenticate(&self, stream: TcpStream, remote_addr: SocketAddr) -> Option<AuthenticatedStream> {
         let timeout = self.config.greeting_timeout;
         let Ok(tls_result) = tokio::time::timeout(timeout, self.config.tls.accept(stream)).await else {
