@@ -66,3 +66,6 @@ jobs:
         run: cargo run --locked --bin demo -- --clients 4 --requests 25 --threshold "success_rate>=100%" --exit
       - name: Run tests
         run: cargo test --locked --no-fail-fast
+      - name: Run the slow tests
+        shell: bash
+        run: .ci/slow-tests cargo test --locked --no-fail-fast --test api --test cluster --

@@ -82,50 +82,6 @@ async fn link_views(link: &ShareLinkClient) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn link_edits_are_applied_or_rejected_as_a_whole() {
-    let fixture = SharingFixture::start(&["alice"]).await;
-    write_image(&fixture, "trip/one/IMG_1.png", &test_png(1));
-    write_image(&fixture, "trip/two/IMG_1.png", &test_png(2));
-    write_image(&fixture, "trip/clip.mp4", b"a video");
-    let output = fixture.run_expecting(2, "album Trip @trip --user alice").await;
-    assert!(output.contains("clip.mp4") && output.contains("--recursive"), "{output}");
-    let url = fixture.run_client("album Trip @trip --recursive --link Grandma --user alice").await.1;
-    let link = ShareLinkClient::new(&fixture, &url);
-
-    let output = fixture.run_ok("album Trip --link Grandma=1 --user alice").await;
-    assert!(output.contains("Grandma already has a share link to Trip; it was reset (1 view,"), "{output}");
-    fixture.run_ok("album Trip --link Grandma=5 --expires 365d --user alice").await;
-    assert_eq!(link_views(&link).await, [5, 5]);
-    let days_left = (link.status().await.unwrap().until.0 - image_cloud_base::time::unix_millis()) / 86_400_000;
-    assert_eq!((days_left, &link.list().await["pictures"][0]["counts"]), (364, &Value::Bool(true)));
-
-    let output = fixture.run_expecting(2, "album Trip --link Grandma=9 --remove IMG_1.png --user alice").await;
-    assert!(output.contains("matches 2 images"), "{output}");
-    fixture
-        .run_expecting(1, "album Trip --link Grandma=9 --expires 2000d --remove @trip/one/IMG_1.png --user alice")
-        .await;
-    assert_eq!(link_views(&link).await, [5, 5]);
-    fixture.run_ok("album Trip --remove @trip/one/IMG_1.png --user alice").await;
-    assert_eq!(link_views(&link).await, [5]);
-
-    // A damaged image fails alone, and does not fail later edits.
-    write_image(&fixture, "damaged.png", &test_png(3)[..40]);
-    let output = fixture.run_expecting(1, "album Trip @damaged.png @photo.png --user alice").await;
-    assert!(output.contains("; 1 failed ("), "{output}");
-    let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --user alice").await;
-    assert!(output.contains("still incomplete: damaged.png"), "{output}");
-    assert_eq!(link_views(&link).await, [5, 5, 5]);
-    let output = fixture.run_expecting(1, "album Trip --repair --user alice").await;
-    assert!(output.contains("not fully repaired"), "{output}");
-
-    fixture.run_ok("album Trip --delete --user alice").await;
-    let images = fixture.run_ok("images --user alice -o json").await;
-    assert!(!images.contains("\"left\":5"), "{images}");
-    fixture.run_expecting(3, "share @photo.png --link Uncle --to nobody=1 --user alice").await;
-    assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn missing_files_are_reported_and_direct_shares_survive_removal() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
     for (seed, name) in (1..).zip(["before", "after", "deleted"]) {
@@ -169,32 +125,6 @@ async fn overwritten_file_is_replaced_when_its_original_is_added_again() {
         let listed: Vec<usize> = (0..seeds.len()).filter(|index| listing.contains(&format!("{index}.png"))).collect();
         assert_eq!(listed, [0, 2, 5], "{listing}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn listing_names_revocations_and_differences() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    for seed in 1..=7 {
-        write_image(&fixture, &format!("trip/{seed}.png"), &test_png(seed));
-    }
-    fixture.run_ok("album Trip @trip --to bob=5 --user alice").await;
-    fixture.run_ok("quota @trip/2.png @trip/4.png bob --views 3 --user alice").await;
-
-    // A note that is ahead of the ledger stands for a change that a restore has undone.
-    let notes = find_file(&fixture.path("keys"), "alice").unwrap().join("permissions");
-    let cases = [(5, 1, 4, "bob has views of 2.png and 4.png"), (9, 7, 2, "bob is missing 2.png and 4.png")];
-    for (granted, left, revoked, expected) in cases {
-        let note = ViewBalance { granted, left, revoked, ..ViewBalance::default() };
-        for file in fs::read_dir(&notes).unwrap() {
-            fs::write(file.unwrap().path(), json!(note).to_string()).unwrap();
-        }
-        let stderr = fixture.run_client("album Trip --user alice").await.2;
-        assert!(stderr.contains(expected), "{stderr}");
-    }
-
-    fixture.run_ok("revoke @trip bob --user alice").await;
-    let stderr = fixture.run_client("album Trip --user alice").await.2;
-    assert!(stderr.contains(".png and 2 other images, which you revoked"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -451,46 +381,126 @@ async fn warning_about_older_clients_ends_once_the_folder_was_added_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn edit_repairs_each_link_and_delivers_despite_a_banned_recipient() {
-    let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
-    fixture.run_ok("album Trip @photo.png --to bob=4,carol=5 --link Ann=1 --link Ben=2 --link Cy=3 --user alice").await;
-    fixture.run_ok("withdraw 5 --user alice").await;
-    fixture.cluster.run_client_ok("expel bob").await;
+mod slow {
+    use super::*;
 
-    // An earlier expiry in the record stands for a change that a restore has undone.
-    let tomorrow = image_cloud_base::time::unix_millis() + 86_400_000;
-    let path = album_file(&fixture, "Trip");
-    let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    for link in record["state"]["links"].as_object_mut().unwrap().values_mut() {
-        let until = if link["name"] == "ann" { 1 } else { tomorrow };
-        link["until"] = json!(until);
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn link_edits_are_applied_or_rejected_as_a_whole() {
+        let fixture = SharingFixture::start(&["alice"]).await;
+        write_image(&fixture, "trip/one/IMG_1.png", &test_png(1));
+        write_image(&fixture, "trip/two/IMG_1.png", &test_png(2));
+        write_image(&fixture, "trip/clip.mp4", b"a video");
+        let output = fixture.run_expecting(2, "album Trip @trip --user alice").await;
+        assert!(output.contains("clip.mp4") && output.contains("--recursive"), "{output}");
+        let url = fixture.run_client("album Trip @trip --recursive --link Grandma --user alice").await.1;
+        let link = ShareLinkClient::new(&fixture, &url);
+
+        let output = fixture.run_ok("album Trip --link Grandma=1 --user alice").await;
+        assert!(output.contains("Grandma already has a share link to Trip; it was reset (1 view,"), "{output}");
+        fixture.run_ok("album Trip --link Grandma=5 --expires 365d --user alice").await;
+        assert_eq!(link_views(&link).await, [5, 5]);
+        let days_left = (link.status().await.unwrap().until.0 - image_cloud_base::time::unix_millis()) / 86_400_000;
+        assert_eq!((days_left, &link.list().await["pictures"][0]["counts"]), (364, &Value::Bool(true)));
+
+        let output = fixture.run_expecting(2, "album Trip --link Grandma=9 --remove IMG_1.png --user alice").await;
+        assert!(output.contains("matches 2 images"), "{output}");
+        fixture
+            .run_expecting(1, "album Trip --link Grandma=9 --expires 2000d --remove @trip/one/IMG_1.png --user alice")
+            .await;
+        assert_eq!(link_views(&link).await, [5, 5]);
+        fixture.run_ok("album Trip --remove @trip/one/IMG_1.png --user alice").await;
+        assert_eq!(link_views(&link).await, [5]);
+
+        // A damaged image fails alone, and does not fail later edits.
+        write_image(&fixture, "damaged.png", &test_png(3)[..40]);
+        let output = fixture.run_expecting(1, "album Trip @damaged.png @photo.png --user alice").await;
+        assert!(output.contains("; 1 failed ("), "{output}");
+        let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --user alice").await;
+        assert!(output.contains("still incomplete: damaged.png"), "{output}");
+        assert_eq!(link_views(&link).await, [5, 5, 5]);
+        let output = fixture.run_expecting(1, "album Trip --repair --user alice").await;
+        assert!(output.contains("not fully repaired"), "{output}");
+
+        fixture.run_ok("album Trip --delete --user alice").await;
+        let images = fixture.run_ok("images --user alice -o json").await;
+        assert!(!images.contains("\"left\":5"), "{images}");
+        fixture.run_expecting(3, "share @photo.png --link Uncle --to nobody=1 --user alice").await;
+        assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
     }
-    fs::write(path, record.to_string()).unwrap();
-    let alice = testkit::p2p::open_session(&fixture, "alice").await;
-    let status = alice.album_status("Trip", &ImageSizeLimits::default()).await.unwrap();
-    let wrong_expiry = format!("share link 4 for Ben should expire on {}", format_local(tomorrow));
-    let expected = [
-        "share link 3 for Ann was closed, but is open in the cluster",
-        wrong_expiry.as_str(),
-        "share link 5 has expired, was withdrawn or was lost in a restore",
-    ];
-    assert_eq!(status.differences, expected);
 
-    write_image(&fixture, "new.png", &test_png(1));
-    let mut edit = AlbumEdit::default();
-    edit.add.push(ImageSource::file(fixture.path("new.png")));
-    let outcome = alice.edit_album("Trip", &edit, &|_| ()).await.unwrap();
-    let failure = outcome.failures[0].to_string();
-    assert!(failure.starts_with("new.png: recipient bob ") && failure.contains("album Trip --remove"), "{failure}");
-    let image = &outcome.images[0];
-    let offers: Vec<_> = image.offers.iter().map(|offer| (offer.user.as_str(), offer.views, offer.number)).collect();
-    assert_eq!(offers, [("carol", 5, Some(6))]);
-    assert_eq!(image.encryption.unwrap().0, fixture.read("new.png").len());
-    assert_eq!(image.file_bytes, fixture.read("locked_new.png").len());
-    let link = &outcome.links[0];
-    assert_eq!((link.number, link.views, link.until.0, link.image_count), (4, Some(2), tomorrow, 2));
-    assert_eq!(link.change, LinkChange::Extended(vec![image.image]));
-    let links = alice.share_links().await.unwrap();
-    assert_eq!(Vec::from_iter(links.iter().map(|link| (link.number, link.until.0))), [(4, tomorrow)]);
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn listing_names_revocations_and_differences() {
+        let fixture = SharingFixture::start(&["alice", "bob"]).await;
+        for seed in 1..=7 {
+            write_image(&fixture, &format!("trip/{seed}.png"), &test_png(seed));
+        }
+        fixture.run_ok("album Trip @trip --to bob=5 --user alice").await;
+        fixture.run_ok("quota @trip/2.png @trip/4.png bob --views 3 --user alice").await;
+
+        // A note that is ahead of the ledger stands for a change that a restore has undone.
+        let notes = find_file(&fixture.path("keys"), "alice").unwrap().join("permissions");
+        let cases = [(5, 1, 4, "bob has views of 2.png and 4.png"), (9, 7, 2, "bob is missing 2.png and 4.png")];
+        for (granted, left, revoked, expected) in cases {
+            let note = ViewBalance { granted, left, revoked, ..ViewBalance::default() };
+            for file in fs::read_dir(&notes).unwrap() {
+                fs::write(file.unwrap().path(), json!(note).to_string()).unwrap();
+            }
+            let stderr = fixture.run_client("album Trip --user alice").await.2;
+            assert!(stderr.contains(expected), "{stderr}");
+        }
+
+        fixture.run_ok("revoke @trip bob --user alice").await;
+        let stderr = fixture.run_client("album Trip --user alice").await.2;
+        assert!(stderr.contains(".png and 2 other images, which you revoked"), "{stderr}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn edit_repairs_each_link_and_delivers_despite_a_banned_recipient() {
+        let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
+        fixture
+            .run_ok("album Trip @photo.png --to bob=4,carol=5 --link Ann=1 --link Ben=2 --link Cy=3 --user alice")
+            .await;
+        fixture.run_ok("withdraw 5 --user alice").await;
+        fixture.cluster.run_client_ok("expel bob").await;
+
+        // An earlier expiry in the record stands for a change that a restore has undone.
+        let tomorrow = image_cloud_base::time::unix_millis() + 86_400_000;
+        let path = album_file(&fixture, "Trip");
+        let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        for link in record["state"]["links"].as_object_mut().unwrap().values_mut() {
+            let until = if link["name"] == "ann" { 1 } else { tomorrow };
+            link["until"] = json!(until);
+        }
+        fs::write(path, record.to_string()).unwrap();
+        let alice = testkit::p2p::open_session(&fixture, "alice").await;
+        let status = alice.album_status("Trip", &ImageSizeLimits::default()).await.unwrap();
+        let wrong_expiry = format!("share link 4 for Ben should expire on {}", format_local(tomorrow));
+        let expected = [
+            "share link 3 for Ann was closed, but is open in the cluster",
+            wrong_expiry.as_str(),
+            "share link 5 has expired, was withdrawn or was lost in a restore",
+        ];
+        assert_eq!(status.differences, expected);
+
+        write_image(&fixture, "new.png", &test_png(1));
+        let mut edit = AlbumEdit::default();
+        edit.add.push(ImageSource::file(fixture.path("new.png")));
+        let outcome = alice.edit_album("Trip", &edit, &|_| ()).await.unwrap();
+        let failure = outcome.failures[0].to_string();
+        assert!(failure.starts_with("new.png: recipient bob ") && failure.contains("album Trip --remove"), "{failure}");
+        let image = &outcome.images[0];
+        let offers: Vec<_> =
+            image.offers.iter().map(|offer| (offer.user.as_str(), offer.views, offer.number)).collect();
+        assert_eq!(offers, [("carol", 5, Some(6))]);
+        assert_eq!(image.encryption.unwrap().0, fixture.read("new.png").len());
+        assert_eq!(image.file_bytes, fixture.read("locked_new.png").len());
+        let link = &outcome.links[0];
+        assert_eq!((link.number, link.views, link.until.0, link.image_count), (4, Some(2), tomorrow, 2));
+        assert_eq!(link.change, LinkChange::Extended(vec![image.image]));
+        let links = alice.share_links().await.unwrap();
+        assert_eq!(Vec::from_iter(links.iter().map(|link| (link.number, link.until.0))), [(4, tomorrow)]);
+    }
 }

@@ -170,24 +170,6 @@ async fn revoking_a_folder_closes_every_image_or_names_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_copy_elsewhere_does_not_fail_a_folder() {
-    let fixture = start_with_photos(&["trip/a.png", "trip/b.png"]).await;
-    fixture.run_ok("encrypt @trip --owner alice --to bob=1 --expires 5s -o @old/").await;
-    fixture.run_ok("share @trip/a.png --to bob=1 --user alice").await;
-    wait_for("the copies to expire", async || {
-        // A write advances the cluster's time.
-        fixture.cluster.run_client_ok("set tick 1").await;
-        let (code, ..) = fixture.run_client("rights @old --user alice").await;
-        (code == 5).then_some(())
-    })
-    .await;
-    for command in ["rights @trip", "expire @trip --in 1d", "grant @trip bob --views 1", "revoke @trip bob"] {
-        let output = fixture.run_ok(&format!("{command} --user alice")).await;
-        assert!(output.contains("skipped") && output.contains("b.png"), "{output}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn unfinished_view_and_lease_resume_without_paying_twice() {
     let fixture = start_with_photos(&["trip/1/a.png", "trip/2/a.png", "trip/b.png"]).await;
     fixture.run_ok("encrypt @trip --recursive --owner alice --to bob=9 -o @got/").await;
@@ -350,4 +332,27 @@ async fn encrypting_a_folder_uses_every_worker() {
     }
     let _process = fixture.cluster.client_command(&fixture.expand_args("encrypt @trip -o @got/")).spawn();
     wait_for("all workers to be busy", async || fixture.cluster.status(1).await.filter(|node| node.running == 7)).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn expired_copy_elsewhere_does_not_fail_a_folder() {
+        let fixture = start_with_photos(&["trip/a.png", "trip/b.png"]).await;
+        fixture.run_ok("encrypt @trip --owner alice --to bob=1 --expires 5s -o @old/").await;
+        fixture.run_ok("share @trip/a.png --to bob=1 --user alice").await;
+        wait_for("the copies to expire", async || {
+            // A write advances the cluster's time.
+            fixture.cluster.run_client_ok("set tick 1").await;
+            let (code, ..) = fixture.run_client("rights @old --user alice").await;
+            (code == 5).then_some(())
+        })
+        .await;
+        for command in ["rights @trip", "expire @trip --in 1d", "grant @trip bob --views 1", "revoke @trip bob"] {
+            let output = fixture.run_ok(&format!("{command} --user alice")).await;
+            assert!(output.contains("skipped") && output.contains("b.png"), "{output}");
+        }
+    }
 }

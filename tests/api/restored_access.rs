@@ -98,49 +98,6 @@ async fn run_hint(fixture: &SharingFixture, message: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_share_that_restores_access_warns_and_can_be_undone() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    let serve = fixture.expand_args("serve --user alice --page-port 0 --pictures @");
-    let gallery = PageServerProcess::start(fixture.cluster.client_command(&serve)).await;
-    let user_shares = [Share::Folder, Share::NewFiles, Share::Link, Share::Gallery, Share::GalleryLink];
-    let link_shares = [Share::Link, Share::GalleryLink];
-    let recipients = [("bob", &user_shares[..]), ("Grandma", &link_shares[..])];
-
-    // Three seeds cover each recipient and each restriction, and six cover their combinations.
-    for seed in 0..quick_or_thorough(3_u8, 36) {
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed.into());
-        let (recipient, shares) = recipients[usize::from(seed) % recipients.len()];
-        let restriction = RESTRICTIONS[usize::from(seed) % RESTRICTIONS.len()];
-        let folder = format!("trip{seed}");
-        fs::create_dir(fixture.path(&folder)).unwrap();
-        for (name, pattern) in [("private.png", 2 * seed), ("public.png", 2 * seed + 1)] {
-            fs::write(fixture.path(&folder).join(name), test_png(pattern)).unwrap();
-        }
-        let sequence = Sequence { fixture: &fixture, gallery: &gallery, folder, recipient };
-        assert!(sequence.share(shares[0]).await.is_empty(), "seed {seed}");
-        sequence.run(restriction).await;
-
-        let mut steps = shares.to_vec();
-        steps.shuffle(&mut rng);
-        for share in steps {
-            let warnings = sequence.share(share).await;
-            let context = format!("seed {seed}, {restriction}, {share:?}: {warnings:?}");
-            assert_eq!(warnings.len(), 1, "{context}");
-            assert!(warnings[0].contains("private.") && warnings[0].contains(recipient), "{context}");
-            run_hint(&fixture, &warnings[0]).await;
-            assert!(!sequence.is_open("private.png").await, "{context}");
-        }
-        assert!(sequence.is_open("public.png").await, "seed {seed}");
-
-        // Access that the owner leaves restored is announced only once.
-        let share = *shares.choose(&mut rng).unwrap();
-        assert_eq!(sequence.share(share).await.len(), 1, "seed {seed}");
-        assert!(sequence.is_open("private.png").await, "seed {seed}");
-        assert!(sequence.share(share).await.is_empty(), "seed {seed}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn warnings_concern_only_access_that_the_owner_ended() {
     let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
     fixture.run_ok("share @photo.png --to bob=3,carol=1 --user alice").await;
@@ -227,4 +184,52 @@ async fn lost_user_registers_again_with_the_same_keys_and_spelling() {
     about.needs_invitation = true;
     let result = check_registration(cluster, &about, &store, &options("dave")).await;
     assert!(matches!(result, Err(SharingError::NeedsInvitation)), "{result:?}");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn every_share_that_restores_access_warns_and_can_be_undone() {
+        let fixture = SharingFixture::start(&["alice", "bob"]).await;
+        let serve = fixture.expand_args("serve --user alice --page-port 0 --pictures @");
+        let gallery = PageServerProcess::start(fixture.cluster.client_command(&serve)).await;
+        let user_shares = [Share::Folder, Share::NewFiles, Share::Link, Share::Gallery, Share::GalleryLink];
+        let link_shares = [Share::Link, Share::GalleryLink];
+        let recipients = [("bob", &user_shares[..]), ("Grandma", &link_shares[..])];
+
+        // Three seeds cover each recipient and each restriction, and six cover their combinations.
+        for seed in 0..quick_or_thorough(3_u8, 36) {
+            let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed.into());
+            let (recipient, shares) = recipients[usize::from(seed) % recipients.len()];
+            let restriction = RESTRICTIONS[usize::from(seed) % RESTRICTIONS.len()];
+            let folder = format!("trip{seed}");
+            fs::create_dir(fixture.path(&folder)).unwrap();
+            for (name, pattern) in [("private.png", 2 * seed), ("public.png", 2 * seed + 1)] {
+                fs::write(fixture.path(&folder).join(name), test_png(pattern)).unwrap();
+            }
+            let sequence = Sequence { fixture: &fixture, gallery: &gallery, folder, recipient };
+            assert!(sequence.share(shares[0]).await.is_empty(), "seed {seed}");
+            sequence.run(restriction).await;
+
+            let mut steps = shares.to_vec();
+            steps.shuffle(&mut rng);
+            for share in steps {
+                let warnings = sequence.share(share).await;
+                let context = format!("seed {seed}, {restriction}, {share:?}: {warnings:?}");
+                assert_eq!(warnings.len(), 1, "{context}");
+                assert!(warnings[0].contains("private.") && warnings[0].contains(recipient), "{context}");
+                run_hint(&fixture, &warnings[0]).await;
+                assert!(!sequence.is_open("private.png").await, "{context}");
+            }
+            assert!(sequence.is_open("public.png").await, "seed {seed}");
+
+            // Access that the owner leaves restored is announced only once.
+            let share = *shares.choose(&mut rng).unwrap();
+            assert_eq!(sequence.share(share).await.len(), 1, "seed {seed}");
+            assert!(sequence.is_open("private.png").await, "seed {seed}");
+            assert!(sequence.share(share).await.is_empty(), "seed {seed}");
+        }
+    }
 }

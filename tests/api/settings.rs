@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
+use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
@@ -82,5 +83,7 @@ async fn log_level_applies_at_startup_and_after_sighup() {
 async fn share_links_listen_on_the_configured_address() {
     let cluster = TestCluster::single("[links]\nlisten = '127.0.0.2'\n").await;
     let port = cluster.http_address(1).port() + SHARE_LINK_PORT_OFFSET;
-    wait_for("the share link port is open", async || TcpStream::connect(("127.0.0.2", port)).ok()).await;
+    let address = ([127, 0, 0, 2], port).into();
+    wait_for("the share link port is open", async || TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok())
+        .await;
 }

@@ -214,55 +214,6 @@ async fn replayed_view_is_denied_after_revocation() {
     assert!(output.contains("its owner was banned from the cluster"), "{output}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn commands_accept_multiple_images() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
-    fixture.run_ok("encrypt @photo.png @hill.png --owner alice --to bob=2 -o @got/").await;
-    let sealed_files = "@got/locked_photo.png @got/locked_hill.png";
-    let output = fixture.run_expecting(1, &format!("encrypt {sealed_files} --owner alice --to bob=1 -o @twice/")).await;
-    assert_eq!(output.matches("is already encrypted").count(), 2, "{output}");
-    fixture.run_ok(&format!("view {sealed_files} --user bob -o @opened/")).await;
-    assert!(fixture.read("opened/photo.png") == fixture.original && fixture.read("opened/hill.png") == test_png(8));
-    let output = fixture.run_expecting(1, &format!("view {sealed_files} @photo.png --user bob -o @opened/")).await;
-    assert!(
-        output.contains("opened 2 of 3 images") && output.contains("photo.png: image is not encrypted"),
-        "{output}"
-    );
-    assert!(fixture.read("opened/photo-2.png") == fixture.original);
-    fixture.run_expecting(5, &format!("view {sealed_files} --user bob -o @opened/")).await;
-    assert_eq!(fs::read_dir(fixture.path("opened")).unwrap().count(), 4, "a denied view should not write a file");
-    fixture.run_expecting(2, &format!("view {sealed_files} --user bob -o @one.png")).await;
-
-    // A directory expands to its images. The last positional argument is the user, regardless of flag order.
-    fixture.run_ok("grant @got/ --views 1 bob --user alice").await;
-    fs::write(fixture.path("other.png"), test_png(77)).unwrap();
-    let output = fixture.run_expecting(1, "grant @got/ @other.png bob --views 1 --user alice").await;
-    assert!(
-        output.contains("changed permissions for 2 of 3 images")
-            && output.contains("other.png: image is not encrypted"),
-        "{output}"
-    );
-    let missing_user_error = fixture.run_expecting(2, &format!("revoke {sealed_files} --user alice")).await;
-    assert!(missing_user_error.contains("locked_hill.png is an image, not a user"), "{missing_user_error}");
-    let rights = fixture.run_client("rights @got/ --user bob -o json").await.1;
-    for (line, name) in rights.lines().zip(["locked_hill.png", "locked_photo.png"]) {
-        let line: serde_json::Value = serde_json::from_str(line).unwrap();
-        assert!(line["file"].as_str().unwrap().ends_with(name) && line["right"]["left"] == 2, "{line}");
-    }
-
-    // A range, unlike explicit numbers, is listed for confirmation first.
-    fixture.run_ok("request @got/ --user bob").await;
-    let confirmation = fixture.run_expecting(1, "refuse 1-9 --user alice").await;
-    assert!(
-        confirmation.contains("2     bob requests 1 view of") && confirmation.contains("pass --yes"),
-        "{confirmation}"
-    );
-    fixture.run_ok("approve 1 --user alice").await;
-    let output = fixture.run_expecting(1, "refuse 1 2 --user alice").await;
-    assert!(output.contains("refused 1 of 2 requests and offers") && output.contains("1: "), "{output}");
-}
-
 /// If the client is killed at any point between sending the request and writing the image, the next run reuses the view
 /// that was already spent.
 #[tokio::test(flavor = "multi_thread")]
@@ -442,71 +393,6 @@ async fn key_rotation_preserves_access_and_names_are_unique() {
     }
 }
 
-/// Carol got the file from a third party. She requests views while Alice is offline, and Alice later approves fewer
-/// than requested.
-#[tokio::test(flavor = "multi_thread")]
-async fn holder_of_sealed_image_can_request_views() {
-    let fixture = SharingFixture::start(&["alice", "carol", "dave"]).await;
-    fixture.run_ok("encrypt --input @photo.png --owner alice --to dave=1 -o @sealed.png").await;
-    let carol_view_error = async || fixture.run_expecting(5, "view --input @sealed.png --user carol -o -").await;
-    let initial_error = carol_view_error().await;
-    let request_output = fixture.run_ok("request @sealed.png --views 5 --user carol").await;
-    assert!(
-        request_output.contains("request 1 is awaiting") && !request_output.contains("alice"),
-        "the owner must not be revealed to a requester: {request_output}"
-    );
-    assert!(request_output.contains("`client inbox --user carol`"), "{request_output}");
-    // Carol's error does not reveal that another user has viewed the image.
-    fixture.run_ok("view --input @sealed.png --user dave -o @dave.png").await;
-    assert_eq!(carol_view_error().await, initial_error);
-    assert_eq!(fixture.run_ok("request @sealed.png --views 5 --user carol").await, request_output);
-    let carol_inbox = fixture.run_ok("inbox --user carol").await;
-    assert!(
-        carol_inbox.contains("5 views of sealed.png: pending"),
-        "the inbox should use the requester's file name: {carol_inbox}"
-    );
-
-    let inbox = fixture.run_ok("inbox --user alice").await;
-    assert!(
-        inbox.contains("1     carol requests 5 views of photo.png\n") && inbox.contains("client approve"),
-        "{inbox}"
-    );
-    fixture.run_expecting(3, "approve 1 --user dave").await;
-    fixture.run_expecting(3, "approve 2 --user alice").await;
-    // An image keeps its name in a directory, and a second one does not overwrite the first.
-    for name in ["opened/photo.png", "opened/photo-2.png"] {
-        let output = fixture.run_ok("view --input @sealed.png --user alice -o @opened/").await;
-        assert!(with_forward_slashes(&output).contains(name), "{output}");
-    }
-    let approval = fixture.run_ok("approve 1 --views 3 --user alice").await;
-    assert!(approval.contains("granted carol 3 views of photo.png"), "{approval}");
-    let second_approval = fixture.run_expecting(1, "approve 1 --user alice").await;
-    assert!(second_approval.contains("already approved for 3 views"), "{second_approval}");
-    let output = fixture.run_ok("view --input @sealed.png --user carol -o @carol.png").await;
-    assert!(output.contains("2 of 3 views left") && fixture.read("carol.png") == fixture.original, "{output}");
-    let inbox_after_approval = fixture.run_ok("inbox --all --user carol").await;
-    assert!(
-        inbox_after_approval.contains("you asked alice for 5 views")
-            && inbox_after_approval.contains("approved, 3 views"),
-        "{inbox_after_approval}"
-    );
-
-    fixture.run_ok("request @sealed.png --user dave").await;
-    // Using the wrong command with this number must not permanently reject Dave's request.
-    fixture.run_expecting(5, "withdraw 2 --user alice").await;
-    fixture.run_expecting(5, "refuse 2 --user dave").await;
-    fixture.run_ok("refuse 2 --user alice").await;
-    fixture.run_ok("request @sealed.png --user dave").await;
-    let replacement = fixture.run_ok("request @sealed.png --views 2 --user dave").await;
-    assert!(
-        replacement.contains("request 4 is awaiting") && replacement.contains("replaces request 3"),
-        "{replacement}"
-    );
-    fixture.run_ok("withdraw 4 --user dave").await;
-    assert!(fixture.run_ok("inbox --user alice").await.contains("No pending requests or offers"));
-    fixture.run_expecting(1, "request @sealed.png --user alice").await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_revokes_by_id_on_another_computer() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
@@ -536,4 +422,125 @@ async fn original_selects_its_own_copy_and_label_takes_several_images() {
     }
     fixture.run_ok("label @photo.png @twin.png --to bob --quota 3 -o @labels/").await;
     assert!(["photo", "twin"].iter().all(|name| fixture.path(&format!("labels/labelled_{name}.png")).is_file()));
+}
+
+mod slow {
+    use super::*;
+
+    /// Carol got the file from a third party. She requests views while Alice is offline, and Alice later approves fewer
+    /// than requested.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn holder_of_sealed_image_can_request_views() {
+        let fixture = SharingFixture::start(&["alice", "carol", "dave"]).await;
+        fixture.run_ok("encrypt --input @photo.png --owner alice --to dave=1 -o @sealed.png").await;
+        let carol_view_error = async || fixture.run_expecting(5, "view --input @sealed.png --user carol -o -").await;
+        let initial_error = carol_view_error().await;
+        let request_output = fixture.run_ok("request @sealed.png --views 5 --user carol").await;
+        assert!(
+            request_output.contains("request 1 is awaiting") && !request_output.contains("alice"),
+            "the owner must not be revealed to a requester: {request_output}"
+        );
+        assert!(request_output.contains("`client inbox --user carol`"), "{request_output}");
+        // Carol's error does not reveal that another user has viewed the image.
+        fixture.run_ok("view --input @sealed.png --user dave -o @dave.png").await;
+        assert_eq!(carol_view_error().await, initial_error);
+        assert_eq!(fixture.run_ok("request @sealed.png --views 5 --user carol").await, request_output);
+        let carol_inbox = fixture.run_ok("inbox --user carol").await;
+        assert!(
+            carol_inbox.contains("5 views of sealed.png: pending"),
+            "the inbox should use the requester's file name: {carol_inbox}"
+        );
+
+        let inbox = fixture.run_ok("inbox --user alice").await;
+        assert!(
+            inbox.contains("1     carol requests 5 views of photo.png\n") && inbox.contains("client approve"),
+            "{inbox}"
+        );
+        fixture.run_expecting(3, "approve 1 --user dave").await;
+        fixture.run_expecting(3, "approve 2 --user alice").await;
+        // An image keeps its name in a directory, and a second one does not overwrite the first.
+        for name in ["opened/photo.png", "opened/photo-2.png"] {
+            let output = fixture.run_ok("view --input @sealed.png --user alice -o @opened/").await;
+            assert!(with_forward_slashes(&output).contains(name), "{output}");
+        }
+        let approval = fixture.run_ok("approve 1 --views 3 --user alice").await;
+        assert!(approval.contains("granted carol 3 views of photo.png"), "{approval}");
+        let second_approval = fixture.run_expecting(1, "approve 1 --user alice").await;
+        assert!(second_approval.contains("already approved for 3 views"), "{second_approval}");
+        let output = fixture.run_ok("view --input @sealed.png --user carol -o @carol.png").await;
+        assert!(output.contains("2 of 3 views left") && fixture.read("carol.png") == fixture.original, "{output}");
+        let inbox_after_approval = fixture.run_ok("inbox --all --user carol").await;
+        assert!(
+            inbox_after_approval.contains("you asked alice for 5 views")
+                && inbox_after_approval.contains("approved, 3 views"),
+            "{inbox_after_approval}"
+        );
+
+        fixture.run_ok("request @sealed.png --user dave").await;
+        // Using the wrong command with this number must not permanently reject Dave's request.
+        fixture.run_expecting(5, "withdraw 2 --user alice").await;
+        fixture.run_expecting(5, "refuse 2 --user dave").await;
+        fixture.run_ok("refuse 2 --user alice").await;
+        fixture.run_ok("request @sealed.png --user dave").await;
+        let replacement = fixture.run_ok("request @sealed.png --views 2 --user dave").await;
+        assert!(
+            replacement.contains("request 4 is awaiting") && replacement.contains("replaces request 3"),
+            "{replacement}"
+        );
+        fixture.run_ok("withdraw 4 --user dave").await;
+        assert!(fixture.run_ok("inbox --user alice").await.contains("No pending requests or offers"));
+        fixture.run_expecting(1, "request @sealed.png --user alice").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn commands_accept_multiple_images() {
+        let fixture = SharingFixture::start(&["alice", "bob"]).await;
+        fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
+        fixture.run_ok("encrypt @photo.png @hill.png --owner alice --to bob=2 -o @got/").await;
+        let sealed_files = "@got/locked_photo.png @got/locked_hill.png";
+        let output =
+            fixture.run_expecting(1, &format!("encrypt {sealed_files} --owner alice --to bob=1 -o @twice/")).await;
+        assert_eq!(output.matches("is already encrypted").count(), 2, "{output}");
+        fixture.run_ok(&format!("view {sealed_files} --user bob -o @opened/")).await;
+        assert!(fixture.read("opened/photo.png") == fixture.original && fixture.read("opened/hill.png") == test_png(8));
+        let output = fixture.run_expecting(1, &format!("view {sealed_files} @photo.png --user bob -o @opened/")).await;
+        assert!(
+            output.contains("opened 2 of 3 images") && output.contains("photo.png: image is not encrypted"),
+            "{output}"
+        );
+        assert!(fixture.read("opened/photo-2.png") == fixture.original);
+        fixture.run_expecting(5, &format!("view {sealed_files} --user bob -o @opened/")).await;
+        assert_eq!(fs::read_dir(fixture.path("opened")).unwrap().count(), 4, "a denied view should not write a file");
+        fixture.run_expecting(2, &format!("view {sealed_files} --user bob -o @one.png")).await;
+
+        // A directory expands to its images. The last positional argument is the user, regardless of flag order.
+        fixture.run_ok("grant @got/ --views 1 bob --user alice").await;
+        fs::write(fixture.path("other.png"), test_png(77)).unwrap();
+        let output = fixture.run_expecting(1, "grant @got/ @other.png bob --views 1 --user alice").await;
+        assert!(
+            output.contains("changed permissions for 2 of 3 images")
+                && output.contains("other.png: image is not encrypted"),
+            "{output}"
+        );
+        let missing_user_error = fixture.run_expecting(2, &format!("revoke {sealed_files} --user alice")).await;
+        assert!(missing_user_error.contains("locked_hill.png is an image, not a user"), "{missing_user_error}");
+        let rights = fixture.run_client("rights @got/ --user bob -o json").await.1;
+        for (line, name) in rights.lines().zip(["locked_hill.png", "locked_photo.png"]) {
+            let line: serde_json::Value = serde_json::from_str(line).unwrap();
+            assert!(line["file"].as_str().unwrap().ends_with(name) && line["right"]["left"] == 2, "{line}");
+        }
+
+        // A range, unlike explicit numbers, is listed for confirmation first.
+        fixture.run_ok("request @got/ --user bob").await;
+        let confirmation = fixture.run_expecting(1, "refuse 1-9 --user alice").await;
+        assert!(
+            confirmation.contains("2     bob requests 1 view of") && confirmation.contains("pass --yes"),
+            "{confirmation}"
+        );
+        fixture.run_ok("approve 1 --user alice").await;
+        let output = fixture.run_expecting(1, "refuse 1 2 --user alice").await;
+        assert!(output.contains("refused 1 of 2 requests and offers") && output.contains("1: "), "{output}");
+    }
 }

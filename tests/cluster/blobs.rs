@@ -117,36 +117,6 @@ async fn storage_limits_reject_uploads_with_clear_error() {
     assert!(disk_full_fixture.run_ok("inbox --user bob").await.contains("alice is offline"));
 }
 
-/// Node 4 uses a separate data directory.
-#[tokio::test(flavor = "multi_thread")]
-async fn node_replicates_missing_blobs() {
-    let mut fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
-    fixture.cluster.join(4, 4);
-    let add_command = fixture.cluster.membership_command("add", 4);
-    wait_for("node 4 is a member", async || (fixture.cluster.run_client(&add_command).await.0 == 0).then_some(()))
-        .await;
-    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
-    let directory = fixture.cluster.directory().join("elsewhere-4/kept");
-    let file = wait_for("node 4 has the blob", async || list_blobs(&directory).pop()).await;
-    fixture.cluster.stop(4).await;
-    fs::remove_file(&file).unwrap();
-    fixture.cluster.spawn_unconfigured(4, &[]);
-    wait_for("node 4 has the blob again", async || file.exists().then_some(())).await;
-    wait_for("node 4 counts the repair", async || {
-        let metrics = testkit::http::get(fixture.cluster.url(4) + "/metrics").await.ok()?.text().await.ok()?;
-        metrics.find("\nimage_cloud_blobs_repaired_total 1\n")
-    })
-    .await;
-    // Node 4 also fetches a rotated cluster key automatically.
-    fixture.cluster.command("cloud-node key rotate").run().expect_success();
-    let read_key =
-        |data_dir: &str| fs::read(fixture.cluster.directory().join(data_dir).join("cluster/cluster.key")).unwrap();
-    wait_for("node 4 has the new key", async || (read_key("elsewhere-4") == read_key("data")).then_some(())).await;
-    unmount(&fixture.cluster.directory().join("data/kept")).await;
-    fixture.run_ok("fetch all --user bob -o @bob/").await;
-    assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
-}
-
 /// Waits for a current status of node 1 that satisfies `condition`.
 async fn wait_for_blob_status(fixture: &SharingFixture, condition: impl Fn(&BlobStatus) -> bool) -> BlobStatus {
     let url = format!("{}{}", fixture.cluster.url(1), route::STATUS);
@@ -448,4 +418,39 @@ async fn uploads_at_version_8_do_not_adopt_blob_directory() {
     fixture.cluster.spawn_with_env(1, &version_8_env);
     wait_for_log(&fixture, "(withdrawn)").await;
     assert!(list_blobs(&directory) == foreign_blobs && !directory.join("cluster.id").exists());
+}
+
+mod slow {
+    use super::*;
+
+    /// Node 4 uses a separate data directory.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn node_replicates_missing_blobs() {
+        let mut fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
+        fixture.cluster.join(4, 4);
+        let add_command = fixture.cluster.membership_command("add", 4);
+        wait_for("node 4 is a member", async || (fixture.cluster.run_client(&add_command).await.0 == 0).then_some(()))
+            .await;
+        fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+        let directory = fixture.cluster.directory().join("elsewhere-4/kept");
+        let file = wait_for("node 4 has the blob", async || list_blobs(&directory).pop()).await;
+        fixture.cluster.stop(4).await;
+        fs::remove_file(&file).unwrap();
+        fixture.cluster.spawn_unconfigured(4, &[]);
+        wait_for("node 4 has the blob again", async || file.exists().then_some(())).await;
+        wait_for("node 4 counts the repair", async || {
+            let metrics = testkit::http::get(fixture.cluster.url(4) + "/metrics").await.ok()?.text().await.ok()?;
+            metrics.find("\nimage_cloud_blobs_repaired_total 1\n")
+        })
+        .await;
+        // Node 4 also fetches a rotated cluster key automatically.
+        fixture.cluster.command("cloud-node key rotate").run().expect_success();
+        let read_key =
+            |data_dir: &str| fs::read(fixture.cluster.directory().join(data_dir).join("cluster/cluster.key")).unwrap();
+        wait_for("node 4 has the new key", async || (read_key("elsewhere-4") == read_key("data")).then_some(())).await;
+        unmount(&fixture.cluster.directory().join("data/kept")).await;
+        fixture.run_ok("fetch all --user bob -o @bob/").await;
+        assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
+    }
 }

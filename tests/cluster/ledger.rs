@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, route, text_or_base64,
 };
 use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_client::{ClientError, ClientSettings, Cluster, ReadConsistency};
+use image_cloud_client::ReadConsistency;
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
 use testkit::kv::{add, assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::signals::Signal;
@@ -388,29 +387,4 @@ async fn max_size_values_can_be_listed_and_watched() {
             tokio::time::timeout(testkit::WAIT_TIMEOUT, watch.next()).await.expect("a change should arrive").unwrap();
         assert_eq!((change.revision, change.item.unwrap().bytes().unwrap().len()), (revision, zeros.len()));
     }
-}
-
-/// A full store rejects new data but stays available: retries return their cached results, and deletes free space.
-#[tokio::test(flavor = "multi_thread")]
-async fn full_store_rejects_only_growth() {
-    let cluster = TestCluster::single("[limits]\nledger_mib = 1\n").await;
-    let kv_client = Cluster::new(ClientSettings::new(vec![cluster.url(1).parse().unwrap()], 7)).unwrap();
-    let put = async |index: u128| {
-        let (key, value) = (index.to_string(), Some("v".repeat((1 << 20) * 6 / 10)));
-        let put = KvBatchOperation::Put { key, value, value_base64: None, expires_in_ms: None };
-        kv_client.write(RequestId(index.to_be_bytes()), &KvAtomicBatch { operations: vec![put] }).await
-    };
-    let is_full = |error: &ClientError| match error {
-        ClientError::Exchange { source: image_cloud_client::NodeRequestError::Refused(problem), .. } => {
-            problem.code == ProblemCode::StorageFull
-        }
-        _ => false,
-    };
-    let first_result = put(1).await.unwrap();
-    let error = put(2).await.unwrap_err();
-    assert!(is_full(&error), "{error}");
-    assert_eq!(put(1).await.unwrap(), first_result, "a retry should return the original result");
-    let delete = KvAtomicBatch { operations: vec![KvBatchOperation::Delete { key: "1".to_owned() }] };
-    kv_client.write(RequestId(99u128.to_be_bytes()), &delete).await.unwrap();
-    put(2).await.unwrap();
 }

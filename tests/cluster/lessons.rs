@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use testkit::demo::{DemoSandbox, combined_output};
-use testkit::program::{Program, quote};
+use testkit::program::Program;
 use testkit::wait_for;
 
 /// Presses each button that the lesson's page shows, up to the last one. Returns their number.
@@ -131,11 +131,10 @@ fn lessons_are_listed_without_terminal() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of util-linux")]
+#[cfg_attr(windows, ignore = "needs a pseudo-terminal")]
 fn menu_prompts_until_the_user_quits() {
     let sandbox = DemoSandbox::new();
-    let words: Vec<String> = sandbox.base_command(&["lesson"]).command_line().iter().map(quote).collect();
-    let terminal = Program::at("script", &sandbox.directory).args(["/dev/null", "-qec"]).arg(words.join(" "));
+    let terminal = sandbox.base_command(&["lesson"]).in_terminal();
     let screen = terminal.input("\n6\ninside\n Q \n").run().expect_success();
     for (text, count) in [("3  demo lesson crash", 1), ("q to quit", 4), ("unknown lesson", 1), ("lessons passed", 0)] {
         assert_eq!(screen.matches(text).count(), count, "{text:?} in\n{screen}");

@@ -98,66 +98,6 @@ async fn pending_node_receives_no_data_or_jobs() {
     assert!(cluster.log(4).contains(&format!("listening on {},", cluster.url(4))), "{}", cluster.log(4));
 }
 
-/// Invalid changes are rejected with a reason and have no effect. Every change request requires the admin token.
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_membership_changes_are_rejected() {
-    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
-    cluster.join(4, 4);
-    wait_until_responsive(&cluster, 4).await;
-    let initial_voters = voters(&cluster).await;
-    let assert_rejected = async |cluster: &TestCluster, arguments: &str, code: i32, expected: &str| {
-        let (actual_code, _, stderr) = cluster.run_client(arguments).await;
-        assert_eq!(actual_code, code, "{arguments}: {stderr}");
-        assert!(stderr.contains(expected), "{arguments}: {stderr}");
-    };
-    let (node_4_address, unused_address) = (cluster.http_address(4), "127.0.0.1:9");
-    assert_rejected(&cluster, &format!("members replace 7 {node_4_address}"), 3, "there is no node 7").await;
-    assert_rejected(&cluster, "members remove 7", 3, "there is no node 7").await;
-    assert_rejected(&cluster, &cluster.membership_command("replace", 1), 1, "node 1 is already a member").await;
-    assert_rejected(&cluster, &format!("members add 2 {node_4_address}"), 1, "node 2 is already a member").await;
-    assert_rejected(&cluster, &format!("members add 4 {}", cluster.http_address(3)), 1, "conflicts with node 3").await;
-    let duplicate_peer_args = format!("members add 4 {node_4_address} --peer {}", cluster.peer_address(3));
-    assert_rejected(&cluster, &duplicate_peer_args, 1, "conflicts with node 3").await;
-    assert_rejected(
-        &cluster,
-        &format!("members add 4 {unused_address} --peer {unused_address}"),
-        2,
-        "cannot serve both clients and peers",
-    )
-    .await;
-    assert_rejected(&cluster, &format!("members add 4 {unused_address}"), 1, "cannot reach node 4 of this cluster")
-        .await;
-    assert_rejected(&cluster, "members add 4 0.0.0.0:8004", 2, "not an address that other nodes can connect to").await;
-    // The process at this address is node 4, so it cannot be added as node 5.
-    let wrong_id_args = format!("members add 5 {node_4_address} --peer {}", cluster.peer_address(4));
-    assert_rejected(&cluster, &wrong_id_args, 1, "node 4").await;
-    let missing_token_args =
-        format!("members add 4 {node_4_address} --admin-token-file {}/none", quote(cluster.directory()));
-    assert_rejected(&cluster, &missing_token_args, 3, "none").await;
-    let post = testkit::http::client().post(cluster.url(1) + route::MEMBERS).header("content-type", "application/json");
-    let unauthenticated = post.body("{\"change\":\"remove\",\"node\":2}").send().await.unwrap();
-    assert_eq!(unauthenticated.status().as_u16(), 401);
-
-    // With one of three nodes down, removing a live node or adding a fourth that is not running would lose the quorum.
-    // Removing the dead node is allowed.
-    cluster.kill(4);
-    let dead = follower(&cluster).await;
-    cluster.kill(dead);
-    let leader = cluster.wait_until_stable().await.node.0;
-    let live_follower = [1, 2, 3].into_iter().find(|id| ![dead, leader].contains(id)).unwrap();
-    let expected = format!(
-        "would break quorum: 1 of the 2 resulting voters are reachable, but 2 are required\nhint: start node {dead}"
-    );
-    wait_for("the dead node is detected", async || {
-        let (code, _, stderr) = cluster.run_client(&format!("members remove {live_follower}")).await;
-        assert_eq!(code, 1, "{stderr}");
-        stderr.contains(&expected).then_some(())
-    })
-    .await;
-    assert_eq!(voters(&cluster).await, initial_voters, "the membership should be unchanged");
-    change_membership(&cluster, &format!("members remove {dead}")).await;
-}
-
 /// A node with an existing log is not admitted, even if it is a former member. It can join after its data directory is
 /// wiped.
 #[tokio::test(flavor = "multi_thread")]
@@ -182,48 +122,6 @@ async fn removed_incarnation_cannot_rejoin() {
     cluster.assert_replicas_converge(&[1, 4]).await;
 }
 
-/// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
-#[tokio::test(flavor = "multi_thread")]
-async fn running_node_with_stale_data_can_be_replaced() {
-    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
-    let id = follower(&cluster).await;
-    let (data, backup) = (cluster.directory().join(format!("data/node-{id}")), cluster.directory().join("backup"));
-    cluster.stop(id).await;
-    copy_dir(&data, &backup);
-    cluster.spawn(id);
-    cluster.wait_until_stable().await;
-    cluster.run_client_ok("set after backup").await;
-    cluster.assert_replicas_converge(&[1, 2, 3]).await;
-    cluster.kill(id);
-    std::fs::remove_dir_all(&data).unwrap();
-    copy_dir(&backup, &data);
-    cluster.spawn(id);
-    let stale = wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
-    assert!(stale.has < stale.had, "{stale:?}");
-    wait_for("the node withdraws from elections", async || cluster.status(id).await?.is_outsider.then_some(())).await;
-
-    // Invariant 22: a later leader could not detect the stale data, so the node must remember it.
-    wait_for("the node marks its data", async || data.join("old-copy.toml").exists().then_some(())).await;
-    for node in 1..=3 {
-        cluster.kill(node);
-    }
-    cluster.spawn(id);
-    assert!(cluster.wait_for_status(id).await.old_copy.is_some(), "the node forgot that its data is stale");
-    for other in (1..=3).filter(|other| *other != id) {
-        cluster.spawn(other);
-    }
-    wait_for("writes succeed again", async || (cluster.run_client("set after restart").await.0 == 0).then_some(()))
-        .await;
-
-    cluster.join(10 + id, id);
-    wait_until_responsive(&cluster, 10 + id).await;
-    change_membership(&cluster, &cluster.membership_command("replace", 10 + id)).await;
-    assert_exited_as_removed(&mut cluster, id).await;
-    cluster.wait_until_stable().await;
-    cluster.assert_replicas_converge(&cluster.running()).await;
-    wait_until_peers_are_the_running_nodes(&cluster).await;
-}
-
 /// Forwards connections to `target`. They close when the future is dropped.
 async fn run_proxy(listener: TcpListener, target: SocketAddr) {
     let mut connections = JoinSet::new();
@@ -234,76 +132,6 @@ async fn run_proxy(listener: TcpListener, target: SocketAddr) {
             tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await
         });
     }
-}
-
-/// Invariant 38. The membership lists a node at a proxy, so the node keeps reporting a move to its own address.
-#[tokio::test(flavor = "multi_thread")]
-async fn member_moves_only_once_its_old_address_stops_responding() {
-    let cluster = TestCluster::start(2, RELAXED_TIMINGS).await;
-    let id = follower(&cluster).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let old_address = listener.local_addr().unwrap();
-    let new_address = cluster.peer_address(id);
-    let proxy = tokio::spawn(run_proxy(listener, new_address));
-    change_membership(&cluster, &format!("members replace {id} {} --peer {old_address}", cluster.http_address(id)))
-        .await;
-    let is_listed = async |address: SocketAddr| {
-        let request = testkit::http::client().get(cluster.url(id) + route::MEMBERS);
-        let response = request.bearer_auth(cluster.admin_token().secret()).send().await.unwrap();
-        let list: MemberList = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
-        list.members.iter().any(|member| member.peer_address == address.to_string())
-    };
-
-    // A declined move leaves no trace to wait for. The node checks its address every 200 ms.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    wait_for("the old address is listed", async || is_listed(old_address).await.then_some(())).await;
-    proxy.abort();
-    wait_for("the new address is listed", async || is_listed(new_address).await.then_some(())).await;
-}
-
-/// Of two concurrent changes, one succeeds. The other either runs after it or is rejected with a hint to retry.
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_membership_changes_are_serialized() {
-    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
-    for id in [4, 5] {
-        cluster.join(id, id);
-        wait_until_responsive(&cluster, id).await;
-    }
-    let changes = [cluster.membership_command("add", 4), cluster.membership_command("add", 5)];
-    let (first, second) = tokio::join!(cluster.run_client(&changes[0]), cluster.run_client(&changes[1]));
-    for (code, _, stderr) in [&first, &second] {
-        assert!(*code == 0 || stderr.contains("another membership change is in progress"), "{stderr}");
-    }
-    assert!([first.0, second.0].contains(&0));
-    for (id, (code, ..)) in [4, 5].into_iter().zip([first, second]) {
-        if code != 0 {
-            change_membership(&cluster, &cluster.membership_command("add", id)).await;
-        }
-    }
-    assert_eq!(voters(&cluster).await.len(), 5);
-    cluster.wait_until_stable().await;
-}
-
-/// A node that missed a start with `--bootstrap` is admitted by following the first command of each hint literally.
-#[tokio::test(flavor = "multi_thread")]
-async fn hints_admit_a_node_that_missed_the_bootstrap() {
-    let first_command = |text: &str| Some(text.split_once("hint: run `client ")?.1.split_once('`')?.0.to_owned());
-    let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
-    cluster.spawn_with_args(1, &["--bootstrap"]);
-    wait_for_log(&cluster, 1, "node 1: waiting for node 2 and node 3 to join").await;
-    cluster.spawn(2);
-    cluster.wait_until_stable().await;
-    cluster.spawn(3);
-
-    let command = wait_for("node 3 gives a hint", async || {
-        cluster.log(3).lines().filter(|line| line.contains("ALARM")).find_map(first_command)
-    })
-    .await;
-    let command =
-        wait_for("that command gives a hint", async || first_command(&cluster.run_client(&command).await.1)).await;
-    // Unlike the default ports, a test's peer port does not follow from its HTTP port.
-    change_membership(&cluster, &format!("{command} --peer {}", cluster.peer_address(3))).await;
-    cluster.wait_until_stable().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -331,4 +159,165 @@ async fn restarted_node_logs_its_move_its_pre_vote_and_the_loss_of_its_data() {
     cluster.spawn(1);
     wait_for_log(&cluster, 1, "its data is missing").await;
     wait_for_log(&cluster, 1, "`cloud-node join --replace 1`").await;
+}
+
+mod slow {
+    use super::*;
+
+    /// A node that missed a start with `--bootstrap` is admitted by following the first command of each hint literally.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn hints_admit_a_node_that_missed_the_bootstrap() {
+        let first_command = |text: &str| Some(text.split_once("hint: run `client ")?.1.split_once('`')?.0.to_owned());
+        let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
+        cluster.spawn_with_args(1, &["--bootstrap"]);
+        wait_for_log(&cluster, 1, "node 1: waiting for node 2 and node 3 to join").await;
+        cluster.spawn(2);
+        cluster.wait_until_stable().await;
+        cluster.spawn(3);
+
+        let command = wait_for("node 3 gives a hint", async || {
+            cluster.log(3).lines().filter(|line| line.contains("ALARM")).find_map(first_command)
+        })
+        .await;
+        let command =
+            wait_for("that command gives a hint", async || first_command(&cluster.run_client(&command).await.1)).await;
+        // Unlike the default ports, a test's peer port does not follow from its HTTP port.
+        change_membership(&cluster, &format!("{command} --peer {}", cluster.peer_address(3))).await;
+        cluster.wait_until_stable().await;
+    }
+
+    /// Invalid changes are rejected with a reason and have no effect. Every change request requires the admin token.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn invalid_membership_changes_are_rejected() {
+        let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+        cluster.join(4, 4);
+        wait_until_responsive(&cluster, 4).await;
+        let initial_voters = voters(&cluster).await;
+        let assert_rejected = async |cluster: &TestCluster, arguments: &str, code: i32, expected: &str| {
+            let (actual_code, _, stderr) = cluster.run_client(arguments).await;
+            assert_eq!(actual_code, code, "{arguments}: {stderr}");
+            assert!(stderr.contains(expected), "{arguments}: {stderr}");
+        };
+        let (node_4_address, unused_address) = (cluster.http_address(4), "127.0.0.1:9");
+        assert_rejected(&cluster, &format!("members replace 7 {node_4_address}"), 3, "there is no node 7").await;
+        assert_rejected(&cluster, "members remove 7", 3, "there is no node 7").await;
+        assert_rejected(&cluster, &cluster.membership_command("replace", 1), 1, "node 1 is already a member").await;
+        assert_rejected(&cluster, &format!("members add 2 {node_4_address}"), 1, "node 2 is already a member").await;
+        assert_rejected(&cluster, &format!("members add 4 {}", cluster.http_address(3)), 1, "conflicts with node 3")
+            .await;
+        let duplicate_peer_args = format!("members add 4 {node_4_address} --peer {}", cluster.peer_address(3));
+        assert_rejected(&cluster, &duplicate_peer_args, 1, "conflicts with node 3").await;
+        assert_rejected(
+            &cluster,
+            &format!("members add 4 {unused_address} --peer {unused_address}"),
+            2,
+            "cannot serve both clients and peers",
+        )
+        .await;
+        assert_rejected(&cluster, &format!("members add 4 {unused_address}"), 1, "cannot reach node 4 of this cluster")
+            .await;
+        assert_rejected(&cluster, "members add 4 0.0.0.0:8004", 2, "not an address that other nodes can connect to")
+            .await;
+        // The process at this address is node 4, so it cannot be added as node 5.
+        let wrong_id_args = format!("members add 5 {node_4_address} --peer {}", cluster.peer_address(4));
+        assert_rejected(&cluster, &wrong_id_args, 1, "node 4").await;
+        let missing_token_args =
+            format!("members add 4 {node_4_address} --admin-token-file {}/none", quote(cluster.directory()));
+        assert_rejected(&cluster, &missing_token_args, 3, "none").await;
+        let post =
+            testkit::http::client().post(cluster.url(1) + route::MEMBERS).header("content-type", "application/json");
+        let unauthenticated = post.body("{\"change\":\"remove\",\"node\":2}").send().await.unwrap();
+        assert_eq!(unauthenticated.status().as_u16(), 401);
+
+        // With one of three nodes down, removing a live node or adding a fourth that is not running would lose the quorum.
+        // Removing the dead node is allowed.
+        cluster.kill(4);
+        let dead = follower(&cluster).await;
+        cluster.kill(dead);
+        let leader = cluster.wait_until_stable().await.node.0;
+        let live_follower = [1, 2, 3].into_iter().find(|id| ![dead, leader].contains(id)).unwrap();
+        let expected = format!(
+            "would break quorum: 1 of the 2 resulting voters are reachable, but 2 are required\nhint: start node {dead}"
+        );
+        wait_for("the dead node is detected", async || {
+            let (code, _, stderr) = cluster.run_client(&format!("members remove {live_follower}")).await;
+            assert_eq!(code, 1, "{stderr}");
+            stderr.contains(&expected).then_some(())
+        })
+        .await;
+        assert_eq!(voters(&cluster).await, initial_voters, "the membership should be unchanged");
+        change_membership(&cluster, &format!("members remove {dead}")).await;
+    }
+
+    /// Invariant 38. The membership lists a node at a proxy, so the node keeps reporting a move to its own address.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn member_moves_only_once_its_old_address_stops_responding() {
+        let cluster = TestCluster::start(2, RELAXED_TIMINGS).await;
+        let id = follower(&cluster).await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let old_address = listener.local_addr().unwrap();
+        let new_address = cluster.peer_address(id);
+        let proxy = tokio::spawn(run_proxy(listener, new_address));
+        change_membership(&cluster, &format!("members replace {id} {} --peer {old_address}", cluster.http_address(id)))
+            .await;
+        let is_listed = async |address: SocketAddr| {
+            let request = testkit::http::client().get(cluster.url(id) + route::MEMBERS);
+            let response = request.bearer_auth(cluster.admin_token().secret()).send().await.unwrap();
+            let list: MemberList = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+            list.members.iter().any(|member| member.peer_address == address.to_string())
+        };
+
+        // A declined move leaves no trace to wait for. The node checks its address every 200 ms.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        wait_for("the old address is listed", async || is_listed(old_address).await.then_some(())).await;
+        proxy.abort();
+        wait_for("the new address is listed", async || is_listed(new_address).await.then_some(())).await;
+    }
+
+    /// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn running_node_with_stale_data_can_be_replaced() {
+        let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+        let id = follower(&cluster).await;
+        let (data, backup) = (cluster.directory().join(format!("data/node-{id}")), cluster.directory().join("backup"));
+        cluster.stop(id).await;
+        copy_dir(&data, &backup);
+        cluster.spawn(id);
+        cluster.wait_until_stable().await;
+        cluster.run_client_ok("set after backup").await;
+        cluster.assert_replicas_converge(&[1, 2, 3]).await;
+        cluster.kill(id);
+        std::fs::remove_dir_all(&data).unwrap();
+        copy_dir(&backup, &data);
+        cluster.spawn(id);
+        let stale = wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
+        assert!(stale.has < stale.had, "{stale:?}");
+        wait_for("the node withdraws from elections", async || cluster.status(id).await?.is_outsider.then_some(()))
+            .await;
+
+        // Invariant 22: a later leader could not detect the stale data, so the node must remember it.
+        wait_for("the node marks its data", async || data.join("old-copy.toml").exists().then_some(())).await;
+        for node in 1..=3 {
+            cluster.kill(node);
+        }
+        cluster.spawn(id);
+        assert!(cluster.wait_for_status(id).await.old_copy.is_some(), "the node forgot that its data is stale");
+        for other in (1..=3).filter(|other| *other != id) {
+            cluster.spawn(other);
+        }
+        wait_for("writes succeed again", async || (cluster.run_client("set after restart").await.0 == 0).then_some(()))
+            .await;
+
+        cluster.join(10 + id, id);
+        wait_until_responsive(&cluster, 10 + id).await;
+        change_membership(&cluster, &cluster.membership_command("replace", 10 + id)).await;
+        assert_exited_as_removed(&mut cluster, id).await;
+        cluster.wait_until_stable().await;
+        cluster.assert_replicas_converge(&cluster.running()).await;
+        wait_until_peers_are_the_running_nodes(&cluster).await;
+    }
 }

@@ -13,7 +13,7 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
 use image_cloud_base::units::format::format_size;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
-use testkit::program::{Program, quote};
+use testkit::program::quote;
 use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -287,13 +287,10 @@ async fn raft_strategy_replaces_killed_coordinator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux's `script`")]
+#[cfg_attr(windows, ignore = "needs a pseudo-terminal")]
 async fn node_in_a_terminal_narrates_its_election_and_failure() {
     let cluster = TestCluster::configure(1, "");
-    let words: Vec<String> = cluster.node_command(1).command_line().iter().map(quote).collect();
-    let script = Program::at("script", cluster.home()).args(["/dev/null", "-qc"]);
-    // When `script` is killed, the terminal closes, which ends the node.
-    let terminal = script.arg(format!("exec {}", words.join(" "))).stdin(Stdio::piped()).spawn();
+    let terminal = cluster.node_command(1).in_terminal().spawn();
     terminal.stdout_line(&format!("node 1 is listening on {}", cluster.url(1))).await;
     terminal.stdout_line("node 1 elected coordinator in term 1").await;
     terminal.stdout_line("node 1 is active").await;
@@ -339,12 +336,10 @@ async fn debug_log_shows_each_message_on_one_short_line() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux's `script`")]
+#[cfg_attr(windows, ignore = "needs a pseudo-terminal")]
 async fn node_in_a_terminal_shows_each_placed_and_finished_job() {
     let cluster = TestCluster::configure(1, "[jobs]\nsimulated_delay_ms = 5\n");
-    let words: Vec<String> = cluster.node_command(1).command_line().iter().map(quote).collect();
-    let script = Program::at("script", cluster.home()).args(["/dev/null", "-qc"]);
-    let terminal = script.arg(format!("exec {}", words.join(" "))).stdin(Stdio::piped()).spawn();
+    let terminal = cluster.node_command(1).in_terminal().spawn();
     terminal.stdout_line("node 1 elected coordinator").await;
     terminal.stdout_line("node 1 is active").await;
 

@@ -136,61 +136,6 @@ async fn node_relays_between_unreachable_peers() {
     }
 }
 
-/// Kills either side with `kill -9` at a random offset. Downloaded data is preserved and the final file is intact.
-/// Configure with `KILLS` and `SEED`.
-#[tokio::test(flavor = "multi_thread")]
-async fn fetch_resumes_after_either_side_is_killed() {
-    const FILE_SIZE_MIB: usize = 32;
-    let (kills, seed) = (env_or("KILLS", 4), env_or("SEED", rand::random::<u32>().into()));
-    println!("SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let contents = offer_large_file(&fixture, FILE_SIZE_MIB).await;
-    let mut alice = serve(&fixture, "alice").await;
-    fs::create_dir(fixture.path("bob")).unwrap();
-    let partial_len = || {
-        let mut files = fs::read_dir(fixture.path("bob")).unwrap().map(|file| file.unwrap());
-        // On Windows, a directory entry does not show the current size of an open file.
-        let partial = files.find(|file| file.path().extension().unwrap() == "part");
-        partial.and_then(|file| fs::metadata(file.path()).ok()).map_or(0, |metadata| metadata.len())
-    };
-    let (mut downloaded, mut interrupted) = (0, 0);
-    for kill_index in 0..kills {
-        // Space the kills roughly evenly over the transfer.
-        let step = (contents.len() as u64 - downloaded) / (kills - kill_index + 1);
-        let kill_offset = downloaded + rng.random_range(1..=2 * step);
-        let fetch_args = fixture.expand_args("fetch 2 --user bob -o @bob");
-        let mut bob = fixture.cluster.client_command(&fetch_args).spawn();
-        while partial_len() < kill_offset && bob.exit_status().is_none() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        if kill_index % 2 == 0 {
-            bob.kill();
-        } else {
-            alice.kill();
-            let exit_code = bob.wait_async().await.status.code();
-            assert!(matches!(exit_code, Some(0 | 4)), "{exit_code:?}");
-            alice = serve(&fixture, "alice").await;
-        }
-        if fixture.path("bob/locked_photo.png").exists() {
-            break;
-        }
-        assert!(
-            partial_len() >= downloaded,
-            "kill {kill_index}: the partial download shrank from {downloaded} to {} bytes",
-            partial_len()
-        );
-        downloaded = partial_len();
-        interrupted += 1;
-    }
-    println!("{interrupted} of {kills} kills interrupted the transfer");
-    assert!(interrupted > 0, "no kill interrupted the transfer");
-    fixture.run_ok("fetch 2 --user bob -o @bob").await;
-    assert!(fixture.read("bob/locked_photo.png") == contents, "the fetched file differs");
-    assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 1);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_fetch_resumes() {
     let fixture = SharingFixture::start(&["alice", "bob"]).await;
@@ -327,4 +272,64 @@ async fn full_disk_preserves_partial_download() {
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "the partial download should be preserved");
     fixture.run_ok("fetch 2 --user bob -o @bob").await;
     assert!(fixture.read("bob/locked_photo.png") == contents);
+}
+
+mod slow {
+    use super::*;
+
+    /// Kills either side with `kill -9` at a random offset. Downloaded data is preserved and the final file is intact.
+    /// Configure with `KILLS` and `SEED`.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn fetch_resumes_after_either_side_is_killed() {
+        const FILE_SIZE_MIB: usize = 32;
+        let (kills, seed) = (env_or("KILLS", 4), env_or("SEED", rand::random::<u32>().into()));
+        println!("SEED={seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let fixture = SharingFixture::start(&["alice", "bob"]).await;
+        fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
+        let contents = offer_large_file(&fixture, FILE_SIZE_MIB).await;
+        let mut alice = serve(&fixture, "alice").await;
+        fs::create_dir(fixture.path("bob")).unwrap();
+        let partial_len = || {
+            let mut files = fs::read_dir(fixture.path("bob")).unwrap().map(|file| file.unwrap());
+            // On Windows, a directory entry does not show the current size of an open file.
+            let partial = files.find(|file| file.path().extension().unwrap() == "part");
+            partial.and_then(|file| fs::metadata(file.path()).ok()).map_or(0, |metadata| metadata.len())
+        };
+        let (mut downloaded, mut interrupted) = (0, 0);
+        for kill_index in 0..kills {
+            // Space the kills roughly evenly over the transfer.
+            let step = (contents.len() as u64 - downloaded) / (kills - kill_index + 1);
+            let kill_offset = downloaded + rng.random_range(1..=2 * step);
+            let fetch_args = fixture.expand_args("fetch 2 --user bob -o @bob");
+            let mut bob = fixture.cluster.client_command(&fetch_args).spawn();
+            while partial_len() < kill_offset && bob.exit_status().is_none() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            if kill_index % 2 == 0 {
+                bob.kill();
+            } else {
+                alice.kill();
+                let exit_code = bob.wait_async().await.status.code();
+                assert!(matches!(exit_code, Some(0 | 4)), "{exit_code:?}");
+                alice = serve(&fixture, "alice").await;
+            }
+            if fixture.path("bob/locked_photo.png").exists() {
+                break;
+            }
+            assert!(
+                partial_len() >= downloaded,
+                "kill {kill_index}: the partial download shrank from {downloaded} to {} bytes",
+                partial_len()
+            );
+            downloaded = partial_len();
+            interrupted += 1;
+        }
+        println!("{interrupted} of {kills} kills interrupted the transfer");
+        assert!(interrupted > 0, "no kill interrupted the transfer");
+        fixture.run_ok("fetch 2 --user bob -o @bob").await;
+        assert!(fixture.read("bob/locked_photo.png") == contents, "the fetched file differs");
+        assert_eq!(fs::read_dir(fixture.path("bob")).unwrap().count(), 1);
+    }
 }

@@ -7,9 +7,7 @@ use futures::future::join_all;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_hash};
 use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::test_effort::quick_or_thorough;
-use image_cloud_base::time::unix_millis;
 use testkit::users::{TestUser, image_id, read_header, unique_request_id};
 use testkit::{RELAXED_TIMINGS, TestCluster, env_or, test_png};
 
@@ -34,39 +32,6 @@ async fn start_with_alice_and_bob(config: &str) -> (TestCluster, TestUser, TestU
     let alice = TestUser::register(&cluster, "alice", 1).await;
     let bob = TestUser::register(&cluster, "bob", 2).await;
     (cluster, alice, bob)
-}
-
-/// The scenario from docs/sharing.md: Bob can view the image up to his quota, and Alice's changes take effect
-/// immediately.
-#[tokio::test(flavor = "multi_thread")]
-async fn recipients_are_limited_to_their_quota() {
-    let (cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
-    let carol = TestUser::register(&cluster, "carol", 3).await;
-    let original = test_png(1);
-    let sealed = alice.seal(&cluster.url(1), &original, "&to=bob%3D2,Carol%3D1").await.unwrap();
-    let header = read_header(&sealed);
-
-    assert_eq!(bob.view(&cluster, &sealed).await.unwrap(), original, "the image should be identical to the original");
-    assert_eq!(bob.view(&cluster, &sealed).await.unwrap(), original);
-    assert_eq!(bob.view(&cluster, &sealed).await.unwrap_err().code, ProblemCode::Denied);
-    assert_eq!(alice.view(&cluster, &sealed).await.unwrap(), original, "the owner's views should not be counted");
-
-    let grant = ImageRightsAction::Grant { user: bob.user, views: 1 };
-    alice.send_action(&cluster, &header, grant, unique_request_id()).await.unwrap();
-    assert_eq!(bob.view(&cluster, &sealed).await.unwrap(), original);
-    alice
-        .send_action(&cluster, &header, ImageRightsAction::Revoke { user: carol.user }, unique_request_id())
-        .await
-        .unwrap();
-    let problem = carol.view(&cluster, &sealed).await.unwrap_err();
-    assert!(problem.detail.contains("revoked"), "{problem:?}");
-
-    let info = bob.query_rights(&cluster, &header).await.unwrap();
-    assert_eq!((info.right.unwrap().left, info.right.unwrap().spent), (0, 3));
-    assert!(info.owned.is_none(), "a recipient must not see other recipients");
-    let info = alice.query_rights(&cluster, &header).await.unwrap();
-    assert_eq!(verify_audit(&info).len(), 5);
-    cluster.assert_replicas_converge(&[1, 2, 3]).await;
 }
 
 /// Secret keys do not appear in node logs, the Raft log or snapshots, and core dumps are disabled.
@@ -172,208 +137,106 @@ async fn any_node_serves_view_requests() {
     let info = alice.query_rights(&cluster, &header).await.unwrap();
     let nodes: BTreeSet<u16> = verify_audit(&info).iter().map(|entry| entry.node.0).collect();
     assert_eq!(nodes, BTreeSet::from([1, 2, 3]), "the audit log should record the serving node");
-}
-
-/// 64 clients race for 10 views while the leader is killed. Exactly 10 keys are released, each with an audit entry.
-/// `VIEW_RACES` sets the number of races.
-#[tokio::test(flavor = "multi_thread")]
-async fn racing_views_do_not_exceed_quota() {
-    let races = env_or("VIEW_RACES", quick_or_thorough(1, 2));
-    let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
-    for race in 0..races {
-        let leader = cluster.wait_until_stable().await;
-        let sealed = alice.seal(&cluster.url(leader.node.0), &test_png(1), "&to=bob%3D10").await.unwrap();
-        let header = read_header(&sealed);
-        let urls = cluster.urls();
-        let send_view = async |index: usize| {
-            let (mut urls, id) = (urls.clone(), unique_request_id());
-            urls.rotate_left(index % 3);
-            let body = testkit::users::rights_request(&header, ImageRightsAction::View);
-            (id, bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &body, id).await)
-        };
-        let kill = async {
-            // Vary the time of the kill between races.
-            tokio::time::sleep(Duration::from_millis((race + 1) * 3 % 40)).await;
-            cluster.kill(leader.node.0);
-        };
-        let (results, ()) = tokio::join!(join_all((0..64).map(send_view)), kill);
-        let (mut granted, mut denied) = (BTreeSet::new(), 0);
-        for (id, result) in results {
-            match result {
-                Ok(response) => {
-                    assert!(bob.extract_key(&response, id).is_some());
-                    assert!(granted.insert(id));
-                }
-                Err(problem) => {
-                    assert_eq!(problem.code, ProblemCode::Denied, "{problem:?}");
-                    denied += 1;
-                }
-            }
-        }
-        assert_eq!((granted.len(), denied), (10, 54), "race {race}");
-        cluster.spawn(leader.node.0);
-        let info = alice.query_rights(&cluster, &header).await.unwrap();
-        let audited: BTreeSet<_> = verify_audit(&info).iter().map(|entry| entry.id).collect();
-        assert_eq!(audited, granted, "race {race}");
-        assert_eq!(info.image, image_id(&header));
-    }
-    cluster.wait_until_stable().await;
+    assert!(bob.query_rights(&cluster, &header).await.unwrap().owned.is_none(), "a recipient must not see the others");
     cluster.assert_replicas_converge(&[1, 2, 3]).await;
 }
 
-/// Log order decides a race with a revocation: views before its entry succeed, and none succeed after it.
-#[tokio::test(flavor = "multi_thread")]
-async fn revocation_is_ordered_with_concurrent_views() {
-    let (cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
-    let revocations = [
-        ImageRightsAction::Revoke { user: bob.user },
-        ImageRightsAction::SetQuota { user: bob.user, left: 0 },
-        ImageRightsAction::Expire { at: Some(UnixMillis(1)) },
-    ];
-    for action in revocations.repeat(quick_or_thorough(1, 2)) {
-        let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D64").await.unwrap();
-        let header = read_header(&sealed);
-        let body = testkit::users::rights_request(&header, ImageRightsAction::View);
-        let send_view = async |_| {
-            bob.post_with_retries::<ImageRightsActionResponse>(&cluster, route::RIGHTS, &body, unique_request_id())
-                .await
-        };
-        let revoke = alice.send_action(&cluster, &header, action, unique_request_id());
-        let (results, revocation) = tokio::join!(join_all((0..32).map(send_view)), revoke);
-        let (revocation, mut view_count) = (revocation.unwrap(), 0);
-        for response in results.into_iter().flatten() {
-            assert!(response.commit <= revocation.commit, "a view succeeded after {action:?}");
-            view_count += 1;
-        }
-        let info = alice.query_rights(&cluster, &header).await.unwrap();
-        let entries = verify_audit(&info);
-        let position = entries.iter().position(|entry| entry.action == action).unwrap();
-        assert_eq!((position, entries.len()), (view_count, view_count + 1), "all views should precede the revocation");
-        assert_eq!(info.owned.unwrap().rights[&bob.user].spent, view_count as u64);
-    }
-}
+mod slow {
+    use super::*;
 
-/// Alice grants views while Bob spends them and the leader is killed. Each grant is applied exactly once, so no view is
-/// duplicated or lost.
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_grants_and_views_are_conserved() {
-    let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
-    let leader = cluster.wait_until_stable().await.node.0;
-    let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D5").await.unwrap();
-    let header = read_header(&sealed);
-    let urls = cluster.urls();
-    let view = testkit::users::rights_request(&header, ImageRightsAction::View);
-    let grant = testkit::users::rights_request(&header, ImageRightsAction::Grant { user: bob.user, views: 1 });
-    let send_view = async |_| {
-        bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &view, unique_request_id()).await
-    };
-    let send_grant = async |_| {
-        alice.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &grant, unique_request_id()).await
-    };
-    let kill = async {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-        cluster.kill(leader);
-    };
-    let (view_results, grant_results, ()) =
-        tokio::join!(join_all((0..48).map(send_view)), join_all((0..20).map(send_grant)), kill);
-    assert!(grant_results.iter().all(Result::is_ok), "{grant_results:?}");
-    let view_count = view_results.iter().flatten().count() as u64;
-    let info = alice.query_rights(&cluster, &header).await.unwrap();
-    verify_audit(&info);
-    let right = info.owned.unwrap().rights[&bob.user];
-    assert_eq!((right.granted, right.spent, right.left), (25, view_count, 25 - view_count));
-    for _ in view_count..25 {
-        bob.view(&cluster, &sealed).await.unwrap();
-    }
-    assert_eq!(bob.view(&cluster, &sealed).await.unwrap_err().code, ProblemCode::Denied);
-}
-
-/// Expiry is enforced across a leader change: views succeed only before the expiry time. Clearing the expiry restores
-/// access.
-#[tokio::test(flavor = "multi_thread")]
-async fn expiry_is_enforced_by_entry_timestamp() {
-    let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
-    let leader = cluster.wait_until_stable().await.node.0;
-    let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D1000000").await.unwrap();
-    let header = read_header(&sealed);
-    let expiry = UnixMillis(unix_millis() + 600);
-    alice
-        .send_action(&cluster, &header, ImageRightsAction::Expire { at: Some(expiry) }, unique_request_id())
-        .await
-        .unwrap();
-    let urls = cluster.urls();
-    let body = testkit::users::rights_request(&header, ImageRightsAction::View);
-    let view_until_denied = async |_| {
-        let mut granted = BTreeSet::new();
-        loop {
-            let id = unique_request_id();
-            match bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &body, id).await {
-                Ok(_) => granted.insert(id),
-                Err(problem) => break (granted, problem),
+    /// 64 clients race for 10 views while the leader is killed. Exactly 10 keys are released, each with an audit entry.
+    /// `VIEW_RACES` sets the number of races.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn racing_views_do_not_exceed_quota() {
+        let races = env_or("VIEW_RACES", quick_or_thorough(1, 2));
+        let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
+        for race in 0..races {
+            let leader = cluster.wait_until_stable().await;
+            let sealed = alice.seal(&cluster.url(leader.node.0), &test_png(1), "&to=bob%3D10").await.unwrap();
+            let header = read_header(&sealed);
+            let urls = cluster.urls();
+            let send_view = async |index: usize| {
+                let (mut urls, id) = (urls.clone(), unique_request_id());
+                urls.rotate_left(index % 3);
+                let body = testkit::users::rights_request(&header, ImageRightsAction::View);
+                (id, bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &body, id).await)
             };
+            let kill = async {
+                // Vary the time of the kill between races.
+                tokio::time::sleep(Duration::from_millis((race + 1) * 3 % 40)).await;
+                cluster.kill(leader.node.0);
+            };
+            let (results, ()) = tokio::join!(join_all((0..64).map(send_view)), kill);
+            let (mut granted, mut denied) = (BTreeSet::new(), 0);
+            for (id, result) in results {
+                match result {
+                    Ok(response) => {
+                        assert!(bob.extract_key(&response, id).is_some());
+                        assert!(granted.insert(id));
+                    }
+                    Err(problem) => {
+                        assert_eq!(problem.code, ProblemCode::Denied, "{problem:?}");
+                        denied += 1;
+                    }
+                }
+            }
+            assert_eq!((granted.len(), denied), (10, 54), "race {race}");
+            cluster.spawn(leader.node.0);
+            let info = alice.query_rights(&cluster, &header).await.unwrap();
+            let audited: BTreeSet<_> = verify_audit(&info).iter().map(|entry| entry.id).collect();
+            assert_eq!(audited, granted, "race {race}");
+            assert_eq!(info.image, image_id(&header));
         }
-    };
-    let kill = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        cluster.kill(leader);
-    };
-    let (results, ()) = tokio::join!(join_all((0..8).map(view_until_denied)), kill);
-    let mut granted = BTreeSet::new();
-    for (request_ids, problem) in results {
-        assert!(problem.code == ProblemCode::Denied && problem.detail.contains("expired"), "{problem:?}");
-        granted.extend(request_ids);
-    }
-    let info = alice.query_rights(&cluster, &header).await.unwrap();
-    let views: Vec<_> = verify_audit(&info).iter().filter(|entry| entry.action == ImageRightsAction::View).collect();
-    assert!(views.iter().all(|entry| entry.at < expiry), "a view succeeded after the expiry");
-    assert_eq!(views.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), granted);
-    alice.send_action(&cluster, &header, ImageRightsAction::Expire { at: None }, unique_request_id()).await.unwrap();
-    bob.view(&cluster, &sealed).await.unwrap();
-}
-
-/// The leader is killed after replicating a view but before responding. The next leader serves the retry from the same
-/// entry, so only one view is spent.
-#[tokio::test(flavor = "multi_thread")]
-async fn replicated_view_is_served_by_next_leader() {
-    let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
-    // The test cannot control when the entry is sent, so it retries until it hits that window.
-    for attempt in 1.. {
-        let leader = cluster.wait_until_stable().await.node.0;
-        let followers =
-            (1..=3).filter(|node| *node != leader).map(|node| node.to_string()).collect::<Vec<_>>().join(",");
-        let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D2").await.unwrap();
-        let (header, id) = (read_header(&sealed), unique_request_id());
-        let body = testkit::users::rights_request(&header, ImageRightsAction::View);
-        cluster.run_client_ok(&format!("slow {leader}/{followers} --delay 80ms")).await;
-        let url = cluster.url(leader);
-        let request = bob.sign_json_request(route::RIGHTS, &body, id);
-        let first_attempt = bob.send::<ImageRightsActionResponse>(&url, &request);
-        let kill = async {
-            tokio::time::sleep(Duration::from_millis(120)).await;
-            cluster.kill(leader);
-        };
-        let (first_result, ()) = tokio::join!(first_attempt, kill);
-        let response = bob
-            .post_with_retries_to::<ImageRightsActionResponse>(&cluster.urls(), route::RIGHTS, &body, id)
-            .await
-            .unwrap();
-        assert!(bob.extract_key(&response, id).is_some());
-        let right = response.right.unwrap();
-        assert_eq!((right.spent, right.left), (1, 1));
-        let info = alice.query_rights(&cluster, &header).await.unwrap();
-        let entries = verify_audit(&info);
-        assert_eq!((entries.len(), entries[0].id), (1, id));
-        if first_result.is_ok() {
-            assert_eq!(entries[0].node.0, leader, "the leader responded without a quorum");
-        }
-        // If the test was delayed, the leader was killed too late.
-        let survived_crash = first_result.is_err() && entries[0].node.0 == leader;
-        cluster.spawn(leader);
         cluster.wait_until_stable().await;
-        cluster.run_client_ok("heal").await;
-        if survived_crash {
-            break;
+        cluster.assert_replicas_converge(&[1, 2, 3]).await;
+    }
+
+    /// The leader is killed after replicating a view but before responding. The next leader serves the retry from the same
+    /// entry, so only one view is spent.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn replicated_view_is_served_by_next_leader() {
+        let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
+        // The test cannot control when the entry is sent, so it retries until it hits that window.
+        for attempt in 1.. {
+            let leader = cluster.wait_until_stable().await.node.0;
+            let followers =
+                (1..=3).filter(|node| *node != leader).map(|node| node.to_string()).collect::<Vec<_>>().join(",");
+            let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D2").await.unwrap();
+            let (header, id) = (read_header(&sealed), unique_request_id());
+            let body = testkit::users::rights_request(&header, ImageRightsAction::View);
+            cluster.run_client_ok(&format!("slow {leader}/{followers} --delay 80ms")).await;
+            let url = cluster.url(leader);
+            let request = bob.sign_json_request(route::RIGHTS, &body, id);
+            let first_attempt = bob.send::<ImageRightsActionResponse>(&url, &request);
+            let kill = async {
+                tokio::time::sleep(Duration::from_millis(120)).await;
+                cluster.kill(leader);
+            };
+            let (first_result, ()) = tokio::join!(first_attempt, kill);
+            let response = bob
+                .post_with_retries_to::<ImageRightsActionResponse>(&cluster.urls(), route::RIGHTS, &body, id)
+                .await
+                .unwrap();
+            assert!(bob.extract_key(&response, id).is_some());
+            let right = response.right.unwrap();
+            assert_eq!((right.spent, right.left), (1, 1));
+            let info = alice.query_rights(&cluster, &header).await.unwrap();
+            let entries = verify_audit(&info);
+            assert_eq!((entries.len(), entries[0].id), (1, id));
+            if first_result.is_ok() {
+                assert_eq!(entries[0].node.0, leader, "the leader responded without a quorum");
+            }
+            // If the test was delayed, the leader was killed too late.
+            let survived_crash = first_result.is_err() && entries[0].node.0 == leader;
+            cluster.spawn(leader);
+            cluster.wait_until_stable().await;
+            cluster.run_client_ok("heal").await;
+            if survived_crash {
+                break;
+            }
+            assert!(attempt < 20, "never killed the leader between replication and response");
         }
-        assert!(attempt < 20, "never killed the leader between replication and response");
     }
 }

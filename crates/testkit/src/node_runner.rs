@@ -45,5 +45,7 @@ impl Drop for ClusterShutdownGuard<'_> {
 }
 
 pub fn is_listening(cluster: &TestCluster, node: u16) -> bool {
-    TcpStream::connect(cluster.http_address(node)).is_ok()
+    // With WSL's mirrored networking, a connection to a closed port can hang. The kernel accepts one to an open port
+    // within microseconds, however busy the node is.
+    TcpStream::connect_timeout(&cluster.http_address(node), std::time::Duration::from_secs(1)).is_ok()
 }

@@ -71,20 +71,6 @@ const VIEW: Variants = Variants {
     same_work: &[("@got", "--input @got @opened/a.png"), ("@opened/", "@got/../opened")],
 };
 
-#[tokio::test(flavor = "multi_thread")]
-async fn batch_resumes_only_the_same_request() {
-    let fixture = start_with_photos(&["one/a.png", "blocked.png"]).await;
-    fixture.run_ok("register carol").await;
-    fixture.run_ok("encrypt @one @blocked.png --owner alice --to bob=99,carol=99 -o @got/").await;
-    block_image(&fixture, "got/locked_blocked.png", &["bob", "carol"]).await;
-    for variants in [ENCRYPT, LEASE, VIEW] {
-        variants.assert_cover_every_option(&fixture).await;
-        variants.assert_only_same_work_resumes(&fixture).await;
-    }
-    assert_records_are_as_released(&fixture).await;
-    assert_encrypt_options_take_effect(&fixture).await;
-}
-
 impl Variants {
     async fn assert_cover_every_option(&self, fixture: &SharingFixture) {
         let mut covered: BTreeSet<&str> = NEUTRAL_OPTIONS.split(' ').collect();
@@ -205,5 +191,24 @@ fn read_result(keys: &Path, fingerprint: &str, key: &str) -> Value {
 fn assert_fields(result: &Value, pointers: &str) {
     for pointer in pointers.split(' ') {
         assert!(result.pointer(pointer).is_some(), "{pointer} is missing in {result}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn batch_resumes_only_the_same_request() {
+        let fixture = start_with_photos(&["one/a.png", "blocked.png"]).await;
+        fixture.run_ok("register carol").await;
+        fixture.run_ok("encrypt @one @blocked.png --owner alice --to bob=99,carol=99 -o @got/").await;
+        block_image(&fixture, "got/locked_blocked.png", &["bob", "carol"]).await;
+        for variants in [ENCRYPT, LEASE, VIEW] {
+            variants.assert_cover_every_option(&fixture).await;
+            variants.assert_only_same_work_resumes(&fixture).await;
+        }
+        assert_records_are_as_released(&fixture).await;
+        assert_encrypt_options_take_effect(&fixture).await;
     }
 }

@@ -46,16 +46,6 @@ struct Case {
     permission: Permission,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn resumed_batch_reuses_exactly_the_valid_results() {
-    let fixture = start_with_photos(&["pair/a.png", "pair/b.png"]).await;
-    fixture.run_ok("encrypt @photo.png --owner alice --to bob=9 -o @blocked.png").await;
-    block_image(&fixture, "blocked.png", &["bob"]).await;
-    check_changed_files_and_permissions(&fixture).await;
-    check_ended_leases(&fixture).await;
-    check_retired_key(&fixture).await;
-}
-
 async fn check_changed_files_and_permissions(fixture: &SharingFixture) {
     fs::create_dir(fixture.path("trip")).unwrap();
     for case in cases() {
@@ -240,5 +230,20 @@ fn assert_originals_are_saved(fixture: &SharingFixture, run: &UnfinishedRun) {
     for (name, result) in &run.results {
         let saved = fs::read(result["output"].as_str().unwrap()).unwrap();
         assert!(saved == fixture.read(&format!("trip/{name}.png")), "{result}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn resumed_batch_reuses_exactly_the_valid_results() {
+        let fixture = start_with_photos(&["pair/a.png", "pair/b.png"]).await;
+        fixture.run_ok("encrypt @photo.png --owner alice --to bob=9 -o @blocked.png").await;
+        block_image(&fixture, "blocked.png", &["bob"]).await;
+        check_changed_files_and_permissions(&fixture).await;
+        check_ended_leases(&fixture).await;
+        check_retired_key(&fixture).await;
     }
 }

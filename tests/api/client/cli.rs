@@ -10,7 +10,6 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys};
 use serde_json::json;
-use testkit::binary_paths::binary;
 use testkit::files::with_forward_slashes;
 use testkit::program::{CommandOutcome, Program, quote};
 use testkit::signals::Signal;
@@ -516,19 +515,15 @@ fn small_png() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux's `script`")]
+#[cfg_attr(windows, ignore = "needs a pseudo-terminal")]
 async fn control_characters_reach_pipes_but_not_terminals() {
     const TEXT: &str = "name\u{1b}]0;title\u{7}";
     let cluster = testkit::TestCluster::single("").await;
-    let run_in = |program: &str, flags: &[&str], arguments: &str| {
-        let line = format!("{} {arguments}", quote(binary("client")));
-        let command = Program::at(program, cluster.directory()).args(flags).arg(line);
-        command.env("TEXT", TEXT).env("CLOUD_NODES", cluster.url(1)).env("CLOUD_KEYS", "keys").run().stdout
-    };
-    run_in("sh", &["-c"], r#"set "$TEXT" "$TEXT""#);
-    assert_eq!(run_in("sh", &["-c"], r#"get "$TEXT""#), format!("{TEXT}\n"));
-    for arguments in ["list", r#"get "$TEXT""#, r#"get --raw "$TEXT""#, r#"inspect "$TEXT""#, r#"leader "$TEXT""#] {
-        let screen = run_in("script", &["/dev/null", "-qc"], arguments);
+    let client = |arguments: &str| cluster.client_command(&arguments.replace("TEXT", &quote(TEXT)));
+    client("set TEXT TEXT").run().expect_success();
+    assert_eq!(client("get TEXT").run().stdout, format!("{TEXT}\n"));
+    for arguments in ["list", "get TEXT", "get --raw TEXT", "inspect TEXT", "leader TEXT"] {
+        let screen = client(arguments).in_terminal().run().stdout;
         assert!(screen.contains("name") && !screen.contains("\u{1b}]"), "{arguments}: {screen:?}");
     }
 }

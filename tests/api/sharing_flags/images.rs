@@ -16,17 +16,6 @@ use testkit::{SharingFixture, test_png};
 
 use super::{assert_lifetime, run_json};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn image_flags_shape_files_previews_and_links() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    share_with_defaults(&fixture).await;
-    share_with_flags(&fixture).await;
-    serve_shared_directory(&fixture).await;
-    assert_recipients_get_requested_preview(&fixture).await;
-    assert_send_sets_encoding_and_owner(&fixture).await;
-    assert_label_is_embedded(&fixture).await;
-}
-
 /// Runs a command of Alice's for two recipients, Bob and a share link, and returns the link.
 async fn share(fixture: &SharingFixture, command: &str) -> ShareLinkClient {
     let (code, url, stderr) = fixture.run_client(&format!("{command} --to bob=1 --link Grandma=1 --user alice")).await;
@@ -120,4 +109,20 @@ async fn assert_label_is_embedded(fixture: &SharingFixture) {
     fixture.run_ok("label @photo.png --to 'ann, ben;cy' --to dee --quota 7 -o @labeled.png").await;
     let label = image_cloud_image::read_label(&fixture.read("labeled.png"), &ImageSizeLimits::default()).unwrap();
     assert_eq!(json!(label), json!({"usernames": ["ann", "ben", "cy", "dee"], "quota": 7}));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn image_flags_shape_files_previews_and_links() {
+        let fixture = SharingFixture::start(&["alice", "bob"]).await;
+        share_with_defaults(&fixture).await;
+        share_with_flags(&fixture).await;
+        serve_shared_directory(&fixture).await;
+        assert_recipients_get_requested_preview(&fixture).await;
+        assert_send_sets_encoding_and_owner(&fixture).await;
+        assert_label_is_embedded(&fixture).await;
+    }
 }

@@ -9,23 +9,6 @@ use testkit::SharingFixture;
 use super::messages::assert_messages_show_their_figures;
 use super::{assert_lifetime, run_json};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn permission_flags_reach_the_ledger() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    fixture.run_ok("encrypt @photo.png --owner alice --to bob=20 --leases-returnable -o @a.png").await;
-    fixture.run_ok("encrypt @photo.png --owner alice --to bob=1 -o @b.png").await;
-    lease_and_return_views(&fixture).await;
-    grant_once_per_request_id(&fixture).await;
-    fixture.run_ok("quota @a.png bob --views 9 --user alice").await;
-    fixture.run_ok("view @a.png --user bob -o @seen.png").await;
-    burn_only_with_confirmation(&fixture).await;
-    assert_tables_show_each_change(&fixture).await;
-    set_and_remove_expiry(&fixture).await;
-    approve_only_the_range(&fixture).await;
-    verify_subdirectories_only_if_recursive(&fixture).await;
-    assert_messages_show_their_figures(&fixture).await;
-}
-
 async fn lease_and_return_views(fixture: &SharingFixture) {
     let start_ms = unix_millis();
     let lease = run_json(fixture, "lease @a.png --views 5 --for 3h --user bob").await;
@@ -121,5 +104,27 @@ async fn verify_subdirectories_only_if_recursive(fixture: &SharingFixture) {
     for (flag, images) in [("", 1), ("--recursive", 2)] {
         let output = fixture.run_ok(&format!("audit verify @outer --user alice {flag}")).await;
         assert_eq!(output.matches("audit chain is intact").count(), images, "{output}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn permission_flags_reach_the_ledger() {
+        let fixture = SharingFixture::start(&["alice", "bob"]).await;
+        fixture.run_ok("encrypt @photo.png --owner alice --to bob=20 --leases-returnable -o @a.png").await;
+        fixture.run_ok("encrypt @photo.png --owner alice --to bob=1 -o @b.png").await;
+        lease_and_return_views(&fixture).await;
+        grant_once_per_request_id(&fixture).await;
+        fixture.run_ok("quota @a.png bob --views 9 --user alice").await;
+        fixture.run_ok("view @a.png --user bob -o @seen.png").await;
+        burn_only_with_confirmation(&fixture).await;
+        assert_tables_show_each_change(&fixture).await;
+        set_and_remove_expiry(&fixture).await;
+        approve_only_the_range(&fixture).await;
+        verify_subdirectories_only_if_recursive(&fixture).await;
+        assert_messages_show_their_figures(&fixture).await;
     }
 }

@@ -10,6 +10,7 @@
 mod capture;
 mod outcome;
 mod process;
+mod terminal;
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -42,6 +43,7 @@ fn cores_library() -> Option<OsString> {
 pub struct Program {
     command: Command,
     input: Option<String>,
+    has_terminal: bool,
     timeout: Duration,
 }
 
@@ -68,7 +70,7 @@ impl Program {
         if let Some(library) = cores_library() {
             command.env("LD_PRELOAD", library);
         }
-        Program { command, input: None, timeout: DEFAULT_TIMEOUT }
+        Program { command, input: None, has_terminal: false, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Adds the arguments in `line`, which is split as a POSIX shell would, on every system. Insert paths with
@@ -127,6 +129,11 @@ impl Program {
         self.stdin(Stdio::piped())
     }
 
+    /// Gives the program a terminal, into which its [`input`](Self::input) is typed. The screen counts as stdout.
+    pub fn in_terminal(self) -> Program {
+        Program { has_terminal: true, ..self }
+    }
+
     /// Sets standard input. [`Stdio::piped`] stays open for [`Process::write_input`].
     pub fn stdin(mut self, source: impl Into<Stdio>) -> Program {
         self.command.stdin(source);
@@ -166,8 +173,13 @@ impl Program {
         crate::allow_many_sockets();
         let words: Vec<String> = self.command_line().iter().map(quote).collect();
         let description = words.join(" ");
-        match self.command.spawn() {
-            Ok(child) => Process::new(child, description, self.input, self.timeout),
+        let spawned = if self.has_terminal {
+            terminal::spawn(self.command).map(|(child, terminal)| (child, Some(terminal)))
+        } else {
+            self.command.spawn().map(|child| (child, None))
+        };
+        match spawned {
+            Ok((child, terminal)) => Process::new(child, terminal, description, self.input, self.timeout),
             Err(error) => panic!("cannot start `{description}`: {error}"),
         }
     }

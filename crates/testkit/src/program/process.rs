@@ -1,5 +1,6 @@
 //! A running [`Program`](super::Program). Every wait for it has a time limit.
 
+use std::fs::File;
 use std::io::Write;
 use std::process::{Child, ExitStatus, Output};
 use std::thread;
@@ -23,13 +24,23 @@ pub struct Process {
 }
 
 impl Process {
-    pub(super) fn new(mut child: Child, description: String, input: Option<String>, timeout: Duration) -> Process {
+    pub(super) fn new(
+        mut child: Child,
+        terminal: Option<File>,
+        description: String,
+        input: Option<String>,
+        timeout: Duration,
+    ) -> Process {
         if let Some(text) = input {
-            let mut stdin = child.stdin.take().unwrap();
+            let mut stdin: Box<dyn Write + Send> = match &terminal {
+                Some(terminal) => Box::new(terminal.try_clone().unwrap()),
+                None => Box::new(child.stdin.take().unwrap()),
+            };
             // The process may never read its input, so the write may block or fail.
             thread::spawn(move || stdin.write_all(text.as_bytes()));
         }
-        let stdout = child.stdout.take().map(Capture::start).unwrap_or_default();
+        let screen = terminal.map(Capture::start);
+        let stdout = screen.or_else(|| child.stdout.take().map(Capture::start)).unwrap_or_default();
         let stderr = child.stderr.take().map(Capture::start).unwrap_or_default();
         Process { child, description, stdout, stderr, timeout }
     }
