@@ -83,6 +83,7 @@ services:
     user: root # the entry point switches to the checkout's owner
     init: true
     working_dir: /checkout
+    security_opt: ["label=disable"] # under SELinux, allows the mount without relabeling your files
     volumes: [".:/checkout"] # relative paths are the same as on the host
 
 volumes:

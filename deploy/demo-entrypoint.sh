@@ -12,6 +12,9 @@ fi
 [ "${CLOUD_CONFIG:-}" != /opt/image-cloud/cluster.toml ] || unset CLOUD_CONFIG
 [ "${CLOUD_DATA:-}" != /data ] || unset CLOUD_DATA
 
+# This image has no `client`, so reports must not suggest it.
+export DEMO_WITHOUT_CLIENT=1
+
 # The host cannot reach the live page, so a load test omits the page and exits after the report. Subcommands reject both
 # options.
 case ${1:-} in

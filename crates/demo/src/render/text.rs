@@ -102,7 +102,9 @@ fn footer(report: &RunReport) -> String {
 /// Returns the purpose and the command of each suggested next step.
 fn next_steps(report: &RunReport) -> Vec<(&'static str, String)> {
     let mut steps = Vec::new();
-    if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
+    // `deploy/demo-entrypoint.sh` sets this variable.
+    let has_client = std::env::var_os("DEMO_WITHOUT_CLIENT").is_none();
+    if has_client && let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
         steps.push(("Replay:", format!("client dashboard {}", ShellSyntax::NATIVE.quote(directory))));
     }
