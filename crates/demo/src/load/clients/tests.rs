@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use super::*;
 use crate::load::client_limits::MAX_IN_FLIGHT_PER_CLIENT;
 use crate::load::input_images::InputImage;
+use crate::load::load_shape::LoadShape;
 use crate::load::request_plan::LoadTestPlan;
 use crate::load::request_plan::OperationMix;
 use crate::load::request_record::{FailedRequestError, LoadRequestOutcome, LoadRequestRecord};
@@ -232,6 +233,18 @@ async fn run_timed(clients: u32, model: RequestArrivalModel, max_in_flight: usiz
     let limits = SharedClientLimits::new(Some(Duration::from_millis(100)), max_in_flight);
     let result = run_with_limits(fake, clients, u32::MAX, model, stop, &limits).await;
     (result.records, limits.delayed_requests())
+}
+
+#[actix::test]
+async fn ramp_holds_each_client_back_until_its_start() {
+    let (_sender, stop) = stop_channel();
+    let shape = LoadShape { ramp: Duration::from_millis(200), ..LoadShape::default() };
+    let limits = SharedClientLimits::with_shape(None, 1, shape);
+    let result = run_with_limits(Arc::default(), 2, 3, RequestArrivalModel::Closed, stop, &limits).await;
+    assert_eq!(result.records.len(), 6);
+    for record in result.records {
+        assert!(record.sent >= shape.schedule(record.client, 2).start_offset(), "{record:?}");
+    }
 }
 
 #[actix::test]
