@@ -1,4 +1,4 @@
-//! Fairness, deadlines and moves with real nodes.
+//! Fairness, deadlines, moves and the simulated delay with real nodes.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec};
 use testkit::wait::WAIT_TIMEOUT;
-use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+use testkit::{RELAXED_TIMINGS, TestCluster, ld_preload, test_png, wait_for};
 
 fn job() -> Job {
     let work = JobSpec::Seal(SealedImageEncoding::Compact);
@@ -67,4 +67,17 @@ async fn long_queue_is_fair_rejects_late_jobs_and_drains_to_an_idle_node() {
         }
     }
     panic!("no job moved to the idle node");
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+async fn simulated_delay_includes_the_processing_time() {
+    let cluster = TestCluster::configure(1, "[jobs]\nsimulated_delay_ms = 60000\n");
+    let node = cluster.node_command(1).preload(&[ld_preload::build("skip_sleep")]).spawn();
+    cluster.wait_for_status(1).await;
+    cluster.run_client_ok("1 1").await;
+    let line = node.stderr_line("skipped sleep: ").await;
+    let sleep_micros: u64 = line.rsplit(' ').next().unwrap().parse().unwrap();
+    // Encrypting the sample image takes far longer than 20 µs, and reading the clock twice takes far less.
+    assert!(sleep_micros < 60_000_000 - 20, "{line}");
 }

@@ -18,6 +18,7 @@ use image_cloud_client::web::dashboard::view_model::DashboardFrame;
 use image_cloud_client::web::dashboard::{DashboardServer, open_for_run, open_replay};
 use image_cloud_client::{Cluster, NodeAddress};
 use serde_json::{Value, json};
+use testkit::{TestCluster, ld_preload};
 
 use super::fake_node::FakeNode;
 use super::{connect, http_response, relaxed_settings, start_canned_node, start_nodes};
@@ -139,4 +140,12 @@ async fn lesson_continues_only_when_its_button_is_shown_and_pressed() {
     post(&page, "go-on", Value::Null).await;
     assert!(pressed.now_or_never().is_some());
     assert_eq!(page.board.snapshot().go_on, None);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn dashboard_that_cannot_listen_fails() {
+    let cluster = TestCluster::configure(1, "");
+    let dashboard = cluster.client_command("dashboard").preload(&[ld_preload::build("deny_bind")]);
+    dashboard.run().expect_failure(1, "Permission denied");
 }

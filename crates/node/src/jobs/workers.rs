@@ -84,7 +84,8 @@ impl ImageWorker {
             }
         };
 
-        let remaining_delay = remaining_delay(self.worker_context.simulated_delay, started);
+        let elapsed = time::now().since(started);
+        let remaining_delay = self.worker_context.simulated_delay.saturating_sub(elapsed);
         if !remaining_delay.is_zero() {
             std::thread::sleep(remaining_delay);
         }
@@ -129,28 +130,10 @@ impl ImageWorker {
     }
 }
 
-/// Returns how long a job must still sleep, because the simulated delay includes its processing time.
-fn remaining_delay(simulated_delay: Duration, started: time::MonotonicTime) -> Duration {
-    simulated_delay.saturating_sub(time::now().since(started))
-}
-
 /// Returns cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N], ProblemDetails> {
     let mut bytes = [0; N];
     let result = SystemRandom::new().fill(&mut bytes);
     result.map_err(|_| ProblemDetails::new(ProblemCode::Internal, "the system random number generator failed"))?;
     Ok(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn simulated_delay_includes_the_processing_time() {
-        let (started, processing, delay) = (time::now(), Duration::from_millis(2), Duration::from_hours(1));
-        std::thread::sleep(processing);
-        assert!((delay / 2..delay - processing / 2).contains(&remaining_delay(delay, started)));
-        assert_eq!(remaining_delay(processing / 2, started), Duration::ZERO);
-    }
 }

@@ -31,13 +31,8 @@ pub fn slow_sync_library() -> PathBuf {
     PATH.get_or_init(|| build("slow_sync")).clone()
 }
 
-/// Returns the library that locks the pipe on standard input as Windows does. Built once per test binary.
-pub fn pipe_lock_library() -> PathBuf {
-    static PATH: OnceLock<PathBuf> = OnceLock::new();
-    PATH.get_or_init(|| build("pipe_lock")).clone()
-}
-
-fn build(name: &str) -> PathBuf {
+/// Builds and returns the library whose source is `NAME.c` in this directory.
+pub fn build(name: &str) -> PathBuf {
     crate::require_linux("LD_PRELOAD");
     // Build under a unique name and then rename, because another test process may have the library loaded.
     // Process IDs are not unique across namespaces.

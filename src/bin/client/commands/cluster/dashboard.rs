@@ -55,21 +55,17 @@ pub async fn run(
             dashboard::open(arguments.port, target.settings()?, request_stats, buttons)
         }
     };
-    let page = open_result.map_err(open_error)?;
-    let report = Report::new("dashboard", json!({ "url": page.address })).output(&page.address);
-    reporter.print(&report.message("open this URL in a browser on this machine; press Ctrl-C to stop"))?;
-    // The page is served in the background until Ctrl-C ends the command.
-    std::future::pending().await
-}
-
-fn open_error(error: DashboardError) -> CommandError {
-    match error {
+    let page = open_result.map_err(|error| match error {
         DashboardError::Client(error) => error.into(),
         // A port in use is no error, because the page then takes a free one.
         DashboardError::Page(_) => {
             CommandError::new(CliExitCode::Failure, format!("{error}; hint: close other programs, and try again"))
         }
-    }
+    })?;
+    let report = Report::new("dashboard", json!({ "url": page.address })).output(&page.address);
+    reporter.print(&report.message("open this URL in a browser on this machine; press Ctrl-C to stop"))?;
+    // The page is served in the background until Ctrl-C ends the command.
+    std::future::pending().await
 }
 
 fn load_recorded_run(directory: &Path) -> Result<RecordedRun, CommandError> {
@@ -118,12 +114,6 @@ mod tests {
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
     use super::*;
-
-    #[test]
-    fn page_that_cannot_listen_is_a_failure() {
-        let error = open_error(DashboardError::Page(std::io::ErrorKind::AddrNotAvailable.into()));
-        assert_eq!(error.exit, CliExitCode::Failure);
-    }
 
     /// Acts as a runner that expects to kill node 2.
     async fn respond(listener: &LocalListener, succeeds: bool) {
