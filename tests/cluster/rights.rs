@@ -9,7 +9,7 @@ use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, gen
 use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
 use image_cloud_base::test_effort::quick_or_thorough;
 use testkit::users::{TestUser, image_id, read_header, unique_request_id};
-use testkit::{RELAXED_TIMINGS, TestCluster, env_or, test_png};
+use testkit::{RELAXED_TIMINGS, TestCluster, env_or, test_png, wait_for};
 
 /// Asserts that every user's view counts balance and that the audit hash chain is intact. Returns the audit entries.
 fn verify_audit(info: &RightsInfo) -> &[ImageAuditEntry] {
@@ -63,6 +63,10 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
         let core_limit = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
         assert!(core_limit.split_whitespace().filter(|word| *word == "0").count() == 2, "{core_limit}");
     }
+    for node in 1..=3 {
+        let snapshot = cluster.directory().join(format!("data/node-{node}/raft/snapshot/snapshot"));
+        wait_for("the node has a snapshot", async || snapshot.exists().then_some(())).await;
+    }
     // Stop the nodes so that they flush buffered data to disk.
     for node in 1..=3 {
         cluster.stop(node).await;
@@ -86,7 +90,7 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
             "{name} leaked into an error response"
         );
     }
-    let (mut searched_bytes, mut snapshots) = (0, 0);
+    let mut searched_bytes = 0;
     let mut directories = vec![cluster.directory()];
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
@@ -101,14 +105,12 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
             let padding = bytes.chunks(4096).rev().take_while(|block| *block == [0; 4096]).count();
             bytes.truncate(bytes.len() - padding * 4096);
             searched_bytes += bytes.len();
-            snapshots += usize::from(path.ends_with("snapshot"));
             for (name, canary) in &canaries {
                 let has_leak = bytes.windows(canary.len()).any(|window| window == canary);
                 assert!(!has_leak, "{name} leaked into {}", path.display());
             }
         }
     }
-    assert_eq!(snapshots, 3, "expected one snapshot per node");
     assert!(searched_bytes > 10_000, "only {searched_bytes} bytes were searched");
 }
 
@@ -122,7 +124,7 @@ async fn any_node_serves_view_requests() {
     for node in 1..=3 {
         let id = unique_request_id();
         let body = testkit::users::rights_request(&header, ImageRightsAction::View);
-        let response = testkit::wait_for("the node has applied Bob's registration", async || {
+        let response = wait_for("the node has applied Bob's registration", async || {
             let request = bob.sign_json_request(route::RIGHTS, &body, id);
             match bob.send::<ImageRightsActionResponse>(&cluster.url(node), &request).await {
                 // The node has not applied the registration yet.
