@@ -115,7 +115,7 @@ pub enum ProposeError {
     Stopped(#[from] RaftError),
 }
 
-fn not_leader_message(leader: Option<MemberId>) -> String {
+pub(super) fn not_leader_message(leader: Option<MemberId>) -> String {
     match leader {
         Some(leader) => format!("node {leader} is the leader"),
         None => "there is currently no leader".to_owned(),

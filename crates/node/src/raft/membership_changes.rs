@@ -17,7 +17,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
 use thiserror::Error;
 
-use crate::raft::error::RaftError;
+use crate::raft::error::{RaftError, not_leader_message};
 use crate::raft::handle::RaftGroup;
 use crate::raft::server_changes::ServerChanges;
 use crate::raft::types::{StoredMembership, TypeConfig, log_position};
@@ -36,7 +36,7 @@ const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {
     /// This node is not the leader. Nothing was changed.
-    #[error("{}", describe_leader(*.leader))]
+    #[error("{}", not_leader_message(*.leader))]
     NotLeader { leader: Option<MemberId> },
     #[error(
         "the membership changed concurrently, so nothing was done; hint: check the current membership and try again"
@@ -51,13 +51,6 @@ pub enum MembershipError {
     Unknown(String),
     #[error(transparent)]
     Stopped(#[from] RaftError),
-}
-
-fn describe_leader(leader: Option<MemberId>) -> String {
-    match leader {
-        Some(leader) => format!("node {leader} is the leader"),
-        None => "there is currently no leader".to_owned(),
-    }
 }
 
 impl<R: AsyncRuntime> RaftGroup<R> {
