@@ -72,19 +72,22 @@ async fn events_include_timestamp_and_actor() {
     assert!(expel_event.is_some_and(|line| line.starts_with("20")), "{events}");
 }
 
-/// A node warns as its ledger fills up, and images can still be viewed once it is full.
+/// A node warns as its ledger fills up, and rejects growth once it is full. Views and deletes still work.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_ledger_warns_and_still_allows_views() {
     let fixture = SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nledger_mib = 1\n").await;
     fixture.run_ok("encrypt @photo.png --owner alice --to bob=5 -o @locked.png").await;
     let value = "x".repeat(90_000);
     let http = testkit::http::client();
-    for number in 0..40 {
+    let put = async |number: u32| {
         let url = format!("{}/api/v1/kv/large/{number}", fixture.cluster.url(1));
-        if !http.put(url).body(value.clone()).send().await.unwrap().status().is_success() {
-            break;
-        }
+        http.put(url).body(value.clone()).send().await.unwrap().status().as_u16()
+    };
+    // Eleven values fit into 1 MiB.
+    for number in 0..11 {
+        put(number).await;
     }
+    assert_eq!(put(11).await, 507);
     wait_for("the node reports a ledger size warning", async || {
         let warnings = fixture.cluster.status(1).await?.warnings;
         warnings.iter().any(|warning| warning.about == ResourceWarningKind::Ledger).then_some(())
@@ -93,6 +96,8 @@ async fn full_ledger_warns_and_still_allows_views() {
     let status = fixture.cluster.run_client("status").await.1;
     assert!(status.contains(" since 20") && status.contains("% of its 1.0 MiB limit: delete unused keys"), "{status}");
     fixture.run_ok("view @locked.png --user bob -o @seen.png").await;
+    fixture.cluster.run_client_ok("delete large/0").await;
+    assert_eq!(put(11).await, 200);
 }
 
 /// After a key reset, a user who lost their keys regains all rights, and anyone who shares with them is warned about

@@ -116,6 +116,10 @@ async fn warnings_concern_only_access_that_the_owner_ended() {
         }
         let output = fixture.run_ok("share @locked_photo.png --to bob=3 --user alice").await;
         assert_eq!(output.contains("to undo"), should_warn, "{commands:?}: {output}");
+        if should_warn {
+            run_hint(&fixture, &output).await;
+            assert_ne!(fixture.run_client(view).await.0, 0, "{commands:?}: {output}");
+        }
     }
 
     // A quota of zero names the link that stays open, whether or not the user holds the photo too.

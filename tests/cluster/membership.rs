@@ -11,8 +11,9 @@ use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::membership::{MemberList, route};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
-use testkit::files::copy_dir;
-use testkit::membership::{assert_exited_as_removed, change_membership, follower, voters, wait_until_responsive};
+use testkit::membership::{
+    assert_exited_as_removed, change_membership, follower, restart_from_stale_copy, voters, wait_until_responsive,
+};
 use testkit::program::quote;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 use tokio::net::{TcpListener, TcpStream};
@@ -161,6 +162,38 @@ async fn restarted_node_logs_its_move_its_pre_vote_and_the_loss_of_its_data() {
     wait_for_log(&cluster, 1, "`cloud-node join --replace 1`").await;
 }
 
+/// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
+#[tokio::test(flavor = "multi_thread")]
+async fn running_node_with_stale_data_can_be_replaced() {
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let id = follower(&cluster).await;
+    let data = restart_from_stale_copy(&mut cluster, id).await;
+    let stale = wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
+    assert!(stale.has < stale.had, "{stale:?}");
+    wait_for("the node withdraws from elections", async || cluster.status(id).await?.is_outsider.then_some(())).await;
+
+    // Invariant 22: a later leader could not detect the stale data, so the node must remember it.
+    wait_for("the node marks its data", async || data.join("old-copy.toml").exists().then_some(())).await;
+    for node in 1..=3 {
+        cluster.kill(node);
+    }
+    cluster.spawn(id);
+    assert!(cluster.wait_for_status(id).await.old_copy.is_some(), "the node forgot that its data is stale");
+    for other in (1..=3).filter(|other| *other != id) {
+        cluster.spawn(other);
+    }
+    wait_for("writes succeed again", async || (cluster.run_client("set after restart").await.0 == 0).then_some(()))
+        .await;
+
+    cluster.join(10 + id, id);
+    wait_until_responsive(&cluster, 10 + id).await;
+    change_membership(&cluster, &cluster.membership_command("replace", 10 + id)).await;
+    assert_exited_as_removed(&mut cluster, id).await;
+    cluster.wait_until_stable().await;
+    cluster.assert_replicas_converge(&cluster.running()).await;
+    wait_until_peers_are_the_running_nodes(&cluster).await;
+}
+
 mod slow {
     use super::*;
 
@@ -277,47 +310,27 @@ mod slow {
         wait_for("the new address is listed", async || is_listed(new_address).await.then_some(())).await;
     }
 
-    /// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
+    /// Of two concurrent changes, one succeeds. The other either runs after it or is rejected with a hint to retry.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow"]
-    async fn running_node_with_stale_data_can_be_replaced() {
+    async fn concurrent_membership_changes_are_serialized() {
         let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
-        let id = follower(&cluster).await;
-        let (data, backup) = (cluster.directory().join(format!("data/node-{id}")), cluster.directory().join("backup"));
-        cluster.stop(id).await;
-        copy_dir(&data, &backup);
-        cluster.spawn(id);
-        cluster.wait_until_stable().await;
-        cluster.run_client_ok("set after backup").await;
-        cluster.assert_replicas_converge(&[1, 2, 3]).await;
-        cluster.kill(id);
-        std::fs::remove_dir_all(&data).unwrap();
-        copy_dir(&backup, &data);
-        cluster.spawn(id);
-        let stale = wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
-        assert!(stale.has < stale.had, "{stale:?}");
-        wait_for("the node withdraws from elections", async || cluster.status(id).await?.is_outsider.then_some(()))
-            .await;
-
-        // Invariant 22: a later leader could not detect the stale data, so the node must remember it.
-        wait_for("the node marks its data", async || data.join("old-copy.toml").exists().then_some(())).await;
-        for node in 1..=3 {
-            cluster.kill(node);
+        for id in [4, 5] {
+            cluster.join(id, id);
+            wait_until_responsive(&cluster, id).await;
         }
-        cluster.spawn(id);
-        assert!(cluster.wait_for_status(id).await.old_copy.is_some(), "the node forgot that its data is stale");
-        for other in (1..=3).filter(|other| *other != id) {
-            cluster.spawn(other);
+        let changes = [cluster.membership_command("add", 4), cluster.membership_command("add", 5)];
+        let (first, second) = tokio::join!(cluster.run_client(&changes[0]), cluster.run_client(&changes[1]));
+        for (code, _, stderr) in [&first, &second] {
+            assert!(*code == 0 || stderr.contains("another membership change is in progress"), "{stderr}");
         }
-        wait_for("writes succeed again", async || (cluster.run_client("set after restart").await.0 == 0).then_some(()))
-            .await;
-
-        cluster.join(10 + id, id);
-        wait_until_responsive(&cluster, 10 + id).await;
-        change_membership(&cluster, &cluster.membership_command("replace", 10 + id)).await;
-        assert_exited_as_removed(&mut cluster, id).await;
+        assert!([first.0, second.0].contains(&0));
+        for (id, (code, ..)) in [4, 5].into_iter().zip([first, second]) {
+            if code != 0 {
+                change_membership(&cluster, &cluster.membership_command("add", id)).await;
+            }
+        }
+        assert_eq!(voters(&cluster).await.len(), 5);
         cluster.wait_until_stable().await;
-        cluster.assert_replicas_converge(&cluster.running()).await;
-        wait_until_peers_are_the_running_nodes(&cluster).await;
     }
 }

@@ -4,10 +4,9 @@ use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::{MemberList, route};
 use image_cloud_base::protocol::status::NodeState;
-use testkit::files::copy_dir;
 use testkit::membership::{
     BackgroundLoad, assert_exited_as_removed, assert_removed_exit_code, change_membership, fetch_members, follower,
-    status_output, voters, wait_until_responsive,
+    restart_from_stale_copy, status_output, voters, wait_until_responsive,
 };
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
@@ -113,17 +112,7 @@ async fn node_with_stale_data_is_fenced_until_replaced() {
     let _shared = testkit::HOST_LOCK.read().await;
     let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let id = follower(&cluster).await;
-    let (data, backup) = (cluster.directory().join(format!("data/node-{id}")), cluster.directory().join("backup"));
-    cluster.stop(id).await;
-    copy_dir(&data, &backup);
-    cluster.spawn(id);
-    cluster.wait_until_stable().await;
-    cluster.run_client_ok("set after backup").await;
-    cluster.assert_replicas_converge(&[1, 2, 3]).await;
-    cluster.stop(id).await;
-    std::fs::remove_dir_all(&data).unwrap();
-    copy_dir(&backup, &data);
-    cluster.spawn(id);
+    let data = restart_from_stale_copy(&mut cluster, id).await;
     let replace_hint = format!("client members replace {id} {}", cluster.http_address(id));
     wait_for("the status suggests the replacement command", async || {
         status_output(&cluster).await.contains(&replace_hint).then_some(())

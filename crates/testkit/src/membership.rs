@@ -1,5 +1,6 @@
 //! Helpers for tests that add, replace and remove members.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, ReadConsistency};
 use tokio::task::JoinHandle;
 
+use crate::files::copy_dir;
 use crate::{TestCluster, test_png, wait_for};
 
 pub const WRITER_COUNT: u64 = 3;
@@ -164,4 +166,21 @@ pub async fn assert_removed_exit_code(cluster: &mut TestCluster, id: u16) {
 /// Returns the output of `client status`.
 pub async fn status_output(cluster: &TestCluster) -> String {
     cluster.run_client("status").await.1
+}
+
+/// Restarts a node from a copy of its data that lacks the key `after`, which it acknowledged. Returns its directory.
+pub async fn restart_from_stale_copy(cluster: &mut TestCluster, id: u16) -> PathBuf {
+    let data = cluster.directory().join(format!("data/node-{id}"));
+    let backup = cluster.directory().join("backup");
+    cluster.stop(id).await;
+    copy_dir(&data, &backup);
+    cluster.spawn(id);
+    cluster.wait_until_stable().await;
+    cluster.run_client_ok("set after backup").await;
+    cluster.assert_replicas_converge(&cluster.running()).await;
+    cluster.kill(id);
+    std::fs::remove_dir_all(&data).unwrap();
+    copy_dir(&backup, &data);
+    cluster.spawn(id);
+    data
 }

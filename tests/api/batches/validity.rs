@@ -233,17 +233,12 @@ fn assert_originals_are_saved(fixture: &SharingFixture, run: &UnfinishedRun) {
     }
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "slow"]
-    async fn resumed_batch_reuses_exactly_the_valid_results() {
-        let fixture = start_with_photos(&["pair/a.png", "pair/b.png"]).await;
-        fixture.run_ok("encrypt @photo.png --owner alice --to bob=9 -o @blocked.png").await;
-        block_image(&fixture, "blocked.png", &["bob"]).await;
-        check_changed_files_and_permissions(&fixture).await;
-        check_ended_leases(&fixture).await;
-        check_retired_key(&fixture).await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn resumed_batch_reuses_exactly_the_valid_results() {
+    let fixture = start_with_photos(&["pair/a.png", "pair/b.png"]).await;
+    fixture.run_ok("encrypt @photo.png --owner alice --to bob=9 -o @blocked.png").await;
+    block_image(&fixture, "blocked.png", &["bob"]).await;
+    check_changed_files_and_permissions(&fixture).await;
+    check_ended_leases(&fixture).await;
+    check_retired_key(&fixture).await;
 }
