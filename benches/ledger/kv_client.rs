@@ -148,18 +148,14 @@ impl EtcdOrNatsClient {
     /// updated, and the number of attempts.
     async fn add_with_cas(&mut self, counter: &mut Option<EtcdVersionedValue>, delta: i64) -> io::Result<(bool, u64)> {
         for attempts in 1.. {
-            let (cached, is_fresh) = match counter.take() {
-                Some(cached) => (cached, false),
-                None => (self.get(COUNTER, false).await?, true),
+            let cached = match counter.take() {
+                Some(cached) => cached,
+                None => self.get(COUNTER, false).await?,
             };
-            let next = parse_counter(&cached.value)? + delta;
-            if next < 0 {
-                // The cached value may be stale, so only a fresh read can confirm that the counter is zero.
-                if is_fresh {
-                    return Ok((false, attempts));
-                }
-                continue;
-            }
+            let current = parse_counter(&cached.value)?;
+            let is_allowed = current + delta >= 0;
+            // Even a new read from JetStream may be stale, so only a swap can confirm that the counter is at its floor.
+            let next = if is_allowed { current + delta } else { current };
             let next = Bytes::from(next.to_string());
             let swapped = match self {
                 EtcdOrNatsClient::Etcd(channel) => {
@@ -172,7 +168,7 @@ impl EtcdOrNatsClient {
             match swapped {
                 Ok(mod_revision) => {
                     *counter = Some(EtcdVersionedValue { value: next, mod_revision });
-                    return Ok((true, attempts));
+                    return Ok((is_allowed, attempts));
                 }
                 Err(current) => *counter = current,
             }
