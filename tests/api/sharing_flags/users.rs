@@ -16,6 +16,7 @@ fn assert_variables_select_key_directory(fixture: &SharingFixture) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(windows, ignore = "needs a pseudo-terminal")]
+#[cfg_attr(target_os = "macos", ignore = "needs a second loopback address")]
 async fn passphrase_flag_adds_a_prompt_and_yes_skips_one() {
     // An invitation code needs a LAN address, which a second loopback address simulates.
     let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);

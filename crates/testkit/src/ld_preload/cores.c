@@ -1,4 +1,4 @@
-/* LD_PRELOAD library that makes a process see CORES processors. `.ci/test` builds it, and defines that number. */
+/* LD_PRELOAD library that makes a process see CORES processors. `.ci/test` and `.ci/macos` build it, and define that number. */
 #define _GNU_SOURCE
 #include <sched.h>
 
