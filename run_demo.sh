@@ -2,6 +2,8 @@
 # Builds the binaries and runs the demo with the given arguments; `./run_demo.sh --help` lists them.
 # The demo starts its own cluster. With --attach, it uses the nodes that run_nodes.sh started.
 # Environment, as for run_nodes.sh: PROFILE=release for benchmarks, PROGRAMS=DIR to use prebuilt binaries.
+# `sh run_demo.sh` ignores the first line, and may be a shell other than Bash.
+[ -n "${BASH_VERSION:-}" ] || exec bash "$0" "$@"
 set -euo pipefail
 cd "$(dirname "$0")"
 [ . -ef "${OLDPWD:-}" ] || echo "note: running in $PWD; relative paths start there" >&2

@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # Builds the programs and lets `cloud-node` start the nodes of this directory in the background, and stop them.
+# `sh run_nodes.sh` ignores the first line, and may be a shell other than Bash.
+[ -n "${BASH_VERSION:-}" ] || exec bash "$0" "$@"
 set -euo pipefail
 cd "$(dirname "$0")"
 [ . -ef "${OLDPWD:-}" ] || echo "note: running in $PWD; relative paths start there" >&2

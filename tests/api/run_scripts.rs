@@ -40,9 +40,11 @@ fn each_argument_reaches_the_built_program_or_is_rejected() {
     ] {
         let (script, arguments) = line.split_once(' ').unwrap_or((line, ""));
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(script);
-        let command = Program::at("bash", &home).arg(script).words(arguments).env("PATH", &path).env("PROGRAMS", "");
-        let (code, stdout, stderr) = command.run().into_parts();
         let expected_code = if expected.is_empty() { 2 } else { 0 };
-        assert_eq!((code, stdout.trim_end()), (expected_code, expected), "{line}: {stderr}");
+        for shell in ["bash", "sh"] {
+            let command = Program::at(shell, &home).arg(&script).words(arguments);
+            let (code, stdout, stderr) = command.env("PATH", &path).env("PROGRAMS", "").run().into_parts();
+            assert_eq!((code, stdout.trim_end()), (expected_code, expected), "{shell} {line}: {stderr}");
+        }
     }
 }
