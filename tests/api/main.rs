@@ -32,5 +32,6 @@ mod share_links;
 mod sharing;
 mod sharing_flags;
 mod slow_link;
+mod suspended_runner;
 mod unauthorized;
 mod upload_quota;

@@ -78,7 +78,8 @@ pub enum RunnerReply {
 
 /// Sends a request to the runner for `directory` and prints its output.
 pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<RunnerReply, NodeRunnerError> {
-    let result = control_socket::send_request(directory, request, |line| diagnostic!("{line}")).await;
+    let exchange = control_socket::send_request(directory, request, |line| diagnostic!("{line}"));
+    let result = control_socket::with_suspension_warning(directory, exchange).await;
     let succeeded = result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })?;
     Ok(match succeeded {
         Some(true) => RunnerReply::Succeeded,

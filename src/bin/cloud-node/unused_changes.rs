@@ -6,7 +6,7 @@ use image_cloud_base::cli::{ShellSyntax, print_warning};
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::format_list;
-use image_cloud_client::node_runner::control_socket::compare_build;
+use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
 use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config, unused_settings_warning};
 
 use crate::local_cluster::ClusterPathArguments;
@@ -24,7 +24,9 @@ pub fn warn_about_settings(selected: &SelectedCluster, paths: &ClusterPathArgume
 /// Warns about the settings and builds of an existing runner's `nodes`, or of all its nodes.
 pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathArguments, nodes: Option<&[NodeId]>) {
     let program = std::env::current_exe().unwrap_or_default();
-    let mut comparison = compare_build(&selected.directory(), &program).await.unwrap_or_default();
+    let directory = selected.directory();
+    let request = compare_build(&directory, &program);
+    let mut comparison = with_suspension_warning(&directory, request).await.unwrap_or_default();
 
     // A runner keeps the generated file, even if this command names another.
     let mut running = selected.clone();

@@ -5,10 +5,11 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::{format_error, print_warning};
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::is_displaced;
@@ -34,6 +35,11 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// The number of progress lines that can wait to be sent to a client.
 const MAX_QUEUED_LINES: usize = 64;
+
+/// A runner responds to a status request from memory, within milliseconds. The rest allows for a busy computer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Most requests finish within this time, and so need no probe.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -255,6 +261,32 @@ async fn exchange(directory: &Path, request: &Request, mut on_line: impl FnMut(&
         }
     }
     Err(ErrorKind::UnexpectedEof.into())
+}
+
+/// Awaits a request to the runner of `directory`, and prints one warning if the runner stops responding meanwhile.
+pub async fn with_suspension_warning<T>(directory: &Path, request: impl Future<Output = T>) -> T {
+    let mut request = pin!(request);
+    tokio::select! {
+        response = &mut request => return response,
+        () = wait_until_unresponsive(directory) => {}
+    }
+    print_warning(
+        "still waiting for `cloud-node up`, which does not respond and may be suspended; hint: after Ctrl-Z, run `fg` in \
+         its terminal to resume it; if that is this terminal, press Ctrl-C first",
+    );
+    request.await
+}
+
+/// A healthy start can be silent for 30 s, so this probes the runner with status requests on other connections.
+async fn wait_until_unresponsive(directory: &Path) {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let probe = send_request(directory, &RunnerControlRequest::Status, |_| {});
+        let has_timed_out = tokio::time::timeout(PROBE_TIMEOUT, probe).await.is_err();
+        if has_timed_out {
+            return;
+        }
+    }
 }
 
 /// Waits up to two seconds for the runner of `directory` to exit, which it does once its last node has stopped.

@@ -88,7 +88,8 @@ async fn kill_callback(target: &ClusterConnectionArguments) -> Option<KillNodeFn
     }
     let data_override = None;
     let directory = SelectedCluster::load(target.config.as_deref(), data_override).ok()?.directory();
-    let runner_status = control_socket::send_request(&directory, &RunnerControlRequest::Status, |_line| {}).await;
+    let exchange = control_socket::send_request(&directory, &RunnerControlRequest::Status, |_line| {});
+    let runner_status = control_socket::with_suspension_warning(&directory, exchange).await;
     let has_runner = matches!(runner_status, Ok(Some(_)));
     if !has_runner {
         return None;
@@ -99,9 +100,9 @@ async fn kill_callback(target: &ClusterConnectionArguments) -> Option<KillNodeFn
 /// Asks the runner to kill `node`, and returns the runner's message.
 async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     let mut lines = Vec::new();
-    let result =
-        control_socket::send_request(&directory, &RunnerControlRequest::Kill(node), |line| lines.push(line.to_owned()))
-            .await;
+    let request = RunnerControlRequest::Kill(node);
+    let exchange = control_socket::send_request(&directory, &request, |line| lines.push(line.to_owned()));
+    let result = control_socket::with_suspension_warning(&directory, exchange).await;
     let response = result.map_err(|error| format!("cannot reach the runner: {error}"))?;
     let Some(succeeded) = response else { return Err("the runner for these nodes has exited".to_owned()) };
     let message = lines.join("; ");
