@@ -437,3 +437,14 @@ async fn small_cluster_logs_its_fault_tolerance() {
         assert!(cluster.log(1).contains(expected), "{}", cluster.log(1));
     }
 }
+
+#[test]
+fn space_in_a_list_of_recipients_is_named() {
+    let home = tempfile::tempdir().unwrap();
+    let line = "encrypt --input photo.png --owner alice --to bob=1, carol=2";
+    let command = Program::new(&format!("client {line}"), &home);
+    let shell = Program::new("client shell --nodes 127.0.0.1:1", &home).input(line);
+    for program in [command, shell] {
+        assert_exit(&program.output(), 2, &["space", "--to bob=1,carol=2"]);
+    }
+}

@@ -21,6 +21,7 @@ use image_cloud_base::task::spawn;
 use args::{ClientCli, ClientSubcommand};
 use commands::sharing::subcommand::SharingSubcommand;
 use support::exit_codes::{CliExitCode, CommandError};
+use support::recipients::warn_about_split_list;
 use support::report::Reporter;
 use support::signals::{force_exit_after_signal, listen_for_signal};
 
@@ -41,7 +42,9 @@ fn run() -> ExitCode {
     if !wants_json && let Some(exit_code) = image_cloud_base::cli::run_generator(args::build_command) {
         return exit_code;
     }
-    let cli = match args::parse(std::env::args_os()) {
+    let arguments: Vec<_> = std::env::args_os().collect();
+    warn_about_split_list(&arguments);
+    let cli = match args::parse(arguments) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version go to stdout with exit code 0, usage errors to stderr with exit code 2.

@@ -21,6 +21,7 @@ use crate::args;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, format_size};
+use crate::support::recipients::warn_about_split_list;
 use crate::support::report::Reporter;
 use crate::support::user_identity::UserIdentityArguments;
 
@@ -140,6 +141,7 @@ impl Shell {
             Some(_) => {}
         }
 
+        warn_about_split_list(&words);
         let cli = match args::parse_with(self.cli_definition.clone(), words) {
             Ok(cli) => cli,
             Err(error) => return self.print_help_or_usage_error(&error, prefix),
