@@ -5,6 +5,10 @@
 //!
 //! Horizontal positions are fractions of the x axis. Vertical positions are pixels from the top.
 
+use std::collections::BTreeMap;
+
+use image_cloud_base::units::format::format_list;
+
 use super::axis::Axis;
 use super::figures::FigureGroup;
 use super::measurements::{LINEAR, OFFERED};
@@ -56,24 +60,40 @@ pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<Strin
     cards
 }
 
-/// Returns the name and contents of each chart's file. `sweep.svg` has both the throughput and P95.
+/// Returns the name and contents of each chart that has data. `sweep.svg` has both the throughput and P95.
 pub fn render_files(results: &SweepResults) -> Vec<(String, String)> {
     let groups = results.figure_groups();
     let mut files = Vec::new();
     for group in &groups {
-        let svg = render_svg(results, std::slice::from_ref(group));
-        files.push((format!("{}.svg", group.file_stem), svg));
+        if let Some(svg) = render_svg(results, std::slice::from_ref(group)) {
+            files.push((format!("{}.svg", group.file_stem), svg));
+        }
     }
     let throughput_and_p95 = &groups[..2];
-    files.push(("sweep.svg".to_owned(), render_svg(results, throughput_and_p95)));
+    if let Some(svg) = render_svg(results, throughput_and_p95) {
+        files.push(("sweep.svg".to_owned(), svg));
+    }
     files
 }
 
-/// Renders the plots of the groups one below the other, each followed by its legend.
-fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> String {
+/// Names the charts without data, in one sentence for each reason.
+pub fn explain_omitted_charts(results: &SweepResults) -> Vec<String> {
+    let mut files_by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for group in results.figure_groups() {
+        if build_plots(results, std::slice::from_ref(&group)).is_empty() {
+            let reason = if results.finished_runs() == 0 { "no run has finished" } else { group.reason_for_no_data() };
+            files_by_reason.entry(reason).or_default().push(format!("{}.svg", group.file_stem));
+        }
+    }
+    files_by_reason.into_iter().map(|(reason, files)| format!("Omitted {}: {reason}.", format_list(files))).collect()
+}
+
+/// Renders the plots of the groups one below the other, each followed by its legend. Returns `None` if there are none.
+fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> Option<String> {
     let plots = build_plots(results, groups);
+    let title = plots.first()?.group.title;
     let height = plots.iter().map(Plot::height_with_legend).sum();
-    let mut canvas = Canvas::new(height, groups[0].title);
+    let mut canvas = Canvas::new(height, title);
     let mut top = 0.0;
     for plot in plots {
         plot.draw(&mut canvas, top);
@@ -84,7 +104,7 @@ fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> String {
             top += LEGEND_LINE_HEIGHT;
         }
     }
-    canvas.into_file()
+    Some(canvas.into_file())
 }
 
 /// One panel, with at most as many series as there are [`STYLES`].
@@ -108,7 +128,7 @@ struct Series {
     points: Vec<(f64, Spread)>,
 }
 
-/// Returns one plot for each group, or several if the group has too many series for one. Those omit empty plots.
+/// Returns one plot for each group, or several if the group has too many series for one. Omits empty plots.
 fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plot<'a>> {
     let summaries = results.summaries();
     let x_axis = XAxis::choose(&results.plan.axes);
@@ -117,7 +137,7 @@ fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plo
         let all_series = build_series(group, &summaries, &x_axis);
         let value_range = value_range(&all_series);
         for series in all_series.chunks(series_per_plot(group, &all_series, &x_axis)) {
-            if series.len() == all_series.len() || series.iter().any(|series| !series.points.is_empty()) {
+            if series.iter().any(|series| !series.points.is_empty()) {
                 plots.push(Plot { group, x_axis: x_axis.clone(), series: series.to_vec(), value_range });
             }
         }
@@ -380,7 +400,7 @@ fn min_gap(ticks: &[Tick]) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeSet;
 
     use image_cloud_base::id::NodeId;
 

@@ -4,18 +4,21 @@ use image_cloud_base::id::NodeId;
 use serde_json::{Value, json};
 
 use super::axis::Axis;
+use super::charts::render_files;
 use super::conditions::varying_table;
-use super::data::render_json;
+use super::data::{render_csv, render_json};
 use super::findings::findings;
+use super::html::render_html;
 use super::measurements::{RunMeasurements, THROUGHPUT};
 use super::plan::tests::plan;
 use super::results::tests::sample_results;
 use super::results::{RunOutcome, SweepResults};
-use super::text::{details_table, problems, render_conditions};
+use super::text::{details_table, problems, render_conditions, render_summary};
 use crate::analyze::failure::{NodeCatchUpStats, NodeFailureReport, NodeUnavailabilityKind};
 use crate::analyze::report::{Bottleneck, RunReport};
 use crate::analyze::utilization::{NodeUtilization, ProcessorShares};
 use crate::load::host_info::HostMachineSpecs;
+use crate::render::page::link;
 use crate::test_fixtures::{assert_phrases, sample_report};
 
 /// Returns a run in which node 2 replaces node 1 after 180 ms, of which the election takes 30 ms and 7 messages.
@@ -294,4 +297,39 @@ fn summary_distinguishes_repeats_planned_runs_and_finished_runs() {
         assert_eq!(document[key], expected, "{key}");
     }
     assert_eq!(column(&results, "combinations", "runs"), json!([3, 2]));
+}
+
+/// Each bit of `measured` decides whether the runs have the figures of one chart.
+#[test]
+fn chart_is_written_and_linked_if_it_has_data_and_explained_otherwise() {
+    let mut complete = sample_results();
+    for run in complete.outcomes.iter_mut().filter_map(|outcome| outcome.measurements.as_mut()) {
+        run.plans_failures = true;
+        run.nodes = vec![NodeId(1), NodeId(2)];
+    }
+    let groups = complete.figure_groups();
+    let csv_header = |results: &SweepResults| render_csv(results).lines().next().unwrap().to_owned();
+    for measured in (0..1 << groups.len()).step_by(15) {
+        let has_data = |index: usize| measured & (1 << index) != 0;
+        let mut results = SweepResults { outcomes: complete.outcomes.clone(), ..sample_results() };
+        for run in results.outcomes.iter_mut().filter_map(|outcome| outcome.measurements.as_mut()) {
+            let groups_with_data = groups.iter().enumerate().filter(|(index, _)| has_data(*index));
+            run.figures = groups_with_data.map(|(_, group)| (group.figures[0].0.clone(), 7.0)).collect();
+        }
+        let files = render_files(&results);
+        let is_written = |name: &str| files.iter().any(|(file, _)| file == name);
+        let page = render_html(&results, &HostMachineSpecs::default());
+        let summary = render_summary(&results);
+        for (index, group) in groups.iter().enumerate() {
+            let name = format!("{}.svg", group.file_stem);
+            assert_eq!(is_written(&name), has_data(index), "{name} of {measured:b}");
+            assert_eq!(page.contains(&link(&name, &name)), has_data(index), "{name} of {measured:b}");
+            assert_eq!(page.contains(&format!("{} ({})</text>", group.title, group.unit)), has_data(index), "{name}");
+            assert_eq!(summary.contains(&name), !has_data(index), "{summary}");
+            assert!(page.contains(&name), "the page neither links nor explains {name}");
+        }
+        assert_eq!(is_written("sweep.svg"), has_data(0) || has_data(1));
+        assert_eq!(page.contains(&link("sweep.svg", "sweep.svg")), is_written("sweep.svg"));
+        assert_eq!(csv_header(&results), csv_header(&complete));
+    }
 }

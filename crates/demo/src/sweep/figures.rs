@@ -43,6 +43,16 @@ impl FigureGroup {
     pub fn format(&self, value: f64) -> String {
         if matches!(self.unit, "count" | "entries" | "%") { format!("{value:.0}") } else { format_value(value) }
     }
+
+    /// Explains why finished runs can lack all of the group's figures.
+    pub fn reason_for_no_data(&self) -> &'static str {
+        match self.file_stem {
+            "utilization" => "utilization was not measured, so repeat the runs for a few seconds each",
+            "winner-load" | "failover" | "messages" => "no failover was measured",
+            "sync-entries" | "sync-time" => "no state sync was measured",
+            _ => "no request succeeded",
+        }
+    }
 }
 
 /// Returns the groups to show. The first two are the throughput and P95.

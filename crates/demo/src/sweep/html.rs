@@ -42,9 +42,10 @@ pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
         section("Results", &(results_table(results) + &list(text::problems(results)))),
     ];
     let details = text::details_table(results).map(|table| table.to_html()).unwrap_or_default();
+    let notes = [run_notes(results), charts::explain_omitted_charts(results)].concat();
     let html = [
         page::group("sweep", &overview),
-        optional_section("Warnings and notes", &list(run_notes(results))),
+        optional_section("Warnings and notes", &list(notes)),
         columns(&other_charts),
         optional_section("Details", &(details + &ranges_table(results))),
         section("Conditions", &render_conditions(results)),
@@ -159,8 +160,8 @@ fn render_conditions(results: &SweepResults) -> String {
     let common = conditions::common(results);
     let mut labeled_values = vec![("sweep", results.id.clone())];
     labeled_values.extend(common.notable().map(|condition| (condition.name.as_str(), condition.text().to_owned())));
-    let mut file_names = vec!["runs.csv".to_owned(), SUMMARY_FILE.to_owned(), "sweep.svg".to_owned()];
-    file_names.extend(results.figure_groups().iter().map(|group| format!("{}.svg", group.file_stem)));
+    let mut file_names = vec!["runs.csv".to_owned(), SUMMARY_FILE.to_owned()];
+    file_names.extend(charts::render_files(results).into_iter().map(|(name, _)| name));
     [
         facts(&labeled_values),
         conditions::varying_table(results).map(|table| table.to_html()).unwrap_or_default(),
@@ -238,8 +239,9 @@ mod tests {
         for expected in ["href=\"run-4-placement-single/report.html\"", "class=\"bad\">75.00%", "&lt;b&gt;"] {
             assert!(page.contains(expected), "{expected} is missing in\n{page}");
         }
+        let (_, chart) = charts::render_files(&results).remove(0);
         results.outcomes.clear();
-        for text in [page, render_html(&results, &sample_report().host), charts::render_files(&results).remove(0).1] {
+        for text in [page, chart, render_html(&results, &sample_report().host)] {
             assert!(!text.contains("<b>") && !text.contains("NaN") && !text.contains("<script"), "{text}");
         }
     }

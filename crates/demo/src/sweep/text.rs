@@ -5,6 +5,7 @@
 use image_cloud_base::exit_code;
 
 use super::axis::Axis;
+use super::charts::explain_omitted_charts;
 use super::conditions;
 use super::findings::findings;
 use super::measurements::{P95, THROUGHPUT};
@@ -33,7 +34,8 @@ pub fn render_summary(results: &SweepResults) -> String {
     sentences.extend(findings(results));
     sentences.extend(problems(results));
     text += &paragraph(&sentences);
-    text + &paragraph(&run_notes(results))
+    text += &paragraph(&run_notes(results));
+    text + &paragraph(&explain_omitted_charts(results))
 }
 
 /// Renders the conditions that the runs share, and names those that vary besides the swept options.
@@ -274,6 +276,9 @@ The lowest P95 is inconclusive: it omits the failed requests; raise --timeout,
 or see the runs' errors.
 Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.
 Run 6 (single placement, repeat 3): interrupted.
+
+Omitted utilization.svg: utilization was not measured, so repeat the runs for a
+few seconds each.
 ";
         assert_eq!(render_summary(&sample_results()), expected);
     }

@@ -2,7 +2,7 @@
 
 use crate::compare_runs::Comparison;
 use crate::compare_runs::side::Side;
-use crate::render::page::{Header, columns, facts, link, render_page, section};
+use crate::render::page::{Header, columns, facts, link, note, render_page, section};
 use crate::sweep::axis::Axis;
 use crate::sweep::figures::{CHART_NAMES, SHARES_CHART};
 use crate::sweep::plan::{Combination, PlannedRun, SweepPlan};
@@ -30,6 +30,7 @@ pub fn render_files(
     let body = [
         section("Comparison", &comparison.to_html()),
         columns(&charts::render_cards(&results, &results.figure_groups())),
+        charts::explain_omitted_charts(&results).iter().map(|text| note(text)).collect(),
         section("Results", &(html::results_table(&results) + &html::ranges_table(&results))),
         section("Common conditions", &(facts(&labeled_values) + &html::file_links(&file_names))),
     ];
