@@ -283,6 +283,12 @@ async fn hint_to_attach_works_after_options_that_need_own_nodes() {
     let output = run(hint.split_once('`').unwrap().0);
     assert!(!output.contains("start  node 1 elected"), "events from before the run should not be printed: {output}");
     assert_eq!(sandbox.report()["run"]["attached"][0], cluster.url(1));
+    assert!(!output.contains("load at the start") && sandbox.report().get("simulated_loads").is_none(), "{output}");
+
+    cluster.client_command("load 1 --add 0.83 --for 1h").run().expect_success();
+    let output = run("--attach");
+    assert!(output.contains("added load at the start: node 1 +0.83."), "{output}");
+    assert_eq!(sandbox.report()["simulated_loads"]["1"], 0.83);
 
     let config = cluster.directory().join("cluster.toml");
     let attach = |options: &str| sandbox.demo_command(&["--attach"]).words(options).env("CLOUD_CONFIG", &config).run();

@@ -1,7 +1,9 @@
 //! Pure comparison of each node's share of the requests with its share of the cluster's capacity. Equal counts are not
 //! the goal: placement sends fewer jobs to a slow node on purpose.
 
-use image_cloud_base::id::NodeId;
+use std::collections::BTreeMap;
+
+use image_cloud_base::id::{NodeId, NodeLoad};
 
 use crate::analyze::report::LoadTestReport;
 
@@ -130,6 +132,15 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
     let imbalance =
         format!("Node {} received {received} of the requests with {capacity} of the capacity", outlier.node);
     Some(format!("{imbalance}{failed}. Responses by node: {responses}."))
+}
+
+/// Names the loads that the nodes had besides their jobs. Returns `None` if there were none.
+pub(crate) fn describe_simulated_loads(loads: &BTreeMap<NodeId, NodeLoad>) -> Option<String> {
+    if loads.is_empty() {
+        return None;
+    }
+    let loads: Vec<String> = loads.iter().map(|(node, load)| format!("node {node} +{load}")).collect();
+    Some(format!("Simulated and added load at the start: {}.", loads.join(", ")))
 }
 
 /// Returns a node that is outside the tolerance: the most overloaded one, because it slows requests down, or else the

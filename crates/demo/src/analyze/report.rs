@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -166,6 +166,9 @@ pub(crate) struct ReportAdditions {
     /// The notes that say what the user asked for, but did not get.
     pub warnings: Vec<String>,
     pub replicas: ReplicaComparison,
+    /// See [`RunManifest::simulated_loads`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub simulated_loads: BTreeMap<NodeId, NodeLoad>,
 }
 
 impl RunReport {

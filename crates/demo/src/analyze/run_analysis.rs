@@ -12,6 +12,7 @@ use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::protocol::event::NodeEvent;
 
 use super::backlog::BacklogMeter;
+use super::balance::describe_simulated_loads;
 use super::bottleneck::find_bottleneck;
 use super::columns::narrow_columns;
 use super::election_messages::count_messages;
@@ -49,6 +50,8 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
     let manifest = &record.manifest;
+    // The story ends with the nodes' shares, which these loads explain.
+    report.story.extend(describe_simulated_loads(&manifest.simulated_loads));
     let mut warnings = manifest.warnings.clone();
     // A manifest that was reconstructed from a report already has this warning.
     if let Some(warning) = no_random_failure_warning(manifest, &report)
@@ -66,6 +69,7 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
         effective_conditions: ConditionList::of(manifest),
         not_reproduced: manifest.not_reproduced.clone(),
         replicas: manifest.replicas.clone(),
+        simulated_loads: manifest.simulated_loads.clone(),
         warnings,
     };
     RunReport { base: report, additions }

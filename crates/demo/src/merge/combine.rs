@@ -403,6 +403,7 @@ fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &
         left.utilization().total_cmp(&right.utilization()).then(by_id)
     });
     let busiest = busiest.unwrap_or(&parts[0]);
+    let earliest = parts.iter().min_by_key(|part| part.start_ms()).unwrap_or(&parts[0]);
     let lists: Vec<ConditionList> = manifests(parts).map(ConditionList::of).collect();
     RunManifest {
         tool: ToolVersion { profile: first.tool.profile, ..ToolVersion::current() },
@@ -420,6 +421,7 @@ fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &
         generator_limits: merge_generator_limits(parts),
         pauses_ms: merge_pauses(parts),
         node_settings: first.node_settings.clone(),
+        simulated_loads: earliest.record.manifest.simulated_loads.clone(),
         inherited_conditions: ConditionList::merge(&Vec::from_iter(&lists)),
         merged_from,
         ..RunManifest::default()

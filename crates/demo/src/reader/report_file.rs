@@ -129,6 +129,7 @@ fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -
         inherited_conditions: additions.effective_conditions,
         warnings: additions.warnings,
         replicas: additions.replicas,
+        simulated_loads: additions.simulated_loads,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
         rights: report.rights,
         merged_from: report.merged_from,

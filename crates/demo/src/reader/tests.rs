@@ -39,6 +39,22 @@ fn report_is_a_function_of_the_three_source_files() {
 }
 
 #[test]
+fn simulated_loads_are_stored_in_the_record_and_the_report_but_are_no_condition() {
+    let (plain_directory, _) = new_run();
+    let (plain, _) = read_report(plain_directory.path()).unwrap();
+    let mut manifest = manifest();
+    manifest.simulated_loads.insert(NodeId(2), 0.83.into());
+    for missing_file in [REPORT_FILE, MANIFEST_FILE] {
+        let directory = tempfile::tempdir().unwrap();
+        write_run(directory.path(), manifest.clone(), events(), &sample_records());
+        fs::remove_file(directory.path().join(missing_file)).unwrap();
+        let report = report_of(&read_run(directory.path()).unwrap());
+        assert_eq!(report.story.last().unwrap(), "Simulated and added load at the start: node 2 +0.83.");
+        assert_eq!(report.additions.effective_conditions, plain.additions.effective_conditions);
+    }
+}
+
+#[test]
 fn any_damage_is_reported_with_the_name_of_the_file() {
     let changes: [fn(String) -> String; 4] = [
         without_last_line,

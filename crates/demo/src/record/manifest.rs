@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{NodeId, NodeLoad};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -41,6 +41,9 @@ pub(crate) struct RunManifest {
     /// The input images, with the response counts left at zero.
     pub images: Vec<InputImageStats>,
     pub thresholds: Vec<String>,
+    /// Each attached node's simulated plus added load when the run started. Nodes without such load are left out.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub simulated_loads: BTreeMap<NodeId, NodeLoad>,
     pub cluster: ClusterObservations,
     pub demo_process: ResourceUsage,
     pub processors: ProcessorUsage,

@@ -2,7 +2,7 @@
 
 use image_cloud_client::observe::describe_events::format_nodes;
 
-use crate::analyze::balance::describe_balance;
+use crate::analyze::balance::{describe_balance, describe_simulated_loads};
 use crate::analyze::majority::explain_client_decisions;
 use crate::analyze::narrative::{self, MAX_SENTENCES};
 use crate::analyze::report::{LoadTestReport, RunReport};
@@ -129,7 +129,7 @@ fn why_not_compared(report: &RunReport) -> Option<String> {
     Some(reason.to_owned())
 }
 
-fn balancing_paragraphs(report: &LoadTestReport) -> Vec<String> {
+fn balancing_paragraphs(report: &RunReport) -> Vec<String> {
     let decisions = &report.load_balancing.decisions;
     let mut paragraphs = vec![format!(
         "{}: {} by the coordinator, {} by clients{}.",
@@ -139,6 +139,7 @@ fn balancing_paragraphs(report: &LoadTestReport) -> Vec<String> {
         explain_client_decisions(report)
     )];
     paragraphs.extend(describe_balance(report));
+    paragraphs.extend(describe_simulated_loads(&report.additions.simulated_loads));
     paragraphs
 }
 

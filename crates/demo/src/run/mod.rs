@@ -74,6 +74,9 @@ impl FinishedRun {
         down: NodesDown,
     ) -> Result<Self> {
         manifest.details.get_or_insert_default().nodes_kept_down = down.nodes();
+        if prepared.own.is_none() {
+            manifest.simulated_loads = idle_load::simulated_loads(prepared);
+        }
         // The demo's own nodes are already writing their logs to the directory.
         let node_logs_to_keep = if prepared.own.is_some() { prepared.run.nodes } else { 0 };
         let subdirectory_to_keep = None;

@@ -233,3 +233,17 @@ fn merged_report_lists_each_run_and_its_problems() {
     let expected = ["a +0.0 s 10.0 s 50 2", "b +2.0 s 10.0 s 50 3", "b: Verification", "one run was interrupted"];
     assert_phrases(&render_run_report(&RunReport::from(&report)), &expected);
 }
+
+#[test]
+fn merged_run_has_the_simulated_loads_of_its_earliest_run() {
+    let mut runs = [("late", 900, 0.25), ("early", 0, 0.5)].map(|(id, late_ms, load)| {
+        let mut record = run(id, late_ms, 0, &records(5, 10));
+        record.manifest.simulated_loads.insert(NodeId(2), load.into());
+        record
+    });
+    for _ in 0..2 {
+        let story = report_of(&merge(&runs).unwrap()).story.join(" ");
+        assert_phrases(&story, &["added load at the start: node 2 +0.50."]);
+        runs.reverse();
+    }
+}
