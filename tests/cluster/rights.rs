@@ -144,6 +144,9 @@ async fn any_node_serves_view_requests() {
 }
 
 mod slow {
+    use image_cloud_base::protocol::user::UnixMillis;
+    use image_cloud_base::time::unix_millis;
+
     use super::*;
 
     /// 64 clients race for 10 views while the leader is killed. Exactly 10 keys are released, each with an audit entry.
@@ -192,6 +195,131 @@ mod slow {
         }
         cluster.wait_until_stable().await;
         cluster.assert_replicas_converge(&[1, 2, 3]).await;
+    }
+
+    /// Log order decides a race with a revocation: views before its entry succeed, and none succeed after it.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn revocation_is_ordered_with_concurrent_views() {
+        let (cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
+        let revocations = [
+            ImageRightsAction::Revoke { user: bob.user },
+            ImageRightsAction::SetQuota { user: bob.user, left: 0 },
+            ImageRightsAction::Expire { at: Some(UnixMillis(1)) },
+        ];
+        for action in revocations.repeat(quick_or_thorough(1, 2)) {
+            let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D64").await.unwrap();
+            let header = read_header(&sealed);
+            let body = testkit::users::rights_request(&header, ImageRightsAction::View);
+            let send_view = async |_| {
+                bob.post_with_retries::<ImageRightsActionResponse>(&cluster, route::RIGHTS, &body, unique_request_id())
+                    .await
+            };
+            let revoke = alice.send_action(&cluster, &header, action, unique_request_id());
+            let (results, revocation) = tokio::join!(join_all((0..32).map(send_view)), revoke);
+            let revocation = revocation.unwrap();
+            let mut view_count = 0;
+            for response in results.into_iter().flatten() {
+                assert!(response.commit <= revocation.commit, "a view succeeded after {action:?}");
+                view_count += 1;
+            }
+            let info = alice.query_rights(&cluster, &header).await.unwrap();
+            let entries = verify_audit(&info);
+            let position = entries.iter().position(|entry| entry.action == action).unwrap();
+            assert_eq!(
+                (position, entries.len()),
+                (view_count, view_count + 1),
+                "all views should precede the revocation"
+            );
+            assert_eq!(info.owned.unwrap().rights[&bob.user].spent, view_count as u64);
+        }
+    }
+
+    /// Alice grants views while Bob spends them and the leader is killed. Each grant is applied exactly once, so no view is
+    /// duplicated or lost.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn concurrent_grants_and_views_are_conserved() {
+        let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
+        let leader = cluster.wait_until_stable().await.node.0;
+        let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D5").await.unwrap();
+        let header = read_header(&sealed);
+        let urls = cluster.urls();
+        let view = testkit::users::rights_request(&header, ImageRightsAction::View);
+        let grant = testkit::users::rights_request(&header, ImageRightsAction::Grant { user: bob.user, views: 1 });
+        let send_view = async |_| {
+            bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &view, unique_request_id())
+                .await
+        };
+        let send_grant = async |_| {
+            alice
+                .post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &grant, unique_request_id())
+                .await
+        };
+        let kill = async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            cluster.kill(leader);
+        };
+        let (view_results, grant_results, ()) =
+            tokio::join!(join_all((0..48).map(send_view)), join_all((0..20).map(send_grant)), kill);
+        assert!(grant_results.iter().all(Result::is_ok), "{grant_results:?}");
+        let view_count = view_results.iter().flatten().count() as u64;
+        let info = alice.query_rights(&cluster, &header).await.unwrap();
+        verify_audit(&info);
+        let right = info.owned.unwrap().rights[&bob.user];
+        assert_eq!((right.granted, right.spent, right.left), (25, view_count, 25 - view_count));
+        for _ in view_count..25 {
+            bob.view(&cluster, &sealed).await.unwrap();
+        }
+        assert_eq!(bob.view(&cluster, &sealed).await.unwrap_err().code, ProblemCode::Denied);
+    }
+
+    /// Expiry is enforced across a leader change: views succeed only before the expiry time. Clearing the expiry restores
+    /// access.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn expiry_is_enforced_by_entry_timestamp() {
+        let (mut cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
+        let leader = cluster.wait_until_stable().await.node.0;
+        let sealed = alice.seal(&cluster.url(leader), &test_png(1), "&to=bob%3D1000000").await.unwrap();
+        let header = read_header(&sealed);
+        let expiry = UnixMillis(unix_millis() + 600);
+        alice
+            .send_action(&cluster, &header, ImageRightsAction::Expire { at: Some(expiry) }, unique_request_id())
+            .await
+            .unwrap();
+        let urls = cluster.urls();
+        let body = testkit::users::rights_request(&header, ImageRightsAction::View);
+        let view_until_denied = async |_| {
+            let mut granted = BTreeSet::new();
+            loop {
+                let id = unique_request_id();
+                match bob.post_with_retries_to::<ImageRightsActionResponse>(&urls, route::RIGHTS, &body, id).await {
+                    Ok(_) => granted.insert(id),
+                    Err(problem) => break (granted, problem),
+                };
+            }
+        };
+        let kill = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            cluster.kill(leader);
+        };
+        let (results, ()) = tokio::join!(join_all((0..8).map(view_until_denied)), kill);
+        let mut granted = BTreeSet::new();
+        for (request_ids, problem) in results {
+            assert!(problem.code == ProblemCode::Denied && problem.detail.contains("expired"), "{problem:?}");
+            granted.extend(request_ids);
+        }
+        let info = alice.query_rights(&cluster, &header).await.unwrap();
+        let views: Vec<_> =
+            verify_audit(&info).iter().filter(|entry| entry.action == ImageRightsAction::View).collect();
+        assert!(views.iter().all(|entry| entry.at < expiry), "a view succeeded after the expiry");
+        assert_eq!(views.iter().map(|entry| entry.id).collect::<BTreeSet<_>>(), granted);
+        alice
+            .send_action(&cluster, &header, ImageRightsAction::Expire { at: None }, unique_request_id())
+            .await
+            .unwrap();
+        bob.view(&cluster, &sealed).await.unwrap();
     }
 
     /// The leader is killed after replicating a view but before responding. The next leader serves the retry from the same
