@@ -2,6 +2,7 @@
 //! access.
 
 mod histories;
+mod revocation_notes;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -211,6 +212,8 @@ async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
     let hinted = output.split('`').find_map(|text| text.strip_prefix("client grant ")).unwrap();
     fixture.run_ok(&format!("grant {}", hinted.replace("--views N", "--views 1"))).await;
     assert!(!fixture.run_ok("album Trip --user alice").await.contains("bob cannot open private"));
+    assert!(output.contains("`client album Trip --repair --user alice`"), "{output}");
+    assert!(fixture.run_ok("album Trip --repair --user alice").await.contains("offered to bob"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -279,8 +282,9 @@ async fn hints_settle_a_kept_version_and_a_guess() {
     write_image(&fixture, "trip/b.png", &test_png(2));
     let output = fixture.run_ok("album Trip @trip --user alice").await;
     assert!(output.contains("a.png has the same contents") && !output.contains("offered to bob"), "{output}");
+    assert!(output.contains("forgets its revocations"), "{output}");
     assert_eq!(link_views(&link).await, [1, 1]);
-    follow_hint(&fixture, &output, "to remove it").await;
+    follow_hint(&fixture, &output, "if you edited it").await;
     assert_eq!(link_views(&link).await, [1]);
 
     write_image(&fixture, "card/b.png", &test_png(2));
@@ -291,6 +295,7 @@ async fn hints_settle_a_kept_version_and_a_guess() {
     let output = fixture.run_ok("album Trip @later --user alice").await;
     assert_eq!(link_views(&link).await, [1, 1]);
     let listing = fixture.run_ok("album Trip --user alice").await;
+    assert!(output.contains("forgets its revocations"), "{output}");
     assert!(listing.contains("bob cannot open") && !listing.contains("b.png and b.png"), "{listing}");
     follow_hint(&fixture, &output, "if it is not").await;
     assert_eq!(link_views(&link).await.iter().sum::<u64>(), 1 + 3);
@@ -308,7 +313,8 @@ async fn photo_that_is_removed_and_added_again_replaces_no_other() {
     }
     fixture.run_ok("album Trip @trip @card --to bob=2 --user alice").await;
     write_image(&fixture, "trip/a.png", &test_png(2));
-    fixture.run_ok("album Trip @trip --user alice").await;
+    let output = fixture.run_ok("album Trip @trip --user alice").await;
+    assert!(output.contains("if you edited it") && !output.contains("forgets"), "{output}");
     fs::remove_dir_all(fixture.path("card")).unwrap();
     fixture.run_ok("album Trip --remove @trip/a.png @trip/a.png --user alice").await;
     assert!(has_views(&fixture, "trip/locked_a.png").await && has_views(&fixture, "trip/locked_a-2.png").await);
@@ -357,28 +363,6 @@ async fn duplicate_in_a_subfolder_stays_revoked_after_a_move() {
     write_image(&fixture, "moved/day/b.png", &test_png(3));
     let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
     assert!(output.contains("b.png may be an edit of") && !output.contains("offered to bob"), "{output}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn warning_about_older_clients_ends_once_the_folder_was_added_again() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    write_image(&fixture, "trip/0.png", &test_png(0));
-    fixture.run_ok("album Trip @trip --to bob=2 --user alice").await;
-    fixture.run_ok("revoke @trip bob --user alice").await;
-    let mut record: Value = serde_json::from_slice(&fs::read(album_file(&fixture, "Trip")).unwrap()).unwrap();
-    for field in ["names", "fully_named"] {
-        record["state"].as_object_mut().unwrap().remove(field).unwrap();
-    }
-    fs::write(album_file(&fixture, "Trip"), record.to_string()).unwrap();
-
-    for (seed, input, warns, asks_for_folders) in
-        [(1, "trip/1.png", true, true), (2, "trip", true, false), (3, "trip/3.png", false, false)]
-    {
-        write_image(&fixture, &format!("trip/{seed}.png"), &test_png(seed));
-        let output = fixture.run_ok(&format!("album Trip @{input} --user alice")).await;
-        assert_eq!(output.contains(&format!("bob gets {seed}.png")), warns, "{output}");
-        assert_eq!(output.contains("add all the album's folders again"), asks_for_folders, "{output}");
-    }
 }
 
 mod slow {

@@ -2,7 +2,11 @@
 //!
 //! 1. A revoked recipient opens no edit that is proven or guessed (`albums/plan/names.rs`).
 //! 2. A photo leaves the album only after a proven edit, and only if no other name has it or another edit of it.
-//! 3. After a proven or guessed edit, the previous version is closed, or a warning names it.
+//! 3. After a proven or guessed edit, the previous version is closed, or a warning names it. The exception is a
+//!    renamed photo, which gets no such warning: the file's contents were in the album, and the previous contents have
+//!    a new name.
+//! 4. If an edit under any name is added while its original is revoked and in the album, the revoked recipient cannot
+//!    open it, or a note says so. There is one such note if he gets new contents and has a revoked photo, and else none.
 //!
 //! Only this album gives Bob access. Shares and a second album go to Carol, but move the catalog's paths.
 
@@ -26,6 +30,8 @@ use testkit::{SharingFixture, test_png};
 /// Few names make collisions common, as a camera's numbering does.
 const FOLDERS: [&str; 3] = ["day", "best", "later"];
 const FILE_NAMES: [&str; 3] = ["IMG_1.png", "IMG_1.png", "IMG_2.png"];
+/// The name that an editor suggests for a copy.
+const EDITED_NAME: &str = "IMG_1_edited.png";
 
 type Contents = OriginalImageHash;
 
@@ -56,6 +62,8 @@ struct History {
     names: BTreeMap<PathBuf, Contents>,
     /// The names that the album may still know, although their file has moved or their image was replaced.
     former_names: BTreeSet<PathBuf>,
+    /// Maps each edit to the contents from which it was made.
+    edited_from: BTreeMap<Contents, Contents>,
 }
 
 fn contents_of(path: &Path) -> Option<Contents> {
@@ -72,7 +80,7 @@ fn image_in(encrypted_file: &Path) -> Option<ImageId> {
 }
 
 fn originals_in(folder: &Path) -> Vec<PathBuf> {
-    let names = BTreeSet::from(FILE_NAMES);
+    let names = BTreeSet::from_iter(FILE_NAMES.into_iter().chain([EDITED_NAME]));
     names.iter().map(|name| folder.join(name)).filter(|path| path.is_file()).collect()
 }
 
@@ -103,6 +111,34 @@ impl History {
     fn write_new_contents(&mut self, path: &Path) {
         self.last_pattern += 1;
         fs::write(path, test_png(self.last_pattern)).unwrap();
+    }
+
+    /// Saves an edit of `file` in place, as a new file at the same path, or under another name in any folder.
+    fn edit(&mut self, file: &Path) -> PathBuf {
+        let original = contents_of(file).unwrap();
+        let mut path = file.to_owned();
+        match self.random.random_range(0..6) {
+            0 | 1 => {}
+            2 | 3 => fs::remove_file(file).unwrap(),
+            4 => path = self.make_room(file),
+            _ => path.set_file_name(EDITED_NAME),
+        }
+        self.write_new_contents(&path);
+        self.edited_from.insert(contents_of(&path).unwrap(), original);
+        path
+    }
+
+    /// Gives each photo of a folder the name of the one before it. The first is deleted, or gets the last name.
+    fn renumber(&mut self, folder: &Path) {
+        let mut paths = originals_in(folder);
+        if self.random.random_bool(0.5) {
+            let parked = self.root.join("parked.png");
+            paths.insert(0, parked.clone());
+            paths.push(parked);
+        }
+        for pair in paths.windows(2) {
+            self.move_file(&pair[1], &pair[0]);
+        }
     }
 
     fn take_photo(&mut self) -> PathBuf {
@@ -243,6 +279,32 @@ impl History {
         has_proof && !is_kept
     }
 
+    /// Whether `old` is at one of `files`, under a name that the album cannot know for it.
+    fn has_new_name(&self, old: &Contents, files: &[PathBuf]) -> bool {
+        let is_new = |file: &&PathBuf| self.names.get(*file) != Some(old);
+        files.iter().filter(is_new).any(|file| contents_of(file).as_ref() == Some(old))
+    }
+
+    /// Checks the fourth property.
+    fn check_note(&self, before: &BTreeMap<Contents, Photo>, after: &BTreeMap<Contents, Photo>, warnings: &[String]) {
+        let notes: Vec<&String> = warnings.iter().filter(|warning| warning.starts_with("bob gets ")).collect();
+        let mut new_images = Vec::new();
+        for (contents, photo) in
+            after.iter().filter(|(contents, photo)| photo.is_open && !before.contains_key(contents))
+        {
+            let original = self.edited_from.get(contents).and_then(|original| before.get(original));
+            let is_edit_of_revoked = original.is_some_and(|original| !original.is_open);
+            assert!(!is_edit_of_revoked || !notes.is_empty(), "an edit opens silently: {:?}", photo.encrypted_file);
+            new_images.push(photo.image.to_string());
+        }
+        let has_revoked_photo = before.values().any(|photo| !photo.is_open);
+        assert_eq!(notes.len(), usize::from(has_revoked_photo && !new_images.is_empty()), "{warnings:?}");
+        for note in notes {
+            let is_in_command = |image: &&String| note.contains(&format!("`client revoke {} bob`", &image[..12]));
+            assert_eq!(new_images.iter().filter(is_in_command).count(), 1, "{note}");
+        }
+    }
+
     async fn update(&mut self, files: &[PathBuf]) {
         let before = &self.photos().await;
         // The update writes encrypted files, so the model looks at the folders first.
@@ -255,9 +317,9 @@ impl History {
             }
         }
         let outcome = self.add("Trip", "bob", files).await;
-        let warnings = format!("{:?}", outcome.warnings);
+        let warnings: Vec<String> = outcome.warnings.iter().map(ToString::to_string).collect();
         let after = self.photos().await;
-        println!("update {files:?}: {:?}, {warnings}", outcome.removals);
+        println!("update {files:?}: {:?}, {warnings:?}", outcome.removals);
 
         for old in must_stay {
             assert!(after.contains_key(old), "a photo left without proof: {:?}", before[old].encrypted_file);
@@ -267,9 +329,20 @@ impl History {
             let has_leaked = !before[old].is_open && !before.contains_key(&new) && after[&new].is_open;
             assert!(!has_leaked, "an edit of a revoked photo opens: {file:?}");
             if let Some(photo) = after.get(old).filter(|photo| photo.is_open) {
-                assert!(warnings.contains(&photo.image.to_string()[..8]), "the old version stays silently: {file:?}");
+                let removal = format!("--remove {}", &photo.image.to_string()[..8]);
+                let is_about_edit = |text: &&String| text.contains(file.to_str().unwrap()) && text.contains(&removal);
+                let is_named = warnings.iter().any(|text| text.contains(&removal));
+                let is_renamed = before.contains_key(&new) && self.has_new_name(old, files);
+                assert!(is_named || is_renamed, "the old version stays silently: {file:?}");
+                let may_know_name = files.iter().any(|file| self.former_names.contains(file));
+                let advice = warnings.iter().find(is_about_edit);
+                assert!(
+                    !is_renamed || may_know_name || advice.is_none(),
+                    "a renamed photo is to be removed: {advice:?}"
+                );
             }
         }
+        self.check_note(before, &after, &warnings);
         for (contents, photo) in &after {
             let was_closed = before.get(contents).is_some_and(|earlier| !earlier.is_open);
             assert!(!(was_closed && photo.is_open), "a revoked photo opens: {:?}", photo.encrypted_file);
@@ -324,16 +397,17 @@ impl History {
             1 => _ = self.add("Second", "carol", &folder).await,
             _ => {}
         }
-        match self.random.random_range(0..4) {
-            0 => self.write_new_contents(&file),
-            1 => {
-                fs::remove_file(&file).unwrap();
-                self.write_new_contents(&file);
-            }
-            _ => {}
-        }
-        let files = [vec![file], folder, self.originals()].choose(&mut self.random).unwrap().clone();
+        let file = if self.random.random_bool(0.6) { self.edit(&file) } else { file };
+        let folder = folder_of(&file).to_owned();
+        let files = [vec![file], originals_in(&folder), self.originals()].choose(&mut self.random).unwrap().clone();
         self.update(&files).await;
+
+        // Renaming a symbolic link or its target would break the link.
+        let has_links = self.originals().iter().any(|path| path.is_symlink());
+        if !has_links && self.random.random_bool(0.25) {
+            self.renumber(&folder);
+            self.update(&originals_in(&folder)).await;
+        }
     }
 }
 
@@ -354,6 +428,7 @@ async fn album_never_gives_away_or_removes_a_photo_on_a_guess() {
             added: BTreeMap::new(),
             names: BTreeMap::new(),
             former_names: BTreeSet::new(),
+            edited_from: BTreeMap::new(),
         };
         for _ in 0..12 {
             history.step().await;

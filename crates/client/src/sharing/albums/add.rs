@@ -12,7 +12,8 @@ use tokio::sync::Mutex;
 use super::observe::AlbumContext;
 use super::originals::{name_next_to, without_repeated_names};
 use super::plan::Changes;
-use super::plan::names::{Input, Location, Namesake, revoked_without_names};
+use super::plan::names::{Input, Location, Namesake};
+use super::possible_edits::find_revocations;
 use super::record::{NamesByImage, OriginalName};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::normalize_name;
@@ -118,38 +119,27 @@ impl AlbumContext<'_> {
         }
         changes.add_inputs(inputs, names, |image| files.contains_key(&image));
         let images = &(&self.record.album.pictures | &changes.add_images) - &changes.superseded_images();
-        changes.fully_named = self.images_in_covered_folders(&images - &self.record.state.fully_named, inputs);
+        let renamed: BTreeSet<_> =
+            inputs.iter().filter(|input| input.has_new_name()).map(|input| input.image).collect();
+        let revoked: BTreeSet<_> = find_revocations(&self.record, &self.current).into_values().flatten().collect();
+        let is_revoked =
+            &|image| changes.old_versions_of(image).chain([image]).any(|version| revoked.contains(&version));
 
         // Old contents can also stay as another image, such as the replacement of a lost encrypted file.
         let kept_as = |old| images.iter().filter(move |image| self.original_hash(**image) == self.original_hash(old));
         for input in inputs {
-            let edit = EditedFile { album: &self.record.album.name, path: &input.label, image: input.image };
+            let edit =
+                EditedFile { album: &self.record.album.name, path: &input.label, image: input.image, is_revoked };
             for &kept in input.proven_originals().into_iter().flat_map(kept_as) {
-                self.announce(&edit.kept_version_warning(kept, files.get(&kept)));
+                // After a renumbering, each photo is at another photo's path, although none was edited.
+                if input.is_new || !renamed.contains(&kept) {
+                    self.announce(&edit.kept_version_warning(kept, files.get(&kept)));
+                }
             }
             for old in input.guessed_originals() {
                 let has_expiry = self.current.expiries.contains_key(&old);
                 self.announce(&edit.guess_warning(&self.image_path(old), kept_as(old).next(), has_expiry));
             }
-        }
-    }
-
-    /// Warns if a new image could be an edit of a revoked one, under a name that the album has no record of.
-    pub fn announce_possible_edits(&self, changes: &Changes) {
-        let unrelated = changes.unrelated_images(&self.record);
-        if unrelated.is_empty() {
-            return;
-        }
-        let new = self.image_names(&unrelated);
-        for (holder, images) in revoked_without_names(&self.record, &self.current) {
-            let holder = self.holder_name(&holder);
-            let revoked = self.image_names(&images);
-            let is_last = images.is_subset(&changes.fully_named);
-            let next_step = if is_last { "" } else { "; hint: to end this warning, add all the album's folders again" };
-            self.announce(&format!(
-                "{holder} gets {new}, and an older client left no record of the duplicates of {revoked}, which you \
-                 revoked; hint: if a new image is an edit of such a duplicate, revoke it too{next_step}"
-            ));
         }
     }
 

@@ -90,7 +90,7 @@ impl AlbumContext<'_> {
             let images: BTreeSet<ImageId> =
                 images.iter().copied().filter(|image| is_selected(holder, *image)).collect();
             if *kind == Difference::Revoked && !images.is_empty() {
-                let hint = share_again_hint(holder, &images);
+                let hint = share_again_hint(&self.record.album.name, holder, &images);
                 let holder = self.holder_name(holder);
                 let images = self.image_names(&images);
                 lines.push(format!("{holder} cannot open {images}, which you revoked; hint: to undo that, {hint}"));
@@ -129,13 +129,15 @@ impl AlbumContext<'_> {
     }
 }
 
-fn share_again_hint(holder: &Holder, images: &BTreeSet<ImageId>) -> String {
+fn share_again_hint(album: &str, holder: &Holder, images: &BTreeSet<ImageId>) -> String {
     match holder {
         Holder::User(name) => {
             // The command uses ID prefixes instead of paths, because a file may have moved or been overwritten.
             let prefixes: String = images.iter().take(MAX_NAMED_IMAGES).map(|image| id_prefix(*image) + " ").collect();
             let remark_on_others = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
-            format!("run `client grant {prefixes}{} --views N`{remark_on_others}", quote(name))
+            let grant = format!("`client grant {prefixes}{} --views N`{remark_on_others}", quote(name));
+            // A grant sends no offer, and the user has none for an edit that inherited its revocation.
+            format!("run {grant}, then `client album {} --repair`", quote(album))
         }
         Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
     }
@@ -148,9 +150,9 @@ mod tests {
     #[test]
     fn hint_names_at_most_five_images() {
         let bob = Holder::User("bob".to_owned());
-        let hint = |count: u8| share_again_hint(&bob, &(1..=count).map(|byte| ImageId([byte; 32])).collect());
+        let hint = |count: u8| share_again_hint("Trip", &bob, &(1..=count).map(|byte| ImageId([byte; 32])).collect());
         let ids = "010101010101 020202020202 030303030303 040404040404 050505050505";
-        assert_eq!(hint(5), format!("run `client grant {ids} bob --views N`"));
-        assert_eq!(hint(6), format!("{}, and likewise for the others", hint(5)));
+        assert_eq!(hint(5), format!("run `client grant {ids} bob --views N`, then `client album Trip --repair`"));
+        assert_eq!(hint(6), hint(5).replace(", then", ", and likewise for the others, then"));
     }
 }

@@ -18,6 +18,7 @@ use image_cloud_image::{ImageSizeLimits, PreviewKind};
 use super::deliver::AlbumDelivery;
 use super::observe::AlbumContext;
 use super::plan::{Changes, Difference, Holder, Plan, plan};
+use super::possible_edits::{Revocations, find_revocations};
 use super::selector::select_image;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::fold_name;
@@ -271,6 +272,7 @@ impl AlbumContext<'_> {
         removals: Removals,
         album_existed: bool,
     ) -> Result<(), ShareError> {
+        let revocations = find_revocations(&self.record, &self.current);
         self.announce_removed_duplicates(&removals);
         let removal_plan = plan(&self.record, &self.current, &removals.changes);
         // `restrict` also saves the album, so repairing an album that does not exist would create it.
@@ -293,7 +295,7 @@ impl AlbumContext<'_> {
         if edit.delete {
             return Ok(());
         }
-        self.add_and_share(edit, recipients, &removals.changes.remove_images, album_existed).await
+        self.add_and_share(edit, recipients, &removals.changes.remove_images, &revocations, album_existed).await
     }
 
     /// Runs the second round: encrypts the new images, revokes those that they replace, and gives access.
@@ -302,6 +304,7 @@ impl AlbumContext<'_> {
         edit: &AlbumEdit,
         recipients: &[(User, u64)],
         removed_images: &BTreeSet<ImageId>,
+        revocations_at_start: &Revocations,
         album_existed: bool,
     ) -> Result<(), ShareError> {
         let sharer = self.sharer;
@@ -329,8 +332,8 @@ impl AlbumContext<'_> {
             return Err(error.into());
         }
 
-        self.announce_possible_edits(&changes);
         let sharing_plan = plan(&self.record, &self.current, &changes);
+        self.announce_possible_edits(revocations_at_start, removed_images, &sharing_plan);
         let earlier = self.earlier_access(&sharing_plan, &just_sealed).await?;
         let restored = self.announce_restored_grants(&sharing_plan, &earlier);
         self.inherit_expiries(&sharing_plan, &just_sealed).await?;

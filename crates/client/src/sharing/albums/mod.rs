@@ -19,6 +19,7 @@ mod observe;
 mod originals;
 mod permission;
 mod plan;
+mod possible_edits;
 mod record;
 mod restored;
 mod revoke;

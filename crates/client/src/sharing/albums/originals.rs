@@ -1,7 +1,7 @@
 //! Relates the names of an album's images (`plan/names.rs`) to the files on disk.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use image_cloud_base::id::ImageId;
 
@@ -10,7 +10,7 @@ use super::plan::names::{Input, Location, Namesake};
 use super::record::OriginalName;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::ImageSource;
-use crate::sharing::batch::{canonical, directory_of, is_same_directory, originals_in};
+use crate::sharing::batch::{canonical, directory_of, is_same_directory};
 use crate::sharing::names::{fold_name, normalize_name};
 use crate::sharing::share::OtherFile;
 
@@ -92,16 +92,6 @@ impl AlbumContext<'_> {
             }
         }
         None
-    }
-
-    /// Returns those of `images` whose encrypted file is in a folder that has no originals other than `inputs`.
-    pub fn images_in_covered_folders(&self, images: BTreeSet<ImageId>, inputs: &[Input]) -> BTreeSet<ImageId> {
-        let folder_of = |image: &ImageId| Some(directory_of(self.catalog.get(image)?.file.as_ref()?));
-        let files: BTreeSet<PathBuf> = inputs.iter().map(|input| canonical(Path::new(&input.label))).collect();
-        let mut folders: BTreeSet<PathBuf> = images.iter().filter_map(folder_of).collect();
-        folders.retain(|folder| files.iter().any(|file| file.parent() == Some(folder)));
-        folders.retain(|folder| originals_in(folder, &self.sharer.request.limits).is_subset(&files));
-        images.into_iter().filter(|image| folder_of(image).is_some_and(|folder| folders.contains(&folder))).collect()
     }
 }
 

@@ -14,6 +14,8 @@
 use image_cloud_base::protocol::rights::ViewBalance;
 use serde::{Deserialize, Serialize};
 
+use crate::sharing::share::restored_access::was_taken_away;
+
 /// What a recipient or a link may still do with an image, ordered from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -85,6 +87,12 @@ impl Permission {
             return false;
         }
         actual.granted < noted.granted || actual.revoked < noted.revoked
+    }
+
+    /// Whether the owner has revoked the permission or set its views to zero. Returns `None` if nothing is known.
+    pub fn was_taken_away(&self) -> Option<bool> {
+        let latest = if self.is_behind() { self.noted } else { self.actual.or(self.noted) };
+        latest.map(|balance| was_taken_away(balance, self.noted))
     }
 
     /// Returns what the owner last allowed, less the views that the ledger knows to be spent. Returns `None` if nothing

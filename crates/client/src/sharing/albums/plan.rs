@@ -48,8 +48,6 @@ pub struct Changes {
     pub replace_images: BTreeSet<(ImageId, ImageId)>,
     /// All names of the images that the edit's inputs concern.
     pub names: NamesByImage,
-    /// The images whose whole folder is among the inputs, so that it has no unrecorded duplicate.
-    pub fully_named: BTreeSet<ImageId>,
     /// Sets the views of new or existing recipients.
     pub set_recipients: BTreeMap<String, u64>,
     pub remove_recipients: BTreeSet<String>,
@@ -246,7 +244,6 @@ impl Plan {
         state.removed_images.extend(&changes.remove_images);
         state.removed_images.extend(changes.superseded_images());
         state.names.extend(changes.names.clone());
-        state.fully_named.extend(&changes.fully_named);
         state.removed_recipients.extend(changes.remove_recipients.iter().cloned());
         album.preview = changes.preview.or(album.preview);
     }

@@ -64,8 +64,8 @@ pub struct AlbumState {
     pub ended_links: BTreeMap<String, LinkState>,
     /// Older clients drop this field, so each edit records the names of its inputs again (`plan/names.rs`).
     pub names: NamesByImage,
-    /// The images whose `names` have been recorded since their first version was added, or whose whole folder was added
-    /// again. Any other image may have a duplicate that only an older client saw.
+    /// The images whose `names` have been recorded since their first version was added. Only releases 0.8.0 and 0.8.1
+    /// read this. They warn that any other image may have a duplicate that only an older client saw.
     pub fully_named: BTreeSet<ImageId>,
 }
 

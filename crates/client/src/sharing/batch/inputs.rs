@@ -253,13 +253,6 @@ impl BatchInputs {
     }
 }
 
-/// Returns the originals that `folder` selects as an argument, without those in its subfolders.
-pub fn originals_in(folder: &Path, limits: &ImageSizeLimits) -> BTreeSet<PathBuf> {
-    let options = ScanOptions { wanted: Wanted::Originals, is_recursive: false, limits: limits.clone(), store: None };
-    let (inputs, _failed) = BatchInputs::plan(Scan::new(&[folder.to_owned()], options));
-    inputs.images.into_iter().filter(|image| image.id.is_none()).flat_map(|image| image.files).collect()
-}
-
 /// Whether the command produces files of this kind. When the command is repeated, a pattern such as `trip/*` also
 /// matches the first run's results, so such arguments must not affect the fingerprint.
 fn may_be_earlier_output(kind: &EntryKind, wanted: Wanted) -> bool {

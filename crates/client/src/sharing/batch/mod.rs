@@ -29,7 +29,6 @@ pub use copies::PermissionChange;
 pub use error::BatchError;
 pub(crate) use files::{canonical, directory_of, is_same_directory, list_folder, read_intact, read_native_header};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
-pub(crate) use inputs::originals_in;
 pub use inputs::{BatchInputs, FromFile};
 pub use other_kind::is_sealed_input;
 pub use outputs::BatchOutputs;

@@ -84,7 +84,7 @@ impl<'a> EarlierAccess<'a> {
         Ok(photo)
     }
 
-    async fn of_copy(&self, entry: &CatalogEntry) -> Result<CopyAccess, SharingError> {
+    pub async fn of_copy(&self, entry: &CatalogEntry) -> Result<CopyAccess, SharingError> {
         if let Some(copy) = self.results.lock().get(&entry.image) {
             return Ok(copy.clone());
         }

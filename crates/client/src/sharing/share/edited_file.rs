@@ -11,6 +11,8 @@ pub struct EditedFile<'a> {
     pub album: &'a str,
     pub path: &'a str,
     pub image: ImageId,
+    /// Whether the owner has revoked an image of the album from anyone.
+    pub is_revoked: &'a dyn Fn(ImageId) -> bool,
 }
 
 /// A file for whose sake a previous version stays.
@@ -30,17 +32,15 @@ impl EditedFile<'_> {
     /// Says that the previous version, `old`, stays. Without `other`, the album has a second image with its contents.
     pub fn kept_version_warning(&self, old: ImageId, other: Option<&OtherFile>) -> String {
         let opening = format!("the previous version of {} stays in the album", self.path);
-        let removal = self.removal_command(old);
+        let hint = format!("hint: if you edited it, {}", self.removal_advice(old));
         match other {
             Some(OtherFile { path, is_edited: true }) => format!(
-                "{opening} until you add {path}, another edit of it; hint: to remove it now, run `{removal}`; that edit \
-                 then counts as a new image"
+                "{opening} until you add {path}, another edit of it; {hint}; the other edit then counts as a new image"
             ),
             Some(OtherFile { path, is_edited: false }) => format!(
-                "{opening}, because {path} has the same contents; hint: to remove it, run `{removal}`, and keep that \
-                 copy out of later updates"
+                "{opening}, because {path} has the same contents; {hint}; then keep that copy out of later updates"
             ),
-            None => format!("{opening} as a duplicate; hint: to remove it, run `{removal}`"),
+            None => format!("{opening} as a duplicate; {hint}"),
         }
     }
 
@@ -49,8 +49,7 @@ impl EditedFile<'_> {
     pub fn guess_warning(&self, original: &str, kept: Option<&ImageId>, has_expiry: bool) -> String {
         let mut warning = format!("{} may be an edit of {original}, so it has the same restrictions", self.path);
         if let Some(kept) = kept {
-            let removal = self.removal_command(*kept);
-            warning += &format!("; hint: if it is, run `{removal}` to remove the previous version");
+            warning += &format!("; hint: if it is, {}", self.removal_advice(*kept));
         }
         // Unlike `client grant`, adding the file again also works for share links. The image keeps its expiry.
         let mut undo = format!("`{} {}`", self.removal_command(self.image), quote(self.path));
@@ -58,6 +57,11 @@ impl EditedFile<'_> {
             undo = format!("`client expire {} --never` and {undo}", id_prefix(self.image));
         }
         format!("{warning}; hint: if it is not, run {undo} to add it without restrictions")
+    }
+
+    fn removal_advice(&self, old: ImageId) -> String {
+        let consequence = if (self.is_revoked)(old) { ", which forgets its revocations" } else { "" };
+        format!("run `{}` to remove the previous version{consequence}", self.removal_command(old))
     }
 
     fn removal_command(&self, image: ImageId) -> String {

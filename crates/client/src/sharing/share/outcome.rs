@@ -155,7 +155,7 @@ pub enum ShareWarning {
     LinkListNotUpdated { link: u64, reason: String },
     /// A share gave back access that the owner had taken away. `message` includes the command that undoes it.
     AccessRestored { message: String },
-    /// An album edit skipped or removed a duplicate, or may have added an edit of one.
+    /// An album edit skipped or removed a duplicate, or may have added an edit of another image.
     AlbumDuplicate { message: String },
 }
 

@@ -9,12 +9,12 @@
 //! | An edited `a.png` | Y: b; Z: a | Z inherits the restrictions of X, which leaves |
 //! | `new/b.png`, once `b.png` of the first row is gone | X: a, b; W: new/b | W inherits on a guess, so X stays |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use image_cloud_base::id::ImageId;
 
-use super::{Changes, CurrentRights, Difference, Holder, plan};
-use crate::sharing::albums::record::{AlbumRecord, NamesByImage, OriginalName};
+use super::Changes;
+use crate::sharing::albums::record::{NamesByImage, OriginalName};
 
 /// An input of an edit, after it was encrypted or found in the album.
 pub struct Input {
@@ -77,6 +77,12 @@ impl Input {
             self.is_new && namesake.is_edited && namesake.has_missing_file && may_be_here
         });
         &possible - &self.proven_originals()
+    }
+
+    /// Whether the album has no record of these contents at this path.
+    pub fn has_new_name(&self) -> bool {
+        let is_recorded = |namesake: &Namesake| namesake.location == Location::RecordedPath && !namesake.is_edited;
+        self.name.is_some() && !self.namesakes.iter().any(is_recorded)
     }
 
     fn images_where(&self, is_match: impl Fn(&Namesake) -> bool) -> BTreeSet<ImageId> {
@@ -149,28 +155,4 @@ impl Changes {
     fn names_mut(&mut self, image: ImageId, known: &NamesByImage) -> &mut BTreeSet<OriginalName> {
         self.names.entry(image).or_insert_with(|| known.get(&image).cloned().unwrap_or_default())
     }
-
-    /// Returns the images that are new to the album and inherit from no other.
-    pub fn unrelated_images(&self, record: &AlbumRecord) -> BTreeSet<ImageId> {
-        let new_images = self.add_images.difference(&record.album.pictures).copied();
-        new_images.filter(|image| self.old_versions_of(*image).next().is_none()).collect()
-    }
-}
-
-/// Returns each holder's revoked images whose names an older client dropped or never recorded. An edited duplicate of
-/// such an image looks like an unrelated image.
-pub fn revoked_without_names(record: &AlbumRecord, current: &CurrentRights) -> BTreeMap<Holder, BTreeSet<ImageId>> {
-    let mut revoked: BTreeMap<Holder, BTreeSet<ImageId>> = BTreeMap::new();
-    for ((difference, holder), images) in plan(record, current, &Changes::default()).differences {
-        if difference != Difference::Revoked {
-            continue;
-        }
-        for image in images {
-            let image = record.original_of_copy(image).unwrap_or(image);
-            if !record.state.fully_named.contains(&image) {
-                revoked.entry(holder.clone()).or_default().insert(image);
-            }
-        }
-    }
-    revoked
 }

@@ -2,7 +2,8 @@
 //! it, only after a command that granted it by name or warned, or after the photo was removed and added again.
 
 use super::*;
-use crate::sharing::albums::plan::names::{Input, Location, Namesake, revoked_without_names};
+use crate::sharing::albums::plan::names::{Input, Location, Namesake};
+use crate::sharing::albums::possible_edits::{Recipient, find_revocations};
 use crate::sharing::albums::record::OriginalName;
 
 type Contents = u64;
@@ -74,13 +75,15 @@ impl Folder {
     fn update(&mut self, files: &Files, writes: usize) {
         let before = self.album_images();
         let changes = self.changes_for(files);
-        let warned_holders = revoked_without_names(&self.world.albums[0], &self.world.current(0, &changes));
-        let warned_images = changes.unrelated_images(&self.world.albums[0]);
+        let revocations = find_revocations(&self.world.albums[0], &self.world.current(0, &changes));
         for (name, new) in files {
             let old = self.added.insert(name.clone(), *new);
-            let is_in_warning = warned_images.iter().any(|image| self.catalog[image].1 == *new);
             for (holder, revoked) in self.revoked.clone() {
-                let is_warned = self.are_names_dropped && is_in_warning && warned_holders.contains_key(&holder);
+                let recipient = match &holder {
+                    Holder::User(name) => Recipient::User(name.clone()),
+                    Holder::Link(_) => Recipient::Link("grandma".to_owned()),
+                };
+                let is_warned = self.are_names_dropped && revocations.contains_key(&recipient);
                 if old == Some(revoked) && !before.contains_key(new) && !is_warned {
                     self.revoked.insert((holder, *new));
                 }
@@ -132,7 +135,6 @@ impl Folder {
             9 => {
                 // An older client edits the album.
                 self.world.albums[0].state.names.clear();
-                self.world.albums[0].state.fully_named.clear();
                 self.are_names_dropped = true;
             }
             10 | 11 => self.change_permission(random),
