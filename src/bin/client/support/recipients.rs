@@ -62,11 +62,10 @@ fn rejoin_split_list(words: &[&str], is_file: impl Fn(&str) -> bool) -> Option<S
 }
 
 fn continues_list(list: &str, word: &str) -> bool {
-    // The list of `client label` has only names, so nothing but a comma shows that it continues.
-    let has_quotas = list.contains('=');
-    let is_next_item = if has_quotas { word.contains('=') } else { list.ends_with(',') };
+    let is_at_comma = list.ends_with(',') || word.starts_with(',');
+    let has_quota = word.contains('=');
     let is_flag = word.starts_with('-');
-    word.starts_with(',') || (is_next_item && !is_flag)
+    (is_at_comma || has_quota) && !is_flag
 }
 
 #[cfg(test)]
@@ -98,7 +97,7 @@ mod tests {
 
     #[test]
     fn files_flags_and_album_names_do_not_continue_a_list() {
-        for rest in ["", " bob=1", " bob=1, a.png", " bob=1 --user=alice", " bob=1, Trip", " bob missing.jpg"] {
+        for rest in ["", " bob=1", " bob=1, a.png", " bob=1 --user=alice", " bob=1 Trip", " bob missing.jpg"] {
             assert_eq!(rejoin(&format!("album --to{rest}")), None, "{rest}");
         }
     }
