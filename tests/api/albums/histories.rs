@@ -334,7 +334,8 @@ impl History {
                 let is_named = warnings.iter().any(|text| text.contains(&removal));
                 let is_renamed = before.contains_key(&new) && self.has_new_name(old, files);
                 assert!(is_named || is_renamed, "the old version stays silently: {file:?}");
-                let may_know_name = files.iter().any(|file| self.former_names.contains(file));
+                let mut with_old_contents = files.iter().filter(|file| contents_of(file).as_ref() == Some(old));
+                let may_know_name = with_old_contents.any(|file| self.former_names.contains(file));
                 let advice = warnings.iter().find(is_about_edit);
                 assert!(
                     !is_renamed || may_know_name || advice.is_none(),

@@ -33,16 +33,36 @@ async fn note_for_a_link_outlasts_the_link_and_its_command_works() {
     fixture.run_ok("revoke @photo.png Grandma --user alice").await;
     let output = add_photo(&fixture, 1, "").await;
     assert_eq!(output.matches(" gets 1.png").count(), 1, "{output}");
-    follow_hint(&fixture, &output, "for 1.png").await;
+    follow_hint(&fixture, &output, "1.png").await;
 
     fixture.run_ok("withdraw 1 --user alice").await;
     assert!(!add_photo(&fixture, 2, "").await.contains("`client revoke"), "an ended link gets nothing");
     for (seed, options) in [(3, "--link grandma=3"), (4, "")] {
         let output = add_photo(&fixture, seed, options).await;
-        assert!(output.contains(&format!("link for grandma gets {seed}.png, although access to 1.png")), "{output}");
-        let revocation = follow_hint(&fixture, &output, &format!("for {seed}.png")).await;
+        assert!(output.contains(&format!("for grandma gets {seed}.png, although access to 1.png")), "{output}");
+        let revocation = follow_hint(&fixture, &output, &format!("{seed}.png")).await;
         assert!(revocation.contains("revoked"), "{revocation}");
     }
+
+    write_image(&fixture, "later.png", &test_png(5));
+    fixture.run_ok("encrypt @later.png --owner alice --local -o @locked_later.png").await;
+    let output = fixture.run_ok("album Trip @locked_later.png --user alice").await;
+    follow_hint(&fixture, &output, "later.png").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renumbered_photo_is_not_to_be_removed_and_the_note_uses_its_new_name() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    let update = async |seeds: &[u8]| {
+        for (number, seed) in (1..).zip(seeds) {
+            write_image(&fixture, &format!("trip/{number}.png"), &test_png(*seed));
+        }
+        fixture.run_ok("album Trip @trip --to bob=2 --user alice").await
+    };
+    update(&[1, 2]).await;
+    fixture.run_ok("revoke @trip/2.png bob --user alice").await;
+    let output = update(&[2, 1, 3]).await;
+    assert!(output.contains("bob gets 3.png, although access to 1.png") && !output.contains("--remove"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use image_cloud_base::id::ImageId;
 use super::observe::AlbumContext;
 use super::permission::Allowance;
 use super::plan::{CurrentRights, Holder, Plan};
-use super::record::{AlbumRecord, OriginalName};
+use super::record::AlbumRecord;
 use crate::sharing::batch::id_prefix;
 use crate::sharing::names::fold_name;
 use crate::sharing::share::quote;
@@ -66,20 +66,19 @@ impl AlbumContext<'_> {
             let name = &update.recipient.name;
             let Some(revoked) = revocations.get(&Recipient::Link(fold_name(name))) else { continue };
             let new: BTreeSet<ImageId> = update.images_to_copy.iter().copied().filter(is_new).collect();
-            let Some(example) = new.first() else { continue };
-            // The link's copy has no ID yet, so only the original can select it. An encrypted input has no such path.
-            let names = plan.record.state.names.get(example).into_iter().flatten();
-            let original = names.map(OriginalName::path).find(|path| path.exists());
-            let path = original.map_or("ORIGINAL".to_owned(), |path| quote(&path.to_string_lossy()));
+            let Some(&example) = new.first() else { continue };
+            // The link's copy has no ID yet, so only the original can select it.
+            let path = quote(&self.image_path(example));
             // A user may have the same name, but a new link has no number yet.
             let link = update.id.map_or(quote(name), |id| self.current.links[&id].number.to_string());
-            self.announce_new_images(&format!("the share link for {name}"), &new, revoked, &format!("{path} {link}"));
+            let holder = update.id.map_or(format!("the new link for {name}"), |id| self.holder_name(&Holder::Link(id)));
+            self.announce_new_images(&holder, &new, revoked, &format!("{path} {link}"));
         }
     }
 
     /// `arguments` revoke only the first of the `new` images, because most of them are not edits.
     fn announce_new_images(&self, holder: &str, new: &BTreeSet<ImageId>, revoked: &BTreeSet<ImageId>, arguments: &str) {
-        let example = new.first().map(|image| self.image_label(*image)).unwrap_or_default();
+        let example = new.first().map(|image| self.image_path(*image)).unwrap_or_default();
         let new = self.image_names(new);
         let revoked = self.image_names(revoked);
         self.announce(&format!(

@@ -32,7 +32,7 @@ impl EditedFile<'_> {
     /// Says that the previous version, `old`, stays. Without `other`, the album has a second image with its contents.
     pub fn kept_version_warning(&self, old: ImageId, other: Option<&OtherFile>) -> String {
         let opening = format!("the previous version of {} stays in the album", self.path);
-        let hint = format!("hint: if you edited it, {}", self.removal_advice(old));
+        let hint = format!("hint: {} has changed; if you edited it, {}", self.path, self.removal_advice(old));
         match other {
             Some(OtherFile { path, is_edited: true }) => format!(
                 "{opening} until you add {path}, another edit of it; {hint}; the other edit then counts as a new image"

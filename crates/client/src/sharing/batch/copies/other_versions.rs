@@ -38,7 +38,7 @@ impl Scan {
             let is_version = names_and_directories.contains(&(normalize_name(&record.name), directory_of(file)));
             let is_missed = is_version && !selected.contains(&record.image);
             if is_missed && access.of_copy(&record).await?.open_to.contains(&Holder::User(user)) {
-                let file = file.display().to_string().replace(char::is_control, "?");
+                let file = file.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
                 let command = format!("client revoke {} {}", id_prefix(record.image), quote(name));
                 warnings.push(format!(
                     "{name} can still open {file}, whose original had the same name; hint: if it is a version of the \
