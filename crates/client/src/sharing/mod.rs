@@ -56,6 +56,7 @@ mod link_editor;
 mod link_image;
 mod link_manifest;
 pub mod names;
+pub mod other_versions;
 pub mod output_file;
 mod owned_images;
 mod permissions;

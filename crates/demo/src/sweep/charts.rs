@@ -13,8 +13,7 @@ use super::axis::Axis;
 use super::figures::FigureGroup;
 use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
-use super::results::{CombinationSummary, Spread, SweepResults, group_along_axis};
-use super::text::format_range;
+use super::results::{CombinationSummary, Spread, SweepResults, format_range, group_along_axis};
 use crate::render::chart::{
     self, Canvas, FILE_PLOT_WIDTH, Fill, LINE_HEIGHT, Panel, Scale, Stroke, legend_entry_width, text_width, wrap_label,
 };

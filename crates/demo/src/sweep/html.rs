@@ -8,7 +8,7 @@ use image_cloud_base::units::format::format_list;
 use super::findings::findings;
 use super::measurements::{P95, RunMeasurements, THROUGHPUT};
 use super::plan::{Combination, MAX_RUNS};
-use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
+use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, format_range};
 use super::run_notes::run_notes;
 use super::text::{self, MISSING};
 use super::{SUMMARY_FILE, charts, child, conditions};
@@ -145,8 +145,7 @@ pub fn ranges_table(results: &SweepResults) -> String {
     let mut table =
         Table::new(["Combination", "Throughput range (req/s)", "P95 range (ms)"]).max_rows(MAX_RUNS as usize);
     for summary in results.summaries() {
-        let range =
-            |key| or_missing(summary.spread_of(key).filter(|spread| spread.has_repeats()).map(text::format_range));
+        let range = |key| or_missing(summary.spread_of(key).filter(|spread| spread.has_repeats()).map(format_range));
         table.add_row([summary.name().into(), range(THROUGHPUT), range(P95)]);
     }
     table.to_html()

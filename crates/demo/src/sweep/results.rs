@@ -19,6 +19,7 @@ use crate::analyze::comparison::median;
 use crate::analyze::judge::MeasuredLoad;
 use crate::analyze::noise::Estimate;
 use crate::analyze::report::Bottleneck;
+use crate::format::format_value;
 
 /// A sweep and its runs so far.
 #[derive(Clone, Debug)]
@@ -108,6 +109,10 @@ pub struct Spread {
     pub max: f64,
     #[serde(skip)]
     pub mean: Estimate,
+}
+
+pub fn format_range(spread: Spread) -> String {
+    format!("{}–{}", format_value(spread.min), format_value(spread.max))
 }
 
 impl Spread {

@@ -10,7 +10,7 @@ use super::conditions;
 use super::findings::findings;
 use super::measurements::{P95, THROUGHPUT};
 use super::plan::Combination;
-use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
+use super::results::{CombinationSummary, RunOutcome, SweepResults, format_range};
 use super::run_notes::run_notes;
 use crate::format::{format_count, format_percent, format_value, printable, wrap_text};
 use crate::render::table::Table;
@@ -209,10 +209,6 @@ fn format_sustained(summary: &CombinationSummary) -> String {
         None => "inconclusive",
     };
     verdict.to_owned()
-}
-
-pub fn format_range(spread: Spread) -> String {
-    format!("{}–{}", format_value(spread.min), format_value(spread.max))
 }
 
 /// Says how many runs the results are based on.

@@ -8,7 +8,6 @@
 //! named by the user. The cluster treats a share link like a user, so every grantee has a [`UserId`].
 
 mod namesakes;
-mod other_versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -47,7 +46,7 @@ pub struct Grantee {
     pub link_by_image: BTreeMap<ImageId, (UserId, u64)>,
     /// See [`Scan::skip_files_elsewhere`].
     pub skipped_files: Vec<String>,
-    /// Warnings about the share links and other versions that stay open.
+    /// Warnings about the share links that stay open.
     pub warnings: Vec<String>,
 }
 
@@ -190,12 +189,6 @@ impl Scan {
 
         self.fail_ambiguous_originals(&selected, change);
         self.retain_copies(|image| selected.contains(image), SkipReason::NotShared);
-        if change != PermissionChange::SetsViews && !self.headers.is_empty() {
-            match self.check_other_versions(owner, user, name, &selected).await {
-                Ok(warnings) => grantee.warnings.extend(warnings),
-                Err(error) => grantee.warnings.push(format!("cannot check for other versions of the photo: {error}")),
-            }
-        }
         Ok(grantee)
     }
 

@@ -17,6 +17,7 @@ use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::batch::{PermissionChange, PlannedImage, Scan, other_copies};
 use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_balance, closed_links};
+use image_cloud_client::sharing::other_versions::check_other_versions;
 use image_cloud_client::sharing::{UserNames, UserSession};
 
 use crate::commands::sharing::share_links::format_count;
@@ -336,6 +337,13 @@ impl<'a> PermissionCommand<'a> {
             warn(with_user_flag(warning, target.user.as_deref()));
         }
         let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
+        if change != PermissionChange::SetsViews {
+            let result = check_other_versions(&session, &batch.inputs, grantee.id, &images.grantee()).await;
+            // The user's access must end even if the check fails.
+            for warning in result.unwrap_or_else(|error| vec![format!("cannot check for other versions: {error}")]) {
+                warn(with_user_flag(&warning, target.user.as_deref()));
+            }
+        }
         Ok((PermissionCommand { session, batch, flags, link_by_image: grantee.link_by_image }, grantee.id))
     }
 
