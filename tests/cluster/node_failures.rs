@@ -6,7 +6,7 @@ use std::time::Duration;
 use image_cloud_base::config::secrets::read_cluster_key;
 use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::job::{EncryptionResponse, route};
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::state_sync::RECOVER_COMMAND;
 use image_cloud_base::protocol::status::NodeState;
@@ -344,7 +344,14 @@ async fn node_in_a_terminal_shows_each_placed_and_finished_job() {
     terminal.stdout_line("node 1 is active").await;
 
     let job = format!(r#"{{"request_id":"{}","operation":"seal","size_bytes":3072}}"#, "07".repeat(16));
-    cluster.post_json(1, route::ANNOUNCEMENTS, &format!(r#"{{"requests":[{job}]}}"#)).await;
+    let announcement = format!(r#"{{"requests":[{job}]}}"#);
+    // The placement table learns that the node is Active only at the next tick.
+    wait_for("the job is placed", async || {
+        let response = cluster.post_json(1, route::ANNOUNCEMENTS, &announcement).await;
+        let responses: Vec<EncryptionResponse> = response.json().await.ok()?;
+        responses[0].placement
+    })
+    .await;
     terminal.stdout_line("3 KiB to node 1, the only one available (1: ").await;
 
     let image = test_png(1);
