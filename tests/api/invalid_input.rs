@@ -444,7 +444,9 @@ fn space_in_a_list_of_recipients_is_named() {
     let line = "encrypt --input photo.png --owner alice --to bob=1, carol=2";
     let command = Program::new(&format!("client {line}"), &home);
     let shell = Program::new("client shell --nodes 127.0.0.1:1", &home).input(line);
+    // PowerShell splits an unquoted word at its commas.
+    let hint = if cfg!(windows) { r#"--to "bob=1,carol=2""# } else { "--to bob=1,carol=2" };
     for program in [command, shell] {
-        assert_exit(&program.output(), 2, &["space", "--to bob=1,carol=2"]);
+        assert_exit(&program.output(), 2, &["space", hint]);
     }
 }
