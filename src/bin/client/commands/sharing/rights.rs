@@ -1,6 +1,7 @@
 //! Permission commands: `client rights` shows an image's permissions; `grant`, `quota`, `revoke`, `expire`, `returns`
 //! and `burn` change them.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -180,13 +181,20 @@ pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArg
     let change = if *views == 0 { PermissionChange::ClearsViews } else { PermissionChange::SetsViews };
     let (command, user) = PermissionCommand::for_grantee(images, change, flags, target).await?;
     let message = format!("updated {}'s quota", images.grantee());
-    command.apply(ImageRightsAction::SetQuota { user, left: *views }, &message).await
+    let result = command.apply(ImageRightsAction::SetQuota { user, left: *views }, &message).await;
+    if change == PermissionChange::ClearsViews {
+        command.warn_about_other_versions(user, &images.grantee(), target).await;
+    }
+    result
 }
 
 pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action: flags } = arguments;
     let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::Revokes, flags, target).await?;
-    command.apply(ImageRightsAction::Revoke { user }, &format!("revoked {}'s access", images.grantee())).await
+    let message = format!("revoked {}'s access", images.grantee());
+    let result = command.apply(ImageRightsAction::Revoke { user }, &message).await;
+    command.warn_about_other_versions(user, &images.grantee(), target).await;
+    result
 }
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -262,7 +270,7 @@ pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArgu
     if count > 1 && !yes {
         confirm(&format!("you will forfeit all your remaining views of {count} images"), "Continue?").await?;
     }
-    let command = PermissionCommand { session, batch, flags, link_by_image: BTreeMap::new() };
+    let command = PermissionCommand::new(session, batch, flags);
     command.apply(ImageRightsAction::Burn, "forfeited the remaining views").await
 }
 
@@ -288,9 +296,15 @@ struct PermissionCommand<'a> {
     flags: &'a PermissionChangeArguments,
     /// The images to revoke from a share link instead of the user, with that link's ID and number.
     link_by_image: BTreeMap<ImageId, (UserId, u64)>,
+    /// Whether the cluster has confirmed the change for at least one image.
+    has_changed_any: Cell<bool>,
 }
 
 impl<'a> PermissionCommand<'a> {
+    fn new(session: UserSession, batch: ImageBatch, flags: &'a PermissionChangeArguments) -> PermissionCommand<'a> {
+        PermissionCommand { session, batch, flags, link_by_image: BTreeMap::new(), has_changed_any: Cell::new(false) }
+    }
+
     async fn for_all_recipients(
         images: &EncryptedImagesArgument,
         reach: Reach,
@@ -304,7 +318,7 @@ impl<'a> PermissionCommand<'a> {
             warn_about_skipped_files(&scan.skip_files_elsewhere());
         }
         let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-        Ok(PermissionCommand { session, batch, flags, link_by_image: BTreeMap::new() })
+        Ok(PermissionCommand::new(session, batch, flags))
     }
 
     /// Prepares a change for one grantee, which is a user or a share link. Also returns the grantee's ID.
@@ -337,14 +351,20 @@ impl<'a> PermissionCommand<'a> {
             warn(with_user_flag(warning, target.user.as_deref()));
         }
         let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-        if change != PermissionChange::SetsViews {
-            let result = check_other_versions(&session, &batch.inputs, grantee.id, &images.grantee()).await;
-            // The user's access must end even if the check fails.
-            for warning in result.unwrap_or_else(|error| vec![format!("cannot check for other versions: {error}")]) {
-                warn(with_user_flag(&warning, target.user.as_deref()));
-            }
+        let mut command = PermissionCommand::new(session, batch, flags);
+        command.link_by_image = grantee.link_by_image;
+        Ok((command, grantee.id))
+    }
+
+    /// Call this after [`apply`](Self::apply), because it may send many requests, which must not delay a revocation.
+    async fn warn_about_other_versions(&self, user: UserId, name: &str, target: &ClusterConnectionArguments) {
+        if !self.has_changed_any.get() {
+            return;
         }
-        Ok((PermissionCommand { session, batch, flags, link_by_image: grantee.link_by_image }, grantee.id))
+        let result = check_other_versions(&self.session, &self.batch.inputs, user, name).await;
+        for warning in result.unwrap_or_else(|error| vec![format!("cannot check for other versions: {error}")]) {
+            warn(with_user_flag(&warning, target.user.as_deref()));
+        }
     }
 
     async fn apply(&self, action: ImageRightsAction, message: &str) -> Result<(), CommandError> {
@@ -385,6 +405,9 @@ impl<'a> PermissionCommand<'a> {
                 self.session.act_by_id(image_id, action, request_id, inputs.limits()).await
             }
         };
+        if result.is_ok() {
+            self.has_changed_any.set(true);
+        }
         result.map_err(|error| {
             // Only a final rejection by a node proves that the change was not applied.
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
