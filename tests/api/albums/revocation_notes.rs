@@ -1,5 +1,7 @@
 //! The owner is told when a revocation may miss an edit of its photo. `histories.rs` generates the cases for one user.
 
+use image_cloud_base::id::ImageId;
+
 use super::*;
 
 /// Adds a new photo to the album, and returns the output.
@@ -43,11 +45,40 @@ async fn note_for_a_link_outlasts_the_link_and_its_command_works() {
         let revocation = follow_hint(&fixture, &output, &format!("{seed}.png")).await;
         assert!(revocation.contains("revoked"), "{revocation}");
     }
+}
 
-    write_image(&fixture, "later.png", &test_png(5));
-    fixture.run_ok("encrypt @later.png --owner alice --local -o @locked_later.png").await;
-    let output = fixture.run_ok("album Trip @locked_later.png --user alice").await;
-    follow_hint(&fixture, &output, "later.png").await;
+/// Returns the IDs of the copies that the link can open.
+async fn open_copies(link: &ShareLinkClient) -> Vec<ImageId> {
+    let mut views_left = link.status().await.unwrap().left;
+    views_left.retain(|_, views| *views > 0);
+    views_left.into_keys().collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_for_a_link_closes_the_added_image_and_no_other() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    write_image(&fixture, "changed.png", &test_png(1));
+    write_image(&fixture, "gone.png", &test_png(2));
+    write_image(&fixture, "intact.png", &test_png(3));
+    write_image(&fixture, "original.png", &test_png(4));
+    fixture.run_ok("encrypt @changed.png @gone.png @intact.png --owner alice --local -o @").await;
+    write_image(&fixture, "changed.png", &test_png(5));
+    fs::remove_file(fixture.path("gone.png")).unwrap();
+    let url = fixture.run_client("album 'My trip' @photo.png @changed.png --link Grandma=3 --user alice").await.1;
+    let link = ShareLinkClient::new(&fixture, &url);
+    fixture.run_ok("revoke @photo.png Grandma --user alice").await;
+    let open_before = open_copies(&link).await;
+
+    for file in ["locked_changed.png", "locked_gone.png", "locked_intact.png", "original.png"] {
+        let output = fixture.run_ok(&format!("album 'My trip' @{file} --user alice")).await;
+        assert_eq!(open_copies(&link).await.len(), open_before.len() + 1, "{file}");
+        follow_hint(&fixture, &output, file).await;
+        assert_eq!(open_copies(&link).await, open_before, "{output}");
+        let is_encrypted = file.starts_with("locked_");
+        for phrase in ["--remove", "all the album's recipients and links", "out of later updates"] {
+            assert_eq!(output.contains(phrase), is_encrypted, "{output}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -335,7 +335,7 @@ impl AlbumContext<'_> {
         let sharing_plan = plan(&self.record, &self.current, &changes);
         // The messages below must use the names that the files have now, e.g. after a renumbering.
         self.record.state.names.clone_from(&sharing_plan.record.state.names);
-        self.announce_possible_edits(revocations_at_start, removed_images, &sharing_plan);
+        self.announce_possible_edits(revocations_at_start, removed_images, &added, &sharing_plan);
         let earlier = self.earlier_access(&sharing_plan, &just_sealed).await?;
         let restored = self.announce_restored_grants(&sharing_plan, &earlier);
         self.inherit_expiries(&sharing_plan, &just_sealed).await?;

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::ImageId;
 
+use super::add::AddedImage;
 use super::observe::AlbumContext;
 use super::permission::Allowance;
 use super::plan::{CurrentRights, Holder, Plan};
 use super::record::AlbumRecord;
-use crate::sharing::batch::id_prefix;
+use crate::sharing::batch::{canonical, id_prefix, is_pipe};
 use crate::sharing::names::fold_name;
 use crate::sharing::share::quote;
 
@@ -50,7 +51,13 @@ pub fn find_revocations(record: &AlbumRecord, current: &CurrentRights) -> Revoca
 impl AlbumContext<'_> {
     /// `revocations` are from before the command removed the images in `removed`. Call this before saving `plan`,
     /// because the repeat of an edit that is interrupted after that finds no new images.
-    pub fn announce_possible_edits(&self, revocations: &Revocations, removed: &BTreeSet<ImageId>, plan: &Plan) {
+    pub fn announce_possible_edits(
+        &self,
+        revocations: &Revocations,
+        removed: &BTreeSet<ImageId>,
+        added: &BTreeMap<ImageId, AddedImage<'_>>,
+        plan: &Plan,
+    ) {
         let old_images = &self.record.album.pictures | removed;
         let old_contents: BTreeSet<_> = old_images.iter().filter_map(|image| self.original_hash(*image)).collect();
         let has_new_contents = |image| self.original_hash(image).is_none_or(|hash| !old_contents.contains(hash));
@@ -60,30 +67,46 @@ impl AlbumContext<'_> {
             let offers = plan.offer.iter().filter(|(_, recipients)| recipients.contains(name));
             let new: BTreeSet<ImageId> = offers.map(|(image, _)| *image).filter(is_new).collect();
             let Some(&example) = new.first() else { continue };
-            self.announce_new_images(name, &new, revoked, &format!("{} {}", id_prefix(example), quote(name)));
+            let path = self.image_path(example);
+            let advice = format!("for {path}, run `client revoke {} {}`", id_prefix(example), quote(name));
+            self.announce_new_images(name, &new, revoked, &advice);
         }
         for update in &plan.update_links {
             let name = &update.recipient.name;
             let Some(revoked) = revocations.get(&Recipient::Link(fold_name(name))) else { continue };
             let new: BTreeSet<ImageId> = update.images_to_copy.iter().copied().filter(is_new).collect();
             let Some(&example) = new.first() else { continue };
-            // The link's copy has no ID yet, so only the original can select it.
-            let path = quote(&self.image_path(example));
             // A user may have the same name, but a new link has no number yet.
             let link = update.id.map_or(quote(name), |id| self.current.links[&id].number.to_string());
             let holder = update.id.map_or(format!("the new link for {name}"), |id| self.holder_name(&Holder::Link(id)));
-            self.announce_new_images(&holder, &new, revoked, &format!("{path} {link}"));
+            let advice = self.advice_for_link(example, added.get(&example), &link);
+            self.announce_new_images(&holder, &new, revoked, &advice);
         }
     }
 
-    /// `arguments` revoke only the first of the `new` images, because most of them are not edits.
-    fn announce_new_images(&self, holder: &str, new: &BTreeSet<ImageId>, revoked: &BTreeSet<ImageId>, arguments: &str) {
-        let example = new.first().map(|image| self.image_path(*image)).unwrap_or_default();
+    /// Says how to close `image` for a link. The link's copy has no ID yet, so only the original can select it. A file
+    /// that this update has not read may hold another photo, so in that case the image must leave the album.
+    fn advice_for_link(&self, image: ImageId, added: Option<&AddedImage<'_>>, link: &str) -> String {
+        let original = added.and_then(|added| added.original?.path());
+        if let Some(original) = original.filter(|path| !is_pipe(path)) {
+            let path = canonical(original).display().to_string();
+            return format!("for {path}, run `client revoke {} {link}`", quote(&path));
+        }
+        let file = added.map_or_else(|| self.image_name(image), |added| added.report.file.display().to_string());
+        let command = format!("client album {} --remove {}", quote(&self.record.album.name), id_prefix(image));
+        format!(
+            "for {file}, run `{command}`, which removes the image for all the album's recipients and links; then keep \
+             that file out of later updates"
+        )
+    }
+
+    /// `advice` closes only the first of the `new` images, because most of them are not edits.
+    fn announce_new_images(&self, holder: &str, new: &BTreeSet<ImageId>, revoked: &BTreeSet<ImageId>, advice: &str) {
         let new = self.image_names(new);
         let revoked = self.image_names(revoked);
         self.announce(&format!(
             "{holder} gets {new}, although access to {revoked} was revoked or has expired; hint: if a new image is an \
-             edit of a revoked one, revoke it too; for {example}, run `client revoke {arguments}`"
+             edit of a revoked one, revoke it too; {advice}"
         ));
     }
 }
