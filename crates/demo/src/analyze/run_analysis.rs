@@ -121,9 +121,15 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
             backlog_meter.add(record);
         }
     });
-    let periods = measure_impact(&mut failures, records.filter(ends_after_warm_up), first_pass.end_s, &manifest.writes);
+    let mut periods =
+        measure_impact(&mut failures, records.filter(ends_after_warm_up), first_pass.end_s, &manifest.writes);
 
     let metrics = first_pass.metrics();
+    // If no failure overlaps the load, normal operation is the whole run, so it has the headline's duration.
+    if let [normal] = periods.as_mut_slice() {
+        normal.seconds = first_pass.statistics.duration.as_secs_f64();
+        normal.answers_per_sec = metrics.requests_per_sec;
+    }
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {
         elections: extract_elections(events, manifest.run.started_unix_ms),

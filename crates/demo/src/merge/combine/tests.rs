@@ -1,10 +1,14 @@
 use image_cloud_base::id::NodeId;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::analyze::statistics::RequestStatistics;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::history::Silence;
+use crate::load::load_shape::LoadShape;
 use crate::load::request_record::in_completion_order;
 use crate::render::text::render_run_report;
 use crate::test_fixtures::{self, START_UNIX_MS, assert_phrases, failed_record, success_record};
@@ -33,7 +37,7 @@ fn run(id: &str, late_ms: u64, skew_ms: u64, records: &[LoadRequestRecord]) -> R
 
 fn merge(runs: &[RunRecord]) -> Result<RunRecord, MergeError> {
     let merged = MergedRun::new(&runs[0], &runs[1..], "merged")?;
-    let requests = Box::new(merged.requests(false).collect::<Vec<_>>());
+    let requests = Box::new(merged.requests(true).chain(merged.requests(false)).collect::<Vec<_>>());
     Ok(RunRecord {
         directory: "merged".into(),
         manifest: merged.manifest,
@@ -246,4 +250,72 @@ fn merged_run_has_the_simulated_loads_of_its_earliest_run() {
         assert_phrases(&story, &["added load at the start: node 2 +0.50."]);
         runs.reverse();
     }
+}
+
+/// Returns a run of one client without node failures. It is planned for 6 s after its warm-up, and may be interrupted.
+fn generate_run(rng: &mut SmallRng, id: &str, is_open_loop: bool) -> RunRecord {
+    let rate = is_open_loop.then(|| rng.random_range(1.0..8.0));
+    let warm_up_ms = *[0, 2000].choose(rng).unwrap();
+    let ramp = Duration::from_secs(*[0, 1, 4].choose(rng).unwrap());
+    let poisson_seed = rng.random::<bool>().then(|| rng.random());
+    let is_interrupted = rng.random_bool(0.3);
+    let sending_ms = if is_interrupted { rng.random_range(0..6000) } else { 6000 };
+    let failure_rate = *[0.0, 0.3, 1.0].choose(rng).unwrap();
+
+    let mut schedule = LoadShape { ramp, poisson_seed, ..LoadShape::default() }.schedule(0, 1);
+    let mut records = Vec::new();
+    let mut finished_ms = 0;
+    for index in 0.. {
+        let sent_ms = rate.map_or(finished_ms, |rate| schedule.take_next_arrival(rate).as_millis() as u64);
+        if sent_ms >= warm_up_ms + sending_ms {
+            break;
+        }
+        finished_ms = sent_ms + rng.random_range(1..900);
+        let is_warm_up = sent_ms < warm_up_ms;
+        let origin_ms = if is_warm_up { 0 } else { warm_up_ms };
+        let record = if rng.random_bool(failure_rate) {
+            failed_record(index, "busy", sent_ms - origin_ms, finished_ms - origin_ms)
+        } else {
+            success_record(index, 1, sent_ms - origin_ms, finished_ms - origin_ms)
+        };
+        records.push(LoadRequestRecord { is_warm_up, ..record });
+    }
+    records.sort_by_key(|record| (!record.is_warm_up, record.finished));
+
+    let mut manifest = run(id, rng.random_range(0..1000), 0, &[]).manifest;
+    manifest.run.rate = rate;
+    manifest.run.partial = is_interrupted;
+    manifest.conditions.duration_s = Some(6.0);
+    manifest.conditions.warm_up_s = Some(warm_up_ms as f64 / 1000.0);
+    manifest.conditions.ramp_s = Some(ramp.as_secs_f64());
+    manifest.conditions.arrivals = poisson_seed.map_or("uniform", |_| "poisson").to_owned();
+    RunRecord { directory: id.into(), manifest, events: Vec::new(), requests: Box::new(records), warnings: Vec::new() }
+}
+
+#[test]
+fn run_or_merge_without_node_failures_has_one_throughput() {
+    for seed in 0..60 {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let is_open_loop = seed % 4 != 0;
+        let mut runs = Vec::from(["a", "b"].map(|id| generate_run(&mut rng, id, is_open_loop)));
+        // Runs that were interrupted early may not overlap.
+        runs.extend(merge(&runs));
+        for run in &runs {
+            let report = report_of(run);
+            let [normal] = report.periods.as_slice() else { panic!("seed {seed}: {:?}", report.periods) };
+            assert_eq!(normal.seconds, report.totals.duration_s, "seed {seed}");
+            assert_eq!(normal.answers_per_sec, report.metrics.requests_per_sec, "seed {seed}");
+            assert!((normal.answers_per_sec * normal.seconds - normal.answers as f64).abs() < 1e-6, "seed {seed}");
+            assert_eq!(normal.longest_silence_ms, report.longest_gap_ms, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn periods_of_a_run_with_a_node_failure_end_with_its_last_result() {
+    let mut run = run("a", 0, 0, &records(20, 10));
+    run.manifest.run.rate = Some(1.0);
+    let report = report_of(&run);
+    let total_s: f64 = report.periods.iter().map(|period| period.seconds).sum();
+    assert_eq!((report.periods.len(), total_s.round(), report.totals.duration_s), (2, 10.0, 20.0));
 }
