@@ -2,25 +2,29 @@
 //! `--data=~/cloud`.
 
 use std::any::TypeId;
-use std::path::PathBuf;
+use std::path::{PathBuf, is_separator};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Command, Parser};
 
 use super::build_id::with_build_id;
 use crate::cli::exit_with_parser_message;
+use crate::platform::fs::os_string_from_bytes;
 
 /// Replaces a leading `~` with the home directory.
 pub fn expand_tilde(path: PathBuf) -> PathBuf {
-    let Ok(relative) = path.strip_prefix("~") else { return path };
+    if !path.starts_with("~") {
+        return path;
+    }
     // Earlier releases treated `~` as a literal directory name. Keep using such a directory if it exists.
     if path.exists() {
         return path;
     }
-    match std::env::home_dir() {
-        Some(home) => home.join(relative),
-        None => path,
-    }
+    let Some(home) = std::env::home_dir() else { return path };
+    // `Path::strip_prefix` would drop a trailing separator, which says that the path is a directory.
+    let after_tilde = &path.as_os_str().as_encoded_bytes()[1..];
+    let relative = after_tilde.iter().copied().skip_while(|byte| is_separator(char::from(*byte)));
+    home.join(os_string_from_bytes(relative.collect()))
 }
 
 /// Parses the command-line arguments with `A`'s command, which may be customized, and expands `~` in every path. Also
@@ -77,6 +81,20 @@ mod tests {
         let matches = with_tilde_expansion(TildeTestArguments::command()).get_matches_from(argv);
         let TildeTestSubcommand::Reset { data, name } = TildeTestArguments::from_arg_matches(&matches).unwrap().command;
         assert_eq!((data, name.as_str()), (Some(std::env::home_dir().unwrap().join("no/such")), "~"));
+    }
+
+    /// Compares text, because paths are equal even if only one of them ends with a separator.
+    #[test]
+    fn rest_of_the_path_stays_as_typed() {
+        let home = std::env::home_dir().unwrap();
+        for start in ["~/", "~//"] {
+            for name in ["new", "no/such", "é.png", "~"] {
+                for ending in ["", "/", "//", "/.", "/..", std::path::MAIN_SEPARATOR_STR] {
+                    let expanded = expand_tilde(format!("{start}{name}{ending}").into());
+                    assert_eq!(expanded.as_os_str(), home.join(format!("{name}{ending}")).as_os_str());
+                }
+            }
+        }
     }
 
     #[test]
