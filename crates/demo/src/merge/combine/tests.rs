@@ -294,12 +294,16 @@ fn generate_run(rng: &mut SmallRng, id: &str, is_open_loop: bool) -> RunRecord {
 
 #[test]
 fn run_or_merge_without_node_failures_has_one_throughput() {
+    let mut merge_count = 0;
     for seed in 0..60 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let is_open_loop = seed % 4 != 0;
         let mut runs = Vec::from(["a", "b"].map(|id| generate_run(&mut rng, id, is_open_loop)));
         // Runs that were interrupted early may not overlap.
-        runs.extend(merge(&runs));
+        if let Ok(merged) = merge(&runs) {
+            runs.push(merged);
+            merge_count += 1;
+        }
         for run in &runs {
             let report = report_of(run);
             let [normal] = report.periods.as_slice() else { panic!("seed {seed}: {:?}", report.periods) };
@@ -309,6 +313,7 @@ fn run_or_merge_without_node_failures_has_one_throughput() {
             assert_eq!(normal.longest_silence_ms, report.longest_gap_ms, "seed {seed}");
         }
     }
+    assert!(merge_count > 30, "only {merge_count} merges were checked");
 }
 
 #[test]
