@@ -9,6 +9,7 @@ use std::sync::Arc;
 use image_cloud_base::id::ImageId;
 use tokio::sync::Mutex;
 
+use super::added_image::AddedImage;
 use super::observe::AlbumContext;
 use super::originals::{name_next_to, without_repeated_names};
 use super::plan::Changes;
@@ -18,15 +19,7 @@ use super::record::{NamesByImage, OriginalName};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::normalize_name;
 use crate::sharing::share::{EditedFile, OtherFile, SealedImageIndex, Sharer};
-use crate::sharing::{AlbumRemoval, ImageSource, PreviewMetadata, ShareError, ShareRequest, SharedImage};
-
-/// An image that this edit sealed or found.
-pub struct AddedImage<'a> {
-    /// What the edit reports about the image.
-    pub report: SharedImage,
-    /// The input, if it is the original. Reading it is cheaper than unsealing the image.
-    pub original: Option<&'a ImageSource>,
-}
+use crate::sharing::{AlbumRemoval, ImageSource, PreviewMetadata, ShareError, ShareRequest};
 
 /// The result of sealing one input.
 struct SealOutcome<'a> {

@@ -21,7 +21,7 @@ use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::user::User;
 use parking_lot::Mutex;
 
-use super::add::AddedImage;
+use super::added_image::AddedImage;
 use super::observe::AlbumContext;
 use super::plan::{Changes, Holder, PermissionKey, Plan};
 use super::record::AlbumRecord;

@@ -12,6 +12,7 @@
 //! 4. Only then does it encrypt new images (`add.rs`) and share them (`deliver.rs`).
 
 mod add;
+mod added_image;
 mod deliver;
 mod differences;
 mod edit;

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::ImageId;
 
-use super::add::AddedImage;
+use super::added_image::AddedImage;
 use super::observe::AlbumContext;
 use super::permission::Allowance;
 use super::plan::{CurrentRights, Holder, Plan};
 use super::record::AlbumRecord;
-use crate::sharing::batch::{canonical, id_prefix, is_pipe};
+use crate::sharing::batch::{canonical, id_prefix};
 use crate::sharing::names::fold_name;
 use crate::sharing::share::quote;
 
@@ -75,28 +75,29 @@ impl AlbumContext<'_> {
             let name = &update.recipient.name;
             let Some(revoked) = revocations.get(&Recipient::Link(fold_name(name))) else { continue };
             let new: BTreeSet<ImageId> = update.images_to_copy.iter().copied().filter(is_new).collect();
-            let Some(&example) = new.first() else { continue };
+            // Every new image is among the added ones.
+            let Some(example) = new.first().and_then(|image| added.get(image)) else { continue };
             // A user may have the same name, but a new link has no number yet.
             let link = update.id.map_or(quote(name), |id| self.current.links[&id].number.to_string());
             let holder = update.id.map_or(format!("the new link for {name}"), |id| self.holder_name(&Holder::Link(id)));
-            let advice = self.advice_for_link(example, added.get(&example), &link);
+            let advice = self.advice_for_link(example, &link);
             self.announce_new_images(&holder, &new, revoked, &advice);
         }
     }
 
     /// Says how to close `image` for a link. The link's copy has no ID yet, so only the original can select it. A file
     /// that this update has not read may hold another photo, so in that case the image must leave the album.
-    fn advice_for_link(&self, image: ImageId, added: Option<&AddedImage<'_>>, link: &str) -> String {
-        let original = added.and_then(|added| added.original?.path());
-        if let Some(original) = original.filter(|path| !is_pipe(path)) {
+    fn advice_for_link(&self, image: &AddedImage<'_>, link: &str) -> String {
+        if let Some(original) = image.original.and_then(|source| source.path()) {
             let path = canonical(original).display().to_string();
             return format!("for {path}, run `client revoke {} {link}`", quote(&path));
         }
-        let file = added.map_or_else(|| self.image_name(image), |added| added.report.file.display().to_string());
-        let command = format!("client album {} --remove {}", quote(&self.record.album.name), id_prefix(image));
+        let file = image.report.file.display();
+        let album = quote(&self.record.album.name);
+        let command = format!("client album {album} --remove {}", id_prefix(image.report.image));
         format!(
             "for {file}, run `{command}`, which removes the image for all the album's recipients and links; then keep \
-             that file out of later updates"
+             that file and its original out of later updates"
         )
     }
 
