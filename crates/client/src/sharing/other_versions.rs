@@ -26,7 +26,7 @@ pub async fn check_other_versions(
     let mut names_and_directories = BTreeSet::new();
     for input in inputs.images.iter().filter(|input| !input.files.is_empty()) {
         let Some(record) = input.id.and_then(|id| owner.identity.current_or_retired_entry(id)) else { continue };
-        // If the folder has moved, the catalog may have either directory for the other version.
+        // If the folder has moved, the catalog may have the old or the new directory for the other version.
         let mut directories = Vec::from_iter(record.file.as_deref().map(unresolved_directory));
         for file in &input.files {
             directories.push(unresolved_directory(&absolute(file).unwrap_or_else(|_| file.clone())));
