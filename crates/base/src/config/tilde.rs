@@ -13,11 +13,8 @@ use crate::platform::fs::os_string_from_bytes;
 
 /// Replaces a leading `~` with the home directory.
 pub fn expand_tilde(path: PathBuf) -> PathBuf {
-    if !path.starts_with("~") {
-        return path;
-    }
     // Earlier releases treated `~` as a literal directory name. Keep using such a directory if it exists.
-    if path.exists() {
+    if !path.starts_with("~") || path.exists() {
         return path;
     }
     let Some(home) = std::env::home_dir() else { return path };

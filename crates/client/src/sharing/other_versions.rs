@@ -1,11 +1,8 @@
 //! Warns when a revocation names an encrypted file, but the user can open what may be another version of its photo:
 //! after an edit of `a.png`, its encrypted file is `locked_a-2.png`, and the previous version's `locked_a.png` stays.
-//!
-//! The catalog may record directories on a drive that does not respond, so they are compared without being resolved.
-//! The check can therefore miss a version that was recorded under another spelling, such as `../trip`.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf, absolute};
+use std::path::absolute;
 
 use image_cloud_base::id::UserId;
 
@@ -23,21 +20,20 @@ pub async fn check_other_versions(
     user: UserId,
     name: &str,
 ) -> Result<Vec<String>, SharingError> {
-    let mut names_and_directories = BTreeSet::new();
+    // Two images count as versions if their originals would have the same path beside their encrypted files.
+    let mut original_paths = BTreeSet::new();
     for input in inputs.images.iter().filter(|input| !input.files.is_empty()) {
         let Some(record) = input.id.and_then(|id| owner.identity.current_or_retired_entry(id)) else { continue };
+        let original_name = normalize_name(&record.name);
         // If the folder has moved, the catalog may have the old or the new directory for the other version.
-        let mut directories = Vec::from_iter(record.file.as_deref().map(unresolved_directory));
+        original_paths.extend(record.file.map(|file| file.with_file_name(&original_name)));
         for file in &input.files {
-            directories.push(unresolved_directory(&absolute(file).unwrap_or_else(|_| file.clone())));
-            // The resolved spelling differs behind a symbolic link, such as macOS's `/tmp`, and on Windows.
-            directories.push(directory_of(file));
-        }
-        for directory in directories {
-            names_and_directories.insert((normalize_name(&record.name), directory));
+            // These two spellings differ behind a symbolic link, such as macOS's `/tmp`, and on Windows.
+            original_paths.extend(absolute(file.with_file_name(&original_name)).ok());
+            original_paths.insert(directory_of(file).join(&original_name));
         }
     }
-    if names_and_directories.is_empty() {
+    if original_paths.is_empty() {
         return Ok(Vec::new());
     }
     let covered = inputs.ids();
@@ -45,7 +41,9 @@ pub async fn check_other_versions(
     let mut warnings = Vec::new();
     for record in owner.identity.readable_catalog_entries().readable {
         let Some(file) = &record.file else { continue };
-        let is_version = names_and_directories.contains(&(normalize_name(&record.name), unresolved_directory(file)));
+        // A recorded directory may be on a drive that does not respond, so it is compared without being resolved. This
+        // can miss a version that was recorded under another spelling, such as `../trip`.
+        let is_version = original_paths.contains(&file.with_file_name(normalize_name(&record.name)));
         let is_missed = is_version && !covered.contains(&record.image);
         if is_missed && access.of_copy(&record).await?.open_to.contains(&Holder::User(user)) {
             let file = file.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
@@ -57,8 +55,4 @@ pub async fn check_other_versions(
         }
     }
     Ok(warnings)
-}
-
-fn unresolved_directory(file: &Path) -> PathBuf {
-    file.parent().unwrap_or(file).to_owned()
 }

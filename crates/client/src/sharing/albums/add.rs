@@ -9,7 +9,7 @@ use std::sync::Arc;
 use image_cloud_base::id::ImageId;
 use tokio::sync::Mutex;
 
-use super::added_image::AddedImage;
+use super::deliver::AddedImage;
 use super::observe::AlbumContext;
 use super::originals::{name_next_to, without_repeated_names};
 use super::plan::Changes;

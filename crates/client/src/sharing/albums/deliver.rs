@@ -21,7 +21,6 @@ use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::user::User;
 use parking_lot::Mutex;
 
-use super::added_image::AddedImage;
 use super::observe::AlbumContext;
 use super::plan::{Changes, Holder, PermissionKey, Plan};
 use super::record::AlbumRecord;
@@ -29,7 +28,7 @@ use super::restored::AccessByImage;
 use crate::api::new_request_id;
 use crate::sharing::share::{SealedImage, Sharer};
 use crate::sharing::{
-    PreviewMetadata, SealedImageFile, SentOffer, ShareError, ShareFailure, ShareWarning, SharedImage,
+    ImageSource, PreviewMetadata, SealedImageFile, SentOffer, ShareError, ShareFailure, ShareWarning, SharedImage,
 };
 
 /// The number of offered images between two saves of the album. An interruption repeats at most this many offers.
@@ -44,6 +43,14 @@ pub struct AlbumDelivery<'a> {
     pub earlier: AccessByImage,
     /// The warnings about the access that the edit restores to users.
     pub restored: Vec<(ImageId, ShareWarning)>,
+}
+
+/// An image that this edit sealed or found.
+pub struct AddedImage<'a> {
+    /// What the edit reports about the image.
+    pub report: SharedImage,
+    /// The input, if it is the original. Reading it is cheaper than unsealing the image.
+    pub original: Option<&'a ImageSource>,
 }
 
 struct PendingOffer {

@@ -12,7 +12,6 @@
 //! 4. Only then does it encrypt new images (`add.rs`) and share them (`deliver.rs`).
 
 mod add;
-mod added_image;
 mod deliver;
 mod differences;
 mod edit;

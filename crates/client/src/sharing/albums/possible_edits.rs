@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::ImageId;
 
-use super::added_image::AddedImage;
+use super::deliver::AddedImage;
 use super::observe::AlbumContext;
 use super::permission::Allowance;
 use super::plan::{CurrentRights, Holder, Plan};
@@ -80,8 +80,7 @@ impl AlbumContext<'_> {
             // A user may have the same name, but a new link has no number yet.
             let link = update.id.map_or(quote(name), |id| self.current.links[&id].number.to_string());
             let holder = update.id.map_or(format!("the new link for {name}"), |id| self.holder_name(&Holder::Link(id)));
-            let advice = self.advice_for_link(example, &link);
-            self.announce_new_images(&holder, &new, revoked, &advice);
+            self.announce_new_images(&holder, &new, revoked, &self.advice_for_link(example, &link));
         }
     }
 

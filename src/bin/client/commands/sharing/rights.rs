@@ -351,9 +351,8 @@ impl<'a> PermissionCommand<'a> {
             warn(with_user_flag(warning, target.user.as_deref()));
         }
         let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-        let mut command = PermissionCommand::new(session, batch, flags);
-        command.link_by_image = grantee.link_by_image;
-        Ok((command, grantee.id))
+        let command = PermissionCommand::new(session, batch, flags);
+        Ok((PermissionCommand { link_by_image: grantee.link_by_image, ..command }, grantee.id))
     }
 
     /// Call this after [`apply`](Self::apply), because it may send many requests, which must not delay a revocation.
