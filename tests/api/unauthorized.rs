@@ -66,8 +66,9 @@ impl AuthorizationFixture {
         self.bob.query_rights(&self.cluster, &self.header).await.unwrap().right.unwrap().left
     }
 
+    /// Reads the ledger, because the index in a node's status can lag by several entries.
     async fn commit_index(&self) -> u64 {
-        self.cluster.wait_for_status(1).await.commit
+        self.bob.query_rights(&self.cluster, &self.header).await.unwrap().commit
     }
 }
 
