@@ -13,7 +13,7 @@ use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, 
 use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession};
 use serde_json::{Value, json};
 
-use crate::commands::sharing::rights::timestamp_after;
+use crate::commands::sharing::permissions::timestamp_after;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CommandError, insert_before_hints};
 use crate::support::image_arguments::InputImagesArgument;

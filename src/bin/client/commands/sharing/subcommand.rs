@@ -4,7 +4,7 @@ use std::path::Path;
 
 use futures::FutureExt;
 
-use super::{album, fetch, inbox, lease, rights, serve, share, share_links, view, view_history};
+use super::{album, fetch, inbox, lease, permissions, rights, serve, share, share_links, view, view_history};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
 use crate::support::report::Reporter;
@@ -16,17 +16,17 @@ pub enum SharingSubcommand {
     /// Show your permissions (all recipients' if you own the image)
     Rights(rights::ListRightsArguments),
     /// Grant a user more views
-    Grant(rights::GrantViewsArguments),
+    Grant(permissions::GrantViewsArguments),
     /// Set a user's remaining views
-    Quota(rights::ViewQuotaArguments),
+    Quota(permissions::ViewQuotaArguments),
     /// Revoke a user's remaining views
-    Revoke(rights::RevokeArguments),
+    Revoke(permissions::RevokeArguments),
     /// Set when an image's permissions expire
-    Expire(rights::ImageExpiryArguments),
+    Expire(permissions::ImageExpiryArguments),
     /// Allow or forbid returning leased views
-    Returns(rights::LeaseReturnPolicyArguments),
+    Returns(permissions::LeaseReturnPolicyArguments),
     /// Discard your remaining views
-    Burn(rights::BurnViewsArguments),
+    Burn(permissions::BurnViewsArguments),
     /// Show an image's view and permission history
     Views(view_history::ViewHistoryArguments),
     /// List your images
@@ -73,12 +73,12 @@ impl SharingSubcommand {
         match self {
             SharingSubcommand::View(arguments) => view::run(&arguments, target, reporter).boxed_local().await,
             SharingSubcommand::Rights(arguments) => rights::rights(&arguments, target).boxed_local().await,
-            SharingSubcommand::Grant(arguments) => rights::grant(&arguments, target).boxed_local().await,
-            SharingSubcommand::Quota(arguments) => rights::quota(&arguments, target).boxed_local().await,
-            SharingSubcommand::Revoke(arguments) => rights::revoke(&arguments, target).boxed_local().await,
-            SharingSubcommand::Expire(arguments) => rights::expire(&arguments, target).boxed_local().await,
-            SharingSubcommand::Returns(arguments) => rights::returns(&arguments, target).boxed_local().await,
-            SharingSubcommand::Burn(arguments) => rights::burn(&arguments, target).boxed_local().await,
+            SharingSubcommand::Grant(arguments) => permissions::grant(&arguments, target).boxed_local().await,
+            SharingSubcommand::Quota(arguments) => permissions::quota(&arguments, target).boxed_local().await,
+            SharingSubcommand::Revoke(arguments) => permissions::revoke(&arguments, target).boxed_local().await,
+            SharingSubcommand::Expire(arguments) => permissions::expire(&arguments, target).boxed_local().await,
+            SharingSubcommand::Returns(arguments) => permissions::returns(&arguments, target).boxed_local().await,
+            SharingSubcommand::Burn(arguments) => permissions::burn(&arguments, target).boxed_local().await,
             SharingSubcommand::Views(arguments) => view_history::views(&arguments, target).boxed_local().await,
             SharingSubcommand::Images(arguments) => view_history::images(&arguments, target).boxed_local().await,
             SharingSubcommand::Audit(arguments) => view_history::audit(&arguments, target).boxed_local().await,
