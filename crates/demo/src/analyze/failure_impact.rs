@@ -26,7 +26,7 @@ use crate::load::write_probe::{WriteProbeGroup, WriteProbeSample};
 pub struct FailurePeriodMetrics {
     /// The failed node. `None` for normal operation.
     pub failed: Option<NodeId>,
-    /// Duration in seconds, truncated at the end of the load. `totals.duration_s` if no failure overlaps the load.
+    /// Duration in seconds, truncated at the end of the load. `totals.duration_s` if it covers the whole load.
     pub seconds: f64,
     /// Number of successful responses.
     pub answers: u64,

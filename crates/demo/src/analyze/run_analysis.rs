@@ -125,10 +125,10 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         measure_impact(&mut failures, records.filter(ends_after_warm_up), first_pass.end_s, &manifest.writes);
 
     let metrics = first_pass.metrics();
-    // If no failure overlaps the load, normal operation is the whole run, so it has the headline's duration.
-    if let [normal] = periods.as_mut_slice() {
-        normal.seconds = first_pass.statistics.duration.as_secs_f64();
-        normal.answers_per_sec = metrics.requests_per_sec;
+    // A period that covers the whole load has the headline's duration, which can extend past the last response.
+    for period in periods.iter_mut().filter(|period| period.seconds >= first_pass.end_s) {
+        period.seconds = first_pass.statistics.duration.as_secs_f64();
+        period.answers_per_sec = metrics.requests_per_sec;
     }
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {

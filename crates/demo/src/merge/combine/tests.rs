@@ -1,4 +1,5 @@
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::status::NodeState;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -293,12 +294,17 @@ fn generate_run(rng: &mut SmallRng, id: &str, is_open_loop: bool) -> RunRecord {
 }
 
 #[test]
-fn run_or_merge_without_node_failures_has_one_throughput() {
+fn period_that_covers_a_run_or_merge_has_the_headlines_throughput() {
     let mut merge_count = 0;
     for seed in 0..60 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let is_open_loop = seed % 4 != 0;
         let mut runs = Vec::from(["a", "b"].map(|id| generate_run(&mut rng, id, is_open_loop)));
+        let down_nodes = (seed % 3) as u16;
+        for run in &mut runs {
+            let fail = |node| test_fixtures::state_change(node, 1, -500, NodeState::Active, NodeState::Failed);
+            run.events.extend((1..=down_nodes).map(fail));
+        }
         // Runs that were interrupted early may not overlap.
         if let Ok(merged) = merge(&runs) {
             runs.push(merged);
@@ -306,11 +312,19 @@ fn run_or_merge_without_node_failures_has_one_throughput() {
         }
         for run in &runs {
             let report = report_of(run);
-            let [normal] = report.periods.as_slice() else { panic!("seed {seed}: {:?}", report.periods) };
-            assert_eq!(normal.seconds, report.totals.duration_s, "seed {seed}");
-            assert_eq!(normal.answers_per_sec, report.metrics.requests_per_sec, "seed {seed}");
-            assert!((normal.answers_per_sec * normal.seconds - normal.answers as f64).abs() < 1e-6, "seed {seed}");
-            assert_eq!(normal.longest_silence_ms, report.longest_gap_ms, "seed {seed}");
+            let mut periods = report.periods.clone();
+            // A run without requests has no load for a failure to overlap.
+            if down_nodes > 0 && report.longest_gap_ms.is_some() {
+                let normal = periods.remove(0);
+                assert_eq!((normal.seconds, normal.answers_per_sec), (0.0, 0.0), "seed {seed}");
+                assert_eq!(periods.len(), usize::from(down_nodes), "seed {seed}");
+            }
+            for period in periods {
+                assert_eq!(period.seconds, report.totals.duration_s, "seed {seed}");
+                assert_eq!(period.answers_per_sec, report.metrics.requests_per_sec, "seed {seed}");
+                assert!((period.answers_per_sec * period.seconds - period.answers as f64).abs() < 1e-6, "seed {seed}");
+                assert_eq!(period.longest_silence_ms, report.longest_gap_ms, "seed {seed}");
+            }
         }
     }
     assert!(merge_count > 30, "only {merge_count} merges were checked");
