@@ -153,6 +153,11 @@ impl UserSession {
         HpkeBinding::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
     }
 
+    /// Returns the user's active share links. A cluster that does not store images has none.
+    pub(crate) async fn share_links_if_supported(&self) -> Result<Vec<DecryptedShareLink>, SharingError> {
+        if self.about.keeps_pictures { self.share_links().await } else { Ok(Vec::new()) }
+    }
+
     /// Returns the user's active share links, oldest first.
     pub async fn share_links(&self) -> Result<Vec<DecryptedShareLink>, SharingError> {
         let response = self.cluster.list_share_links(self.signer()).await?;

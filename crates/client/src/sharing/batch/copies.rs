@@ -329,11 +329,7 @@ fn may_hold(user: UserId, state: Option<&CopyState>) -> bool {
 
 /// Returns the owner's share links whose name or number is `name`.
 async fn links_named(owner: &UserSession, name: &str) -> Result<Vec<DecryptedShareLink>, SharingError> {
-    // Share links exist only in a cluster that stores images.
-    if !owner.about.keeps_pictures {
-        return Ok(Vec::new());
-    }
-    let mut links = owner.share_links().await?;
+    let mut links = owner.share_links_if_supported().await?;
     let folded_name = Some(fold_name(name));
     links.retain(|link| link.name.as_deref().map(fold_name) == folded_name || link.number.to_string() == name);
     Ok(links)

@@ -17,7 +17,7 @@ use super::is_rejection;
 use super::restored_access::{CopyAccess, Holder, PhotoAccess, was_taken_away};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::fold_name;
-use crate::sharing::{SealedImageFile, SharingError, UserSession};
+use crate::sharing::{DecryptedShareLink, SealedImageFile, SharingError, UserSession};
 
 /// The permissions of the owner's photos, as they were before one share.
 pub struct EarlierAccess<'a> {
@@ -27,7 +27,7 @@ pub struct EarlierAccess<'a> {
     /// The owner's local notes of changed permissions, by image and holder.
     notes: BTreeMap<ImageId, BTreeMap<UserId, ViewBalance>>,
     revoked_album_links: BTreeMap<ImageId, BTreeSet<String>>,
-    active_links: OnceCell<BTreeSet<UserId>>,
+    active_links: OnceCell<Vec<DecryptedShareLink>>,
     /// The first result for each copy. If two inputs have the same contents, the second must not see the first's grant.
     results: Mutex<BTreeMap<ImageId, CopyAccess>>,
 }
@@ -129,8 +129,8 @@ impl<'a> EarlierAccess<'a> {
         entry: &CatalogEntry,
     ) -> Result<Option<(CopyAccess, BTreeMap<UserId, ViewBalance>)>, SharingError> {
         if let Some((link, _)) = &entry.link {
-            let active_links = self.active_links.get_or_try_init(|| self.list_active_links()).await?;
-            if !active_links.contains(link) {
+            let active_links = self.active_links.get_or_try_init(|| self.session.share_links_if_supported()).await?;
+            if active_links.iter().all(|active| active.id != *link) {
                 return Ok(None);
             }
         }
@@ -145,14 +145,5 @@ impl<'a> EarlierAccess<'a> {
         let was_expiry_changed = info.expires != owned.terms.expires;
         let copy = CopyAccess { is_expired, is_closed: is_expired && was_expiry_changed, ..CopyAccess::default() };
         Ok(Some((copy, owned.rights)))
-    }
-
-    async fn list_active_links(&self) -> Result<BTreeSet<UserId>, SharingError> {
-        // Share links exist only in a cluster that stores images.
-        if !self.session.about.keeps_pictures {
-            return Ok(BTreeSet::new());
-        }
-        let links = self.session.cluster.list_share_links(self.session.signer()).await?.links;
-        Ok(links.iter().map(|link| link.id).collect())
     }
 }

@@ -102,7 +102,7 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
     let recipient_ids: Vec<UserId> = images.iter().flat_map(|image| image.rights.keys().copied()).collect();
     let closed = closed_links(session, &recipient_ids).await.map_err(api_error)?;
     let names = session.names(recipient_ids).await.map_err(api_error)?;
-    let links = share_links(&gallery).await?;
+    let links = gallery.session.share_links_if_supported().await.map_err(api_error)?;
 
     let mut catalog: BTreeMap<ImageId, CatalogEntry> = BTreeMap::new();
     let mut paths: BTreeMap<ImageId, PathBuf> = BTreeMap::new();
@@ -204,14 +204,6 @@ fn merge_cards(mut cards: Vec<UnmergedCard>) -> Vec<OwnedImageCard> {
     merged
 }
 
-/// Returns the user's active share links. A cluster that does not store images has none.
-async fn share_links(gallery: &GalleryAppState) -> Result<Vec<DecryptedShareLink>, actix_web::Error> {
-    if !gallery.session.about.keeps_pictures {
-        return Ok(Vec::new());
-    }
-    gallery.session.share_links().await.map_err(api_error)
-}
-
 #[derive(Deserialize)]
 pub struct ViewHistoryUrlQuery {
     image: ImageId,
@@ -267,7 +259,7 @@ pub async fn revoke_views(
     Query(ImageRecipientUrlQuery { image, recipient }): Query<ImageRecipientUrlQuery>,
 ) -> JsonResult<()> {
     let session = &gallery.session;
-    let links = share_links(&gallery).await?;
+    let links = gallery.session.share_links_if_supported().await.map_err(api_error)?;
     let has_only_this_image = |link: &DecryptedShareLink| link.rights.len() == 1 && link.rights.contains_key(&image);
     let link_to_close = links.iter().find(|link| link.id == recipient && has_only_this_image(link));
     if let Some(link) = link_to_close {
